@@ -18,7 +18,7 @@ import click
 from benchmarks.memory_use import read_peak_bytes
 from benchmarks.recovery import DATABASE, MEMORY_GOAL_MIB, Site, open_site
 from benchmarks.report import rows_table, write_json
-from quiesce import Policies
+from quiesce.client import Coordinator
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
@@ -70,12 +70,15 @@ def catch_up(site: Site) -> float:
     """Let the archiver catch up with more changes than fit into its memory. Return its rate in MiB per second."""
     batch = [create({"text": os.urandom(500).hex()}, class_name=_CLASS) for _ in range(1000)]
     cluster = site.cluster
-    with cluster.client() as client, Policies(cluster.coordinator_address, **get_daemon_credentials()) as policies:
-        policies.pause(CONTINUOUS_POLICY)
+    with (
+        cluster.client() as client,
+        Coordinator(cluster.coordinator_address, **get_daemon_credentials()) as coordinator,
+    ):
+        coordinator.policies.pause(CONTINUOUS_POLICY)
         for _ in range(BACKLOG_MIB):
             client.write(DATABASE, batch)
         began_s = time.monotonic()
-        policies.resume(CONTINUOUS_POLICY)
+        coordinator.policies.resume(CONTINUOUS_POLICY)
     wait_until_restorable(cluster)
     return BACKLOG_MIB / (time.monotonic() - began_s)
 

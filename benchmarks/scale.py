@@ -30,7 +30,8 @@ from benchmarks.measure import machine_noise
 from benchmarks.memory_use import list_descendants, read_peak_bytes
 from benchmarks.records import CLASS, DATABASE, body
 from benchmarks.report import machine, rows_table
-from quiesce import RID, AsyncClient, Backups, Client
+from quiesce import RID, AsyncClient, Client
+from quiesce.client import Coordinator
 from quiesce.errors import QuiesceError
 from quiesce.records import update
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, ClassDefinition, RecordCluster, SchemaChange
@@ -299,11 +300,11 @@ def finish_interrupted_backup() -> None:
     """Wait until the coordinator answers, and has no running job. It continues the job of an interrupted run."""
     deadline_s = time.monotonic() + _TIMEOUT_S
     while time.monotonic() < deadline_s:
-        with contextlib.suppress(QuiesceError), Backups(_COORDINATOR) as backups:
-            running_jobs = [job for job in backups.list() if job.state == JOB_STATE_RUNNING]
+        with contextlib.suppress(QuiesceError), Coordinator(_COORDINATOR) as coordinator:
+            running_jobs = [job for job in coordinator.backups.list() if job.state == JOB_STATE_RUNNING]
             if not running_jobs:
                 return
-            backups.cancel(running_jobs[0].id)
+            coordinator.backups.cancel(running_jobs[0].id)
         time.sleep(_SAMPLE_INTERVAL_S)
     raise click.ClickException("the coordinator does not answer, or an earlier backup does not end")
 

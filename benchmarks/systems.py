@@ -23,7 +23,8 @@ from benchmarks.go_programs import build_etcd_program
 from benchmarks.load import Target
 from benchmarks.measure import Backup, closed_loop
 from benchmarks.records import CLASS, DATABASE, body, key
-from quiesce import RID, AsyncBackups, AsyncClient, AsyncSnapshots
+from quiesce import RID, AsyncClient
+from quiesce.client import AsyncCoordinator
 from quiesce.records import create, update
 from quiesce.v1.backup_pb2 import DRAIN_AUTO, Drain
 from scripts.harness.cluster import Cluster
@@ -54,7 +55,8 @@ class QuiesceSystem:
         self._stack.callback(self.cluster.stop)
         await asyncio.to_thread(self.cluster.start)
         self.client = await self._stack.enter_async_context(AsyncClient(self.cluster.addresses, timeout_s=TIMEOUT_S))
-        self.backups = await self._stack.enter_async_context(AsyncBackups(self.cluster.coordinator_address))
+        coordinator = await self._stack.enter_async_context(AsyncCoordinator(self.cluster.coordinator_address))
+        self.backups = coordinator.backups
         await self.client.create_database(DATABASE)
         await self.client.create_class(DATABASE, CLASS)
         return self
@@ -107,8 +109,8 @@ class QuiesceSystem:
             raise RuntimeError(
                 f"The backup drained no replica, so it is not the case to measure: {job.backup.drain_reason}"
             )
-        async with AsyncSnapshots(self.cluster.coordinator_address) as snapshots:
-            summary = (await snapshots.get(job.snapshot_id)).summary
+        async with AsyncCoordinator(self.cluster.coordinator_address) as coordinator:
+            summary = (await coordinator.snapshots.get(job.snapshot_id)).summary
         return Backup(job.snapshot_id, began_s, seconds, summary.bytes_uploaded)
 
     async def restore(self, backup: Backup, number: int) -> float:

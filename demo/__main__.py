@@ -23,7 +23,8 @@ from demo.backup import Backup, take_backup
 from demo.expected import Content, differences, index_differences, play, read_content
 from demo.journal import Acknowledged, Request, read_journal
 from demo.running import CommandFailed, UpResult, destroy_cluster, load_process, run, run_up
-from quiesce import AsyncClient, Backups, Document, SnapshotRecords
+from quiesce import AsyncClient, Document
+from quiesce.client import Coordinator
 from quiesce.errors import QuiesceError
 from quiesce.records import decode_document
 from quiesce.text import format_duration
@@ -125,8 +126,12 @@ def report_load(requests: list[Request], backup: Backup, rate: float, claims: Cl
 
 def wait_for_first_snapshot(cluster: UpResult) -> None:
     """Wait until the backup that continuous backup starts by itself has ended."""
-    with Backups(cluster.coordinator) as backups:
-        until(lambda: any(job.snapshot_id and job.ended_ms for job in backups.list()), 30, "the first snapshot")
+    with Coordinator(cluster.coordinator) as coordinator:
+        until(
+            lambda: any(job.snapshot_id and job.ended_ms for job in coordinator.backups.list()),
+            30,
+            "the first snapshot",
+        )
 
 
 def make_and_undo_mistake(cluster: UpResult) -> None:
@@ -137,9 +142,9 @@ def make_and_undo_mistake(cluster: UpResult) -> None:
     title("4. Find the statement, and undo it. The clients still write")
     statement = run("history", "--database", "world", "--min-records", "100").splitlines()[-1].split()[0]
     run("undo", statement, "--yes")
-    with SnapshotRecords(cluster.coordinator) as records:
+    with Coordinator(cluster.coordinator) as coordinator:
         # This returns when the archive has the undo.
-        records.get_history("world", limit=1)
+        coordinator.snapshot_records.get_history("world", limit=1)
 
 
 async def compare_restored(cluster: UpResult, before: Content, writes: list[Acknowledged], claims: Claims) -> None:

@@ -10,7 +10,9 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from demo.running import UpResult
-from quiesce import AsyncBackups, AsyncClient, AsyncSnapshots
+from quiesce import AsyncClient
+from quiesce.client import AsyncCoordinator
+from quiesce.client.coordinator.services import AsyncBackups
 from quiesce.text import format_size
 from quiesce.v1 import job_pb2, node_pb2
 
@@ -27,14 +29,13 @@ async def take_backup(cluster: UpResult, console: Console) -> Backup:
     """Take a backup, and show how it goes."""
     started = time.time()
     async with (
-        AsyncBackups(cluster.coordinator) as backups,
-        AsyncSnapshots(cluster.coordinator) as snapshots,
+        AsyncCoordinator(cluster.coordinator) as coordinator,
         AsyncClient(cluster.addresses.split(",")) as client,
     ):
-        job = await _follow(backups, console)
+        job = await _follow(coordinator.backups, console)
         status = await _serving_again(client, job.backup.node_id)
         ended = time.time()
-        summary = (await snapshots.get(job.snapshot_id)).summary
+        summary = (await coordinator.snapshots.get(job.snapshot_id)).summary
     states = (
         node_pb2.ServingState.Name(change.state).removeprefix("SERVING_STATE_").lower().replace("_", " ")
         for change in status.state_changes

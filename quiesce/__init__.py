@@ -2,7 +2,7 @@
 
 `Client` and `AsyncClient` read and write the records of a cluster. `create`, `update`, `delete`, `expect` and
 `expect_free_key` make the operations of a write. `quiesce.records` has the types of values that Python lacks. Every
-error is a `QuiesceError`; `quiesce.errors` defines them.
+error is a `QuiesceError`; `quiesce.errors` defines them. `Coordinator` and `AsyncCoordinator` manage backups.
 
 This package is a distribution of its own. It must stay pure Python, and import nothing that only Unix has.
 """
@@ -14,26 +14,7 @@ import os
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from quiesce.client import (
-        AsyncBackups,
-        AsyncClient,
-        AsyncDrills,
-        AsyncOrientDbFiles,
-        AsyncPolicies,
-        AsyncRecoveries,
-        AsyncRetention,
-        AsyncSnapshotRecords,
-        AsyncSnapshots,
-        Backups,
-        Client,
-        Drills,
-        OrientDbFiles,
-        Policies,
-        Recoveries,
-        Retention,
-        SnapshotRecords,
-        Snapshots,
-    )
+    from quiesce.client import AsyncClient, AsyncCoordinator, Client, Coordinator
     from quiesce.errors import DuplicateKey, NotApplied, OutcomeUnknown, QuiesceError, StaleVersion
     from quiesce.records import RID, Document, Record, create, delete, expect, expect_free_key, update
 
@@ -41,30 +22,16 @@ if TYPE_CHECKING:
 
 __all__ = [
     "RID",
-    "AsyncBackups",
     "AsyncClient",
-    "AsyncDrills",
-    "AsyncOrientDbFiles",
-    "AsyncPolicies",
-    "AsyncRecoveries",
-    "AsyncRetention",
-    "AsyncSnapshotRecords",
-    "AsyncSnapshots",
-    "Backups",
+    "AsyncCoordinator",
     "Client",
+    "Coordinator",
     "Document",
-    "Drills",
     "DuplicateKey",
     "NotApplied",
-    "OrientDbFiles",
     "OutcomeUnknown",
-    "Policies",
     "QuiesceError",
     "Record",
-    "Recoveries",
-    "Retention",
-    "SnapshotRecords",
-    "Snapshots",
     "StaleVersion",
     "__version__",
     "create",

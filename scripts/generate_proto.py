@@ -6,21 +6,51 @@ import sys
 import tempfile
 from pathlib import Path
 
+from google.protobuf.descriptor_pb2 import FileDescriptorSet
+
 ROOT = Path(__file__).resolve().parent.parent
 PROTOS = sorted((ROOT / "proto" / "quiesce" / "v1").glob("*.proto"))
 
 
+def format_methods(descriptors: FileDescriptorSet) -> str:
+    """Return a module with a class for each service, and an RpcMethod for each of its methods."""
+    modules = {file.name: f"{Path(file.name).stem}_pb2" for file in descriptors.file}
+    classes = {
+        f".{file.package}.{message.name}": f"{modules[file.name]}.{message.name}"
+        for file in descriptors.file
+        for message in file.message_type
+    }
+    services, imported = "", set()
+    for file in descriptors.file:
+        for service in file.service:
+            services += f"\n\nclass {service.name}:\n"
+            for method in service.method:
+                request, response = classes[method.input_type], classes[method.output_type]
+                services += f'    {method.name} = RpcMethod("{service.name}.{method.name}", {request}, {response})\n'
+                imported |= {modules[file.name], request.partition(".")[0], response.partition(".")[0]}
+    return (
+        '"""The methods of all services, generated from proto/. Do not edit."""\n\n'
+        "from quiesce.rpc.method import RpcMethod\n"
+        + "".join(f"from quiesce.v1 import {module}\n" for module in sorted(imported))
+        + services
+    )
+
+
 def generate(destination: Path) -> None:
+    descriptors_path = destination / "descriptors.binpb"
     subprocess.run(
         [
             sys.executable, "-m", "grpc_tools.protoc", f"-I{ROOT / 'proto'}",
             f"--python_out={destination}", f"--grpc_python_out={destination}",
             f"--mypy_out=quiet:{destination}", f"--mypy_grpc_out=quiet:{destination}",
-            *map(str, PROTOS),
+            f"--descriptor_set_out={descriptors_path}", *map(str, PROTOS),
         ],
         check=True,
         env={"PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin"},
     )  # fmt: skip
+    descriptors = FileDescriptorSet.FromString(descriptors_path.read_bytes())
+    descriptors_path.unlink()
+    (destination / "quiesce" / "v1" / "services_pb2_methods.py").write_text(format_methods(descriptors))
     (destination / "quiesce" / "v1" / "__init__.py").write_text(
         '"""Messages and services of the package quiesce.v1, generated from proto/."""\n'
     )

@@ -26,7 +26,8 @@ from coordinator.upkeep.queue import UpkeepContext, WorkPostponed, WorkQueue
 from coordinator.upkeep.repository_monitor import RepositoryMonitor
 from coordinator.upkeep.results import WorkKind
 from quiesce.addresses import to_client_address
-from quiesce.client import AsyncAdmin, AsyncClient
+from quiesce.client import AsyncClient
+from quiesce.client.admin import AsyncAdmin
 from quiesce.errors import DamagedObject, InvalidRequest, LastSnapshot, QuiesceError, UnknownPolicy, UnknownSnapshot
 from quiesce.limits import RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition

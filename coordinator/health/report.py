@@ -15,13 +15,13 @@ from quiesce.client.connections import ConnectionPool, split_addresses
 from quiesce.errors import InvalidRequest, QuiesceError, Unavailable, WrongCluster
 from quiesce.limits import STATUS_CONDITIONS
 from quiesce.rpc.credentials import Credentials
+from quiesce.v1 import services_pb2_methods as rpc
 from quiesce.v1.health_pb2 import GetHealthRequest, HealthReport
-from quiesce.v1.health_pb2_grpc import ConditionsStub
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
 
 if TYPE_CHECKING:
-    from quiesce.v1.health_pb2_grpc import ConditionsAsyncStub
+    pass
 
 # A coordinator answers after 7 s at most.
 _REPORT_TIMEOUT_S = 8.0
@@ -89,16 +89,14 @@ async def _ask_coordinators(
         return InvalidRequest(detail="the address of a coordinator is missing")
 
     async def ask_coordinator(address: str) -> HealthReport | QuiesceError:
-        call = connections.call_unary(
-            address, lambda stub: stub.GetHealth, request, "asking for the conditions", 2 * _REPORT_TIMEOUT_S
-        )
+        call = connections.call(address, rpc.Conditions.GetHealth.with_request(request), 2 * _REPORT_TIMEOUT_S)
         answer = await await_result_or_error(call, address, _REPORT_TIMEOUT_S)
         if isinstance(answer, Unavailable):
             answer.fields["detail"] = f"{address}: {answer.fields.get('detail')}"
         return answer
 
     answers: list[HealthReport | QuiesceError] = []
-    connections: ConnectionPool[ConditionsAsyncStub] = ConnectionPool(ConditionsStub, credentials)
+    connections = ConnectionPool(credentials)
     tasks = [asyncio.create_task(ask_coordinator(address)) for address in split_addresses(addresses)]
     try:
         for next_answer in asyncio.as_completed(tasks):

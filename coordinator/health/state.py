@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 from coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from coordinator.upkeep.archive_state import ArchiveState
 from coordinator.upkeep.results import UpkeepResults
-from quiesce.client import AsyncAdmin
+from quiesce.client.admin import AsyncAdmin
 from quiesce.errors import NoAnswer, NotAuthenticated, QuiesceError, Unavailable, WrongCluster
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms

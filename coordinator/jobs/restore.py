@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 
-from quiesce.client import AsyncAdmin
+from quiesce.client.admin import AsyncAdmin
 from quiesce.errors import InvalidRequest, NotAwaitingRestore, QuiesceError, StagingSharesAuthority, Unavailable
 from quiesce.v1.node_pb2 import (
     SERVING_STATE_AWAITING_RESTORE,

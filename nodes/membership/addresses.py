@@ -17,15 +17,12 @@ import structlog
 
 from nodes.data_directory import NodeIdentity, write_identity
 from nodes.raft import Consensus
-from nodes.serving.calls import CLUSTER_ID_KEY
 from nodes.serving.proposals import Proposer
 from nodes.state import ReplicatedState
 from quiesce.addresses import format_members
-from quiesce.client.connections import call_unary as call_node
+from quiesce.client.connections import ConnectionPool
 from quiesce.errors import DeadlineExceeded, InvalidConfiguration, NodeRemoved, OutcomeUnknown, QuiesceError
-from quiesce.rpc import open_channel
-from quiesce.v1.node_pb2 import ChangeNodeAddressRequest
-from quiesce.v1.node_pb2_grpc import NodeStub
+from quiesce.v1 import services_pb2_methods as rpc
 from quiesce.v1.peer_pb2 import Membership
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 
@@ -146,18 +143,10 @@ class AddressReconciler:
 
     async def _request_address_changes(self, leader_address: str) -> None:
         """Ask the leader to change addresses: only the configuration of this node may have the new ones."""
-        credentials = get_daemon_credentials()
-        async with open_channel(leader_address, credentials) as channel:
+        async with ConnectionPool(get_daemon_credentials(), cluster_id=self._identity.cluster_id) as connections:
             for node, address in self.new_addresses.items():
-                await call_node(
-                    NodeStub(channel).ChangeNodeAddress,
-                    ChangeNodeAddressRequest(node_id=node, address=address),
-                    address=leader_address,
-                    operation="changing an address",
-                    timeout_s=_PROPOSAL_TIMEOUT_S,
-                    credentials=credentials,
-                    metadata=((CLUSTER_ID_KEY, self._identity.cluster_id),),
-                )
+                call = rpc.Node.ChangeNodeAddress(node_id=node, address=address)
+                await connections.call(leader_address, call, _PROPOSAL_TIMEOUT_S)
 
     def _persist_configured_members(self, members: Addresses) -> None:
         if self._configured and members != self._identity.configured:

@@ -18,8 +18,7 @@ from nodes.raft import initialise_log
 from nodes.state import ReplicatedState, membership
 from quiesce.addresses import format_members, parse_node_address, to_client_address
 from quiesce.client import AsyncClient
-from quiesce.client.connections import Connection, ConnectionPool
-from quiesce.client.connections import call_unary as call_node
+from quiesce.client.connections import ConnectionPool
 from quiesce.errors import (
     InvalidConfiguration,
     NodeIdTaken,
@@ -29,6 +28,7 @@ from quiesce.errors import (
     WrongCluster,
 )
 from quiesce.v1 import node_pb2
+from quiesce.v1 import services_pb2_methods as rpc
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.snapshot.lineage import Lineage
 
@@ -131,13 +131,12 @@ async def join_cluster(config: NodeConfig, data: DataDirectory, stop: asyncio.Ev
 
 
 async def _wait_until_added(config: NodeConfig, monotonic: Callable[[], float]) -> NodeIdentity:
-    connections = ConnectionPool(Connection, get_daemon_credentials())
     started_at = warned_at = monotonic()
     own_address = to_client_address(config.advertise)
     addresses = [address for address in config.join if address != own_address]
     had_leader = False
     _log.info("joining", asking=", ".join(addresses), node=f"{config.node_id}={config.advertise}")
-    try:
+    async with ConnectionPool(get_daemon_credentials()) as connections:
         while True:
             responses, errors = await _fetch_member_lists(connections, addresses)
             cluster_ids = {response.cluster_id for response in responses}
@@ -161,23 +160,14 @@ async def _wait_until_added(config: NodeConfig, monotonic: Callable[[], float]) 
                 warned_at = now
                 _log.warning("still waiting to join", **_describe_wait_reason(config, responses, errors))
             await asyncio.sleep(_RETRY_INTERVAL_S)
-    finally:
-        await connections.close()
 
 
 async def _fetch_member_lists(
-    connections: ConnectionPool[Connection], addresses: Iterable[str]
+    connections: ConnectionPool, addresses: Iterable[str]
 ) -> tuple[list[node_pb2.MemberList], list[QuiesceError]]:
     async def fetch_member_list(address: str) -> node_pb2.MemberList | QuiesceError:
         try:
-            return await call_node(
-                connections.get_connection(address).node.ListMembers,
-                node_pb2.ListMembersRequest(),
-                address=address,
-                operation="asking for the members",
-                credentials=connections.credentials,
-                timeout_s=_REQUEST_TIMEOUT_S,
-            )
+            return await connections.call(address, rpc.Node.ListMembers(), _REQUEST_TIMEOUT_S)
         except QuiesceError as error:
             return error
 

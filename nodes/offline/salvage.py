@@ -26,12 +26,10 @@ from nodes.store.engine import FAMILIES
 from nodes.store.keys import get_prefix_end
 from nodes.store.store import Store, find_current_directory
 from quiesce.addresses import to_client_address
-from quiesce.client.calls import CLUSTER_ID_KEY
-from quiesce.client.connections import call_unary
+from quiesce.client.connections import ConnectionPool
 from quiesce.errors import ClusterAlive, DamagedLog, QuiesceError, build_disk_error
-from quiesce.rpc import open_channel
-from quiesce.v1.node_pb2 import GetStatusRequest, NodeStatus
-from quiesce.v1.node_pb2_grpc import NodeStub
+from quiesce.v1 import services_pb2_methods as rpc
+from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.peer_pb2 import LogEntry, Membership
 from quiesce_core.base import durable_files
 from quiesce_core.server.daemon_certificate import find_command_credentials
@@ -276,18 +274,10 @@ async def _fetch_all_statuses(cluster_id: str, members: Mapping[int, str]) -> di
 
 
 async def _fetch_status(cluster_id: str, address: str) -> NodeStatus | QuiesceError:
-    credentials = find_command_credentials(address)
-    # PlainTextRefused must end the salvage, because it does not say that the node is down.
-    async with open_channel(address, credentials) as channel:
+    async with ConnectionPool(find_command_credentials(address), cluster_id=cluster_id) as connections:
+        # Outside of `try`: PlainTextRefused must end the salvage, because it does not say that the node is down.
+        connections.get_connection(address)
         try:
-            return await call_unary(
-                NodeStub(channel).GetStatus,
-                GetStatusRequest(),
-                address=address,
-                operation="asking whether it runs",
-                timeout_s=_STATUS_TIMEOUT_S,
-                credentials=credentials,
-                metadata=((CLUSTER_ID_KEY, cluster_id),),
-            )
+            return await connections.call(address, rpc.Node.GetStatus(), _STATUS_TIMEOUT_S)
         except QuiesceError as error:
             return error

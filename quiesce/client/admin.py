@@ -7,31 +7,31 @@ import builtins
 import contextlib
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from quiesce.addresses import to_client_address
 from quiesce.audit import check_chain, check_copies
-from quiesce.client.calls import CallDispatcher, Idempotency
-from quiesce.client.connections import Connection, Request, Response, call_unary, read_stream
+from quiesce.client.calls import CallDispatcher, fetch_pages
 from quiesce.client.watch import build_watch_request, stream_changes
 from quiesce.errors import AuditLogChanged, NotLeader, QuiesceError, UnknownNode
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import arguments
 from quiesce.records.changes import WatchToken
 from quiesce.rpc.credentials import require_tls
-from quiesce.v1 import access_pb2, latency_pb2, node_pb2
+from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
+from quiesce.v1 import node_pb2
+from quiesce.v1 import services_pb2_methods as rpc
 from quiesce.v1.access_pb2 import Role, Token, User
 from quiesce.v1.audit_pb2 import (
     AppendAuditEntriesRequest,
     AuditChain,
     AuditChainState,
     AuditEntry,
-    ListAuditEntriesRequest,
 )
-from quiesce.v1.change_pb2 import ChangeLogStatus, ReportArchivedRequest, SetChangeLogRequest, WatchResponse
+from quiesce.v1.change_pb2 import ChangeLogStatus, WatchResponse
 from quiesce.v1.database_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest
 from quiesce.v1.latency_pb2 import GetClientLatencyResponse
 from quiesce.v1.node_pb2 import (
@@ -49,7 +49,7 @@ from quiesce.v1.node_pb2 import (
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress, RecordVerificationRequest
 
 if TYPE_CHECKING:
-    from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
+    pass
 
 # A worker reports its progress about once a second. A worker that is silent for longer than this counts as dead.
 STREAM_IDLE_S = 60.0
@@ -63,9 +63,7 @@ class AsyncAdmin:
 
     async def members(self) -> MemberList:
         """Return the members, the leader's id (0: unknown) and the cluster's id."""
-        member_list = await self._calls.call_any_node(
-            lambda node: node.node.ListMembers, node_pb2.ListMembersRequest(), "asking for the members"
-        )
+        member_list = await self._calls.call_any_node(rpc.Node.ListMembers())
         self._calls.discovery.update_members(member_list)
         return member_list
 
@@ -79,8 +77,7 @@ class AsyncAdmin:
             NodeIdTaken, InvalidRequest, MembershipChangeRefused: the node cannot be added.
             OutcomeUnknown: the answer was lost. The call can be repeated safely.
         """
-        request = arguments.build_message(node_pb2.AddNodeRequest, node_id=node_id, address=address)
-        return await self._change_membership("adding the node", lambda node: node.node.AddNode, request)
+        return await self._change_membership(rpc.Node.AddNode(node_id=node_id, address=address))
 
     async def promote_node(self, node_id: int) -> MemberList:
         """Give a node a vote after it has caught up. Nothing changes if the node votes already.
@@ -90,8 +87,7 @@ class AsyncAdmin:
             MembershipChangeRefused: the node has not caught up, or the cluster has the maximum number of votes.
             OutcomeUnknown: the answer was lost. The call can be repeated safely.
         """
-        request = arguments.build_message(node_pb2.PromoteNodeRequest, node_id=node_id)
-        return await self._change_membership("promoting the node", lambda node: node.node.PromoteNode, request)
+        return await self._change_membership(rpc.Node.PromoteNode(node_id=node_id))
 
     async def remove_node(self, node_id: int, *, force: bool = False) -> MemberList:
         """Remove a node permanently. Nothing changes if it is removed already. A leader first hands leadership over.
@@ -102,8 +98,7 @@ class AsyncAdmin:
                 cluster could not lose another node without it; `force` removes it anyway.
             OutcomeUnknown: the answer was lost. The call can be repeated safely.
         """
-        request = arguments.build_message(node_pb2.RemoveNodeRequest, node_id=node_id, force=force)
-        return await self._change_membership("removing the node", lambda node: node.node.RemoveNode, request)
+        return await self._change_membership(rpc.Node.RemoveNode(node_id=node_id, force=force))
 
     async def change_node_address(self, node_id: int, address: str) -> MemberList:
         """Change the address of a node.
@@ -112,8 +107,7 @@ class AsyncAdmin:
             UnknownNode, InvalidRequest, MembershipChangeRefused: the address cannot be changed.
             OutcomeUnknown: the answer was lost. The call can be repeated safely.
         """
-        request = arguments.build_message(node_pb2.ChangeNodeAddressRequest, node_id=node_id, address=address)
-        return await self._change_membership("changing the address", lambda node: node.node.ChangeNodeAddress, request)
+        return await self._change_membership(rpc.Node.ChangeNodeAddress(node_id=node_id, address=address))
 
     async def hold_level(self, held: bool) -> ClusterLevel:
         """Hold the level of the cluster, or let it rise again. Return the level.
@@ -121,18 +115,10 @@ class AsyncAdmin:
         Raises:
             OutcomeUnknown: the answer was lost. The call can be repeated safely.
         """
-        request = arguments.build_message(node_pb2.HoldLevelRequest, held=held)
-        return await self._calls.call_leader(
-            lambda node: node.node.HoldLevel, request, "holding the level", Idempotency.IDEMPOTENT
-        )
+        return await self._calls.call_leader(rpc.Node.HoldLevel(held=held))
 
-    async def _change_membership(
-        self,
-        operation: str,
-        select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, MemberList]],
-        request: Request,
-    ) -> MemberList:
-        member_list = await self._calls.call_leader(select_method, request, operation, Idempotency.IDEMPOTENT)
+    async def _change_membership(self, call: RpcCall[MemberList]) -> MemberList:
+        member_list = await self._calls.call_leader(call)
         self._calls.discovery.update_members(member_list)
         return member_list
 
@@ -142,16 +128,12 @@ class AsyncAdmin:
         Raises:
             UnknownNode: the cluster has no node with this id.
         """
-        address = to_client_address(node) if isinstance(node, str) else await self._resolve_node_address(node)
-        return await call_unary(
-            self._calls.connections.get_connection(address).node.GetStatus,
-            node_pb2.GetStatusRequest(),
-            address=address,
-            operation="asking for the status",
-            timeout_s=timeout_s or self._calls.timeout_s,
-            metadata=() if isinstance(node, str) else self._calls.connections.metadata,
-            credentials=self._calls.connections.credentials,
-        )
+        timeout_s = timeout_s or self._calls.timeout_s
+        if isinstance(node, str):
+            return await self._calls.connections.call(
+                to_client_address(node), rpc.Node.GetStatus(), timeout_s, any_cluster=True
+            )
+        return await self._call_node(node, rpc.Node.GetStatus(), timeout_s)
 
     async def statuses(self, *, timeout_s: float = 2.0) -> list[tuple[Member, NodeStatus | QuiesceError]]:
         """Return each member with its state or its error, by node id. Each node has `timeout_s` seconds to answer."""
@@ -177,18 +159,10 @@ class AsyncAdmin:
             LeaseInUse, ClusterDegraded, UnknownNode: the lease was refused.
             OutcomeUnknown: the answer was lost. A lease that was granted expires by itself.
         """
-        request = arguments.build_message(
-            node_pb2.AcquireLeaseRequest,
-            node_id=node_id,
-            owner=owner,
-            reason=reason,
-            ttl_ms=ttl_ms,
-            keep_serving=keep_serving,
-            soft=soft,
+        call = rpc.Node.AcquireLease(
+            node_id=node_id, owner=owner, reason=reason, ttl_ms=ttl_ms, keep_serving=keep_serving, soft=soft
         )
-        return await self._calls.call_leader(
-            lambda node: node.node.AcquireLease, request, "acquiring the lease", Idempotency.NOT_IDEMPOTENT
-        )
+        return await self._calls.call_leader(call)
 
     async def renew_lease(self, epoch: int, ttl_ms: int, *, keep_serving: bool = False) -> ReplicaLease:
         """Extend a lease to `ttl_ms` milliseconds from now. With `keep_serving` the node returns to service now.
@@ -196,19 +170,11 @@ class AsyncAdmin:
         Raises:
             LeaseLost: the lease has ended.
         """
-        request = arguments.build_message(
-            node_pb2.RenewLeaseRequest, epoch=epoch, ttl_ms=ttl_ms, keep_serving=keep_serving
-        )
-        return await self._calls.call_leader(
-            lambda node: node.node.RenewLease, request, "renewing the lease", Idempotency.IDEMPOTENT
-        )
+        return await self._calls.call_leader(rpc.Node.RenewLease(epoch=epoch, ttl_ms=ttl_ms, keep_serving=keep_serving))
 
     async def release_lease(self, epoch: int) -> None:
         """Release a lease. This is no error if the lease has ended."""
-        request = arguments.build_message(node_pb2.ReleaseLeaseRequest, epoch=epoch)
-        await self._calls.call_leader(
-            lambda node: node.node.ReleaseLease, request, "releasing the lease", Idempotency.IDEMPOTENT
-        )
+        await self._calls.call_leader(rpc.Node.ReleaseLease(epoch=epoch))
 
     async def checkpoint(self, epoch: int, *, verify: bool = False) -> CheckpointPosition:
         """Choose a log position. The node with the lease creates a checkpoint of its store at exactly this position.
@@ -221,10 +187,7 @@ class AsyncAdmin:
             LeaseLost: the lease of this epoch has ended.
             OutcomeUnknown: the answer was lost, so the log position is unknown.
         """
-        request = arguments.build_message(node_pb2.CheckpointRequest, epoch=epoch, verify=verify)
-        return await self._calls.call_leader(
-            lambda node: node.node.Checkpoint, request, "the checkpoint", Idempotency.NOT_IDEMPOTENT
-        )
+        return await self._calls.call_leader(rpc.Node.Checkpoint(epoch=epoch, verify=verify))
 
     async def check_repository(
         self,
@@ -239,9 +202,8 @@ class AsyncAdmin:
         Raises:
             NodeCannotWrite: it cannot. The error says why.
         """
-        request = arguments.build_message(node_pb2.CheckRepositoryRequest, repository=repository, protection=protection)
         await self._call_node(
-            node_id, lambda node: node.node.CheckRepository, request, "checking the repository", timeout_s
+            node_id, rpc.Node.CheckRepository(repository=repository, protection=protection), timeout_s
         )
 
     def take_snapshot(
@@ -254,7 +216,7 @@ class AsyncAdmin:
             request: what to write, and the target repository.
             idle_s: the maximum number of seconds between two answers.
         """
-        return self._stream_from_node(node_id, lambda node: node.node.TakeSnapshot, request, "the snapshot", idle_s)
+        return self._stream_from_node(node_id, rpc.Node.TakeSnapshot.with_request(request), idle_s)
 
     def compute_content_id(
         self, node_id: int, request: ComputeContentIdRequest, *, idle_s: float = STREAM_IDLE_S
@@ -268,9 +230,7 @@ class AsyncAdmin:
             request: the epoch of the checkpoint, and whether its digests suffice.
             idle_s: the maximum number of seconds between two answers.
         """
-        return self._stream_from_node(
-            node_id, lambda node: node.node.ComputeContentId, request, "computing the content id", idle_s
-        )
+        return self._stream_from_node(node_id, rpc.Node.ComputeContentId.with_request(request), idle_s)
 
     async def record_verification(self, request: RecordVerificationRequest) -> None:
         """Record which replicas differ from the majority. They stop serving reads.
@@ -278,17 +238,11 @@ class AsyncAdmin:
         Raises:
             ClusterDegraded: no voter would be left to serve reads.
         """
-        operation = "recording the verification"
-        await self._calls.call_leader(
-            lambda node: node.node.RecordVerification, request, operation, Idempotency.IDEMPOTENT
-        )
+        await self._calls.call_leader(rpc.Node.RecordVerification.with_request(request))
 
     async def set_change_log(self, *, enabled: bool) -> ChangeLogStatus:
         """For coordinators: turn the change log on or off. Turning it off deletes it. The call is idempotent."""
-        request = SetChangeLogRequest(enabled=enabled)
-        return await self._calls.call_leader(
-            lambda node: node.changes.SetChangeLog, request, "setting the change log", Idempotency.IDEMPOTENT
-        )
+        return await self._calls.call_leader(rpc.Changes.SetChangeLog(enabled=enabled))
 
     async def report_archived(self, archived: WatchToken) -> ChangeLogStatus:
         """For coordinators: report up to which position all archives have the changes.
@@ -296,10 +250,7 @@ class AsyncAdmin:
         Raises:
             ChangeLogOff: the change log is off.
         """
-        request = ReportArchivedRequest(archived=archived.to_message())
-        return await self._calls.call_leader(
-            lambda node: node.changes.ReportArchived, request, "reporting the archive", Idempotency.IDEMPOTENT
-        )
+        return await self._calls.call_leader(rpc.Changes.ReportArchived(archived=archived.to_message()))
 
     def watch_all(
         self, after: WatchToken | None = None, *, with_secrets: bool = False
@@ -315,9 +266,7 @@ class AsyncAdmin:
 
     async def set_key_owners(self, request: SetKeyOwnersRequest) -> None:
         """Set the owners of DICTIONARY keys in a database that is being recovered. Only daemons may do this."""
-        await self._calls.call_leader(
-            lambda node: node.databases.SetKeyOwners, request, "setting the owners of keys", Idempotency.IDEMPOTENT
-        )
+        await self._calls.call_leader(rpc.Databases.SetKeyOwners.with_request(request))
 
     async def publish_recovered(self, request: PublishRecoveredRequest) -> None:
         """Check a recovered database, and give it its name. Only daemons may do this.
@@ -326,19 +275,15 @@ class AsyncAdmin:
             DatabaseExists, RecoveredDatabaseDiffers, ...: the database is still hidden.
             OutcomeUnknown: the answer was lost. The database may be published some seconds later.
         """
-        await self._calls.call_leader(
-            lambda node: node.databases.PublishRecovered, request, "publishing the database", Idempotency.IDEMPOTENT
-        )
+        await self._calls.call_leader(rpc.Databases.PublishRecovered.with_request(request))
 
     async def delete_checkpoint(self, node_id: int, epoch: int) -> None:
         """Remove a checkpoint from a node."""
-        request = arguments.build_message(node_pb2.DeleteCheckpointRequest, epoch=epoch)
-        await self._call_node(node_id, lambda node: node.node.DeleteCheckpoint, request, "deleting the checkpoint")
+        await self._call_node(node_id, rpc.Node.DeleteCheckpoint(epoch=epoch))
 
     async def release_space(self, node_id: int) -> node_pb2.ReleaseSpaceResponse:
         """End the views and remove the checkpoints that hold disk space on a node. Return their numbers."""
-        request = node_pb2.ReleaseSpaceRequest()
-        return await self._call_node(node_id, lambda node: node.node.ReleaseSpace, request, "releasing space")
+        return await self._call_node(node_id, rpc.Node.ReleaseSpace())
 
     async def get_client_latency(
         self, node_id: int, *, since: int = 0, timeout_s: float = 2.0
@@ -347,69 +292,32 @@ class AsyncAdmin:
 
         `since` is `second` of an earlier answer. Only the seconds after it are included.
         """
-        request = arguments.build_message(latency_pb2.GetClientLatencyRequest, since=since)
-        return await self._call_node(
-            node_id, lambda node: node.node.GetClientLatency, request, "asking for the latency", timeout_s
-        )
+        return await self._call_node(node_id, rpc.Node.GetClientLatency(since=since), timeout_s)
 
     async def transfer_leadership(self, to_node_id: int = 0) -> int:
         """Make another node the leader, and return its id. With 0 it is the most up-to-date follower."""
-        request = arguments.build_message(node_pb2.TransferLeadershipRequest, to_node_id=to_node_id)
+        call = rpc.Node.TransferLeadership(to_node_id=to_node_id)
         # With a named node, a second attempt finds the transfer done. Without one, it would move leadership again.
-        idempotency = Idempotency.IDEMPOTENT if to_node_id else Idempotency.NOT_IDEMPOTENT
-        response = await self._calls.call_leader(
-            lambda node: node.node.TransferLeadership, request, "the transfer of leadership", idempotency
-        )
-        return response.leader_id
+        if to_node_id:
+            call.idempotency = Idempotency.IDEMPOTENT
+        return (await self._calls.call_leader(call)).leader_id
 
     def restore_node(
         self, address: str, request: RestoreNodeRequest, *, idle_s: float = STREAM_IDLE_S
     ) -> AsyncIterator[RestoreProgress]:
         """Restore a snapshot into a node that was started for a restore. The node then joins the new cluster."""
-        address = to_client_address(address)
-        connections = self._calls.connections
-        return read_stream(
-            connections.get_connection(address).node.Restore,
-            request,
-            address=address,
-            operation="the restore",
-            first_timeout_s=idle_s,
-            idle_timeout_s=idle_s,
-            credentials=connections.credentials,
-        )
+        call = rpc.Node.Restore.with_request(request)
+        return self._calls.connections.stream(to_client_address(address), call, idle_s)
 
-    async def _call_node(
-        self,
-        node_id: int,
-        select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, Response]],
-        request: Request,
-        operation: str,
-        timeout_s: float | None = None,
-    ) -> Response:
-        """Call one node, given its id."""
+    async def _call_node(self, node_id: int, call: RpcCall[ResponseT], timeout_s: float | None = None) -> ResponseT:
         address = await self._resolve_node_address(node_id)
-        return await self._calls.connections.call_unary(
-            address, select_method, request, operation, timeout_s or self._calls.timeout_s
-        )
+        return await self._calls.connections.call(address, call, timeout_s or self._calls.timeout_s)
 
     async def _stream_from_node(
-        self,
-        node_id: int,
-        select_method: Callable[[Connection], UnaryStreamMultiCallable[Request, Response]],
-        request: Request,
-        operation: str,
-        idle_s: float,
-    ) -> AsyncGenerator[Response, None]:
-        """Read a stream from one node, given its id."""
-        responses = self._calls.connections.read_stream(
-            await self._resolve_node_address(node_id),
-            select_method,
-            request,
-            operation,
-            first_timeout_s=idle_s,
-            idle_timeout_s=idle_s,
-        )
-        async with contextlib.aclosing(responses):
+        self, node_id: int, call: RpcCall[ResponseT], idle_s: float
+    ) -> AsyncIterator[ResponseT]:
+        address = await self._resolve_node_address(node_id)
+        async with contextlib.aclosing(self._calls.connections.stream(address, call, idle_s)) as responses:
             async for response in responses:
                 yield response
 
@@ -440,18 +348,16 @@ class AsyncUsers:
             TooManyLogIns: there were too many attempts.
         """
         require_tls(self._calls.connections.credentials, "password")
-        request = arguments.build_message(access_pb2.LogInRequest, name=name, password=password)
+        call = rpc.Users.LogIn(name=name, password=password)
         # Only users may ask for the members. So ask the nodes that the caller has named, which name the leader.
         addresses = deque(self._calls.router.seeds)
-        attempts = self._calls.new_retry_state("the log-in", Idempotency.IDEMPOTENT)
+        attempts = self._calls.new_retry_state(call.method.operation, call.idempotency)
         while True:
             # A busy node takes seconds to check a password, and counts an abandoned attempt as a failed one.
             now_s = time.monotonic()
             address, timeout_s = addresses[0], max(attempts.start_attempt(now_s), attempts.check_remaining_s(now_s) / 2)
             try:
-                return await self._calls.connections.call_unary(
-                    address, lambda node: node.users.LogIn, request, "the log-in", timeout_s
-                )
+                return await self._calls.connections.call(address, call, timeout_s)
             except QuiesceError as error:
                 if not attempts.record_failure(self._calls.router, address, error, time.monotonic()):
                     raise
@@ -472,8 +378,7 @@ class AsyncUsers:
         """
         if token:
             require_tls(self._calls.connections.credentials, "token")
-        request = arguments.build_message(access_pb2.WhoAmIRequest, token=token, confirmed=confirmed)
-        return await self._calls.call_any_node(lambda node: node.users.WhoAmI, request, "asking for the user")
+        return await self._calls.call_any_node(rpc.Users.WhoAmI(token=token, confirmed=confirmed))
 
     async def create(
         self,
@@ -496,12 +401,8 @@ class AsyncUsers:
         """
         if password:
             require_tls(self._calls.connections.credentials, "password")
-        request = arguments.build_message(
-            access_pb2.CreateUserRequest, name=name, password=password, roles=roles, databases=databases
-        )
-        return await self._calls.call_leader(
-            lambda node: node.users.Create, request, "creating the user", Idempotency.NOT_IDEMPOTENT
-        )
+        call = rpc.Users.Create(name=name, password=password, roles=roles, databases=databases)
+        return await self._calls.call_leader(call)
 
     async def update(
         self,
@@ -518,15 +419,8 @@ class AsyncUsers:
         """
         values: dict[str, Any] = {"roles": roles, "databases": databases, "locked": locked}
         changed = {field: value for field, value in values.items() if value is not None}
-        request = arguments.build_message(
-            access_pb2.UpdateUserRequest,
-            name=name,
-            user=arguments.build_message(User, **changed),
-            fields=FieldMask(paths=sorted(changed)),
-        )
-        return await self._calls.call_leader(
-            lambda node: node.users.Update, request, "changing the user", Idempotency.IDEMPOTENT
-        )
+        user, fields = arguments.build_message(User, **changed), FieldMask(paths=sorted(changed))
+        return await self._calls.call_leader(rpc.Users.Update(name=name, user=user, fields=fields))
 
     async def set_password(self, name: str, password: str, *, old_password: str = "") -> User:
         """Change a password, and end all tokens of the user.
@@ -536,40 +430,21 @@ class AsyncUsers:
             LogInFailed: it is the caller's own password, and `old_password` is wrong.
         """
         require_tls(self._calls.connections.credentials, "password")
-        request = arguments.build_message(
-            access_pb2.SetPasswordRequest, name=name, password=password, old_password=old_password
-        )
-        return await self._calls.call_leader(
-            lambda node: node.users.SetPassword, request, "changing the password", Idempotency.NOT_IDEMPOTENT
-        )
+        call = rpc.Users.SetPassword(name=name, password=password, old_password=old_password)
+        return await self._calls.call_leader(call)
 
     async def delete(self, name: str) -> None:
         """Delete a user and its tokens. Raises UnknownUser."""
-        request = arguments.build_message(access_pb2.DeleteUserRequest, name=name)
-        await self._calls.call_leader(
-            lambda node: node.users.Delete, request, "deleting the user", Idempotency.NOT_IDEMPOTENT
-        )
+        await self._calls.call_leader(rpc.Users.Delete(name=name))
 
     async def list(self) -> builtins.list[User]:
         """Return all users with their tokens, by name."""
-        request, users = access_pb2.ListUsersRequest(max_response_bytes=MESSAGE_BYTES), builtins.list[User]()
-        while True:
-            response = await self._calls.call_leader(
-                lambda node: node.users.List, request, "listing the users", Idempotency.READ_ONLY
-            )
-            users += response.users
-            if not response.next_page_token:
-                return users
-            request.page_token = response.next_page_token
+        pages = await fetch_pages(self._calls.call_leader, rpc.Users.List(max_response_bytes=MESSAGE_BYTES))
+        return [user for page in pages for user in page.users]
 
     async def create_token(self, user: str, *, description: str = "", ttl_ms: int = 0) -> Token:
         """Create a token for a program. It expires after `ttl_ms` milliseconds; 0: never. Raises UnknownUser."""
-        request = arguments.build_message(
-            access_pb2.CreateTokenRequest, user=user, description=description, ttl_ms=ttl_ms
-        )
-        return await self._calls.call_leader(
-            lambda node: node.users.CreateToken, request, "creating the token", Idempotency.IDEMPOTENT
-        )
+        return await self._calls.call_leader(rpc.Users.CreateToken(user=user, description=description, ttl_ms=ttl_ms))
 
     async def revoke_tokens(self, user: str = "", token_id: str = "") -> None:
         """End tokens.
@@ -581,15 +456,11 @@ class AsyncUsers:
         Raises:
             UnknownUser, UnknownToken: there is no such user or token.
         """
-        request = arguments.build_message(access_pb2.RevokeTokensRequest, user=user, id=token_id)
-        await self._calls.call_leader(
-            lambda node: node.users.RevokeTokens, request, "revoking tokens", Idempotency.NOT_IDEMPOTENT
-        )
+        await self._calls.call_leader(rpc.Users.RevokeTokens(user=user, id=token_id))
 
 
 # The first value is AUDIT_CHAIN_UNSPECIFIED.
 _CHAINS = AuditChain.values()[1:]
-_READ_OPERATION = "reading the audit log"
 
 
 class AsyncAuditLog:
@@ -629,9 +500,7 @@ class AsyncAuditLog:
 
     async def append(self, request: AppendAuditEntriesRequest) -> None:
         """Add entries. Only daemons may do this."""
-        await self._calls.call_leader(
-            lambda node: node.audit.Append, request, "recording entries of the audit log", Idempotency.IDEMPOTENT
-        )
+        await self._calls.call_leader(rpc.Audit.Append.with_request(request))
 
     async def _read_verified_entries(self, address: str) -> list[AuditEntry]:
         """Return the entries of one node, after a check of their chains."""
@@ -646,20 +515,18 @@ class AsyncAuditLog:
         self, chain: AuditChain.ValueType, since_ms: int, address: str = ""
     ) -> tuple[list[AuditEntry], AuditChainState]:
         """Return the end of a chain, and where the chain begins and ends. Without an address, any node may answer."""
-        pages, request = list[list[AuditEntry]](), ListAuditEntriesRequest(chain=chain)
+        pages, call = list[list[AuditEntry]](), rpc.Audit.List(chain=chain)
         state = None
         while True:
             if address:
-                response = await self._calls.connections.call_unary(
-                    address, lambda node: node.audit.List, request, _READ_OPERATION, self._calls.timeout_s
-                )
+                response = await self._calls.connections.call(address, call, self._calls.timeout_s)
             else:
-                response = await self._calls.call_any_node(lambda node: node.audit.List, request, _READ_OPERATION)
+                response = await self._calls.call_any_node(call)
             # The newest entry belongs to the first page. The oldest ones may be deleted meanwhile.
             state = state or response.state
             state.deleted_through = response.state.deleted_through
             if response.entries:
                 pages.append(list(response.entries))
-                request.before = response.entries[0].number
+                call.request.before = response.entries[0].number
             if not response.entries or response.entries[0].recorded_ms < since_ms:
                 return [entry for page in reversed(pages) for entry in page], state

@@ -15,19 +15,20 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol
 from quiesce.client.admin import AsyncAdmin, AsyncAuditLog, AsyncUsers
 from quiesce.client.calls import ATTEMPT_TIMEOUT_S
 from quiesce.client.client import AsyncClient
-from quiesce.client.coordinator import (
+from quiesce.client.coordinator.client import AsyncCoordinator
+from quiesce.client.coordinator.recoveries import AsyncRecoveries
+from quiesce.client.coordinator.services import (
     AsyncBackups,
-    AsyncCoordinatorClient,
     AsyncDrills,
+    AsyncJobClient,
     AsyncOrientDbFiles,
     AsyncPolicies,
     AsyncRetention,
     AsyncSnapshots,
 )
+from quiesce.client.coordinator.snapshot_records import AsyncSnapshotRecords, ServedDatabase
 from quiesce.client.record_change import ChangeFunction, RecordChange
-from quiesce.client.recoveries import AsyncRecoveries
 from quiesce.client.results import AsyncScan, Scan
-from quiesce.client.snapshot_records import AsyncSnapshotRecords, ServedDatabase
 from quiesce.records import RID, Record
 from quiesce.rpc.credentials import Credentials, TokenSource
 
@@ -47,7 +48,7 @@ class _AsyncClosable(Protocol):
 
 AsyncClientT_co = TypeVar("AsyncClientT_co", covariant=True)
 ClosableT = TypeVar("ClosableT", bound=_AsyncClosable)
-CoordinatorClientT = TypeVar("CoordinatorClientT", bound=AsyncCoordinatorClient[Any])
+JobClientT = TypeVar("JobClientT", bound=AsyncJobClient)
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
 
@@ -391,10 +392,8 @@ class Client(BlockingClient[AsyncClient]):
     publish_database = make_blocking_method(AsyncClient.publish_database)
 
 
-class CoordinatorClient(BlockingClient[CoordinatorClientT]):
-    """The base of the blocking clients for a coordinator's services."""
-
-    _async_class: type[CoordinatorClientT]
+class Coordinator(BlockingClient[AsyncCoordinator]):
+    """The blocking form of AsyncCoordinator. Many threads may use one client."""
 
     def __init__(
         self,
@@ -406,33 +405,42 @@ class CoordinatorClient(BlockingClient[CoordinatorClientT]):
         timeout_s: float | None = None,
         idle_s: float | None = None,
     ) -> None:
-        """Create a client. AsyncCoordinatorClient describes the arguments."""
+        """Create a client. AsyncCoordinator describes the arguments."""
         super().__init__(
-            lambda: self._async_class(
+            lambda: AsyncCoordinator(
                 addresses, ca=ca, token=token, insecure=insecure, timeout_s=timeout_s, idle_s=idle_s
             )
         )
+        self.backups = Backups(self._thread, self._async_client.backups)
+        self.snapshots = Snapshots(self._thread, self._async_client.snapshots)
+        self.snapshot_records = SnapshotRecords(self._thread, self._async_client.snapshot_records)
+        self.policies = Policies(self._thread, self._async_client.policies)
+        self.retention = Retention(self._thread, self._async_client.retention)
+        self.drills = Drills(self._thread, self._async_client.drills)
+        self.recoveries = Recoveries(self._thread, self._async_client.recoveries)
+        self.orientdb_files = OrientDbFiles(self._thread, self._async_client.orientdb_files)
 
-    __init__.__doc__ = AsyncCoordinatorClient.__init__.__doc__
+    __init__.__doc__ = AsyncCoordinator.__init__.__doc__
 
 
-class Backups(CoordinatorClient[AsyncBackups]):
+class JobClient(Blocking[JobClientT]):
+    """The blocking form of AsyncJobClient."""
+
+    watch = make_blocking_iterator(AsyncJobClient.watch)
+    cancel = make_blocking_method(AsyncJobClient.cancel)
+    get = make_blocking_method(AsyncJobClient.get)
+    list = make_blocking_method(AsyncJobClient.list)
+
+
+class Backups(JobClient[AsyncBackups]):
     """The blocking form of AsyncBackups."""
-
-    _async_class = AsyncBackups
 
     create = make_blocking_iterator(AsyncBackups.create)
     preview = make_blocking_method(AsyncBackups.preview)
-    watch = make_blocking_iterator(AsyncBackups.watch)
-    cancel = make_blocking_method(AsyncBackups.cancel)
-    get = make_blocking_method(AsyncBackups.get)
-    list = make_blocking_method(AsyncBackups.list)
 
 
-class Snapshots(CoordinatorClient[AsyncSnapshots]):
+class Snapshots(Blocking[AsyncSnapshots]):
     """The blocking form of AsyncSnapshots."""
-
-    _async_class = AsyncSnapshots
 
     list = make_blocking_method(AsyncSnapshots.list)
     get = make_blocking_method(AsyncSnapshots.get)
@@ -449,10 +457,8 @@ class Snapshots(CoordinatorClient[AsyncSnapshots]):
     hand_over = make_blocking_method(AsyncSnapshots.hand_over)
 
 
-class SnapshotRecords(CoordinatorClient[AsyncSnapshotRecords]):
+class SnapshotRecords(Blocking[AsyncSnapshotRecords]):
     """The blocking form of AsyncSnapshotRecords."""
-
-    _async_class = AsyncSnapshotRecords
 
     list_repositories = make_blocking_method(AsyncSnapshotRecords.list_repositories)
     list = make_blocking_method(AsyncSnapshotRecords.list)
@@ -474,10 +480,8 @@ class SnapshotRecords(CoordinatorClient[AsyncSnapshotRecords]):
         return ServedDatabase(self._thread.run(opening), self._thread)
 
 
-class Policies(CoordinatorClient[AsyncPolicies]):
+class Policies(Blocking[AsyncPolicies]):
     """The blocking form of AsyncPolicies."""
-
-    _async_class = AsyncPolicies
 
     create = make_blocking_method(AsyncPolicies.create)
     update = make_blocking_method(AsyncPolicies.update)
@@ -490,46 +494,30 @@ class Policies(CoordinatorClient[AsyncPolicies]):
     list_next_runs = make_blocking_method(AsyncPolicies.list_next_runs)
 
 
-class Drills(CoordinatorClient[AsyncDrills]):
+class Drills(JobClient[AsyncDrills]):
     """The blocking form of AsyncDrills."""
 
-    _async_class = AsyncDrills
-
     run = make_blocking_iterator(AsyncDrills.run)
-    watch = make_blocking_iterator(AsyncDrills.watch)
-    cancel = make_blocking_method(AsyncDrills.cancel)
-    get = make_blocking_method(AsyncDrills.get)
-    list = make_blocking_method(AsyncDrills.list)
 
 
-class Recoveries(CoordinatorClient[AsyncRecoveries]):
+class Recoveries(JobClient[AsyncRecoveries]):
     """The blocking form of AsyncRecoveries."""
-
-    _async_class = AsyncRecoveries
 
     run = make_blocking_iterator(AsyncRecoveries.run)
     undo = make_blocking_iterator(AsyncRecoveries.undo)
     upload = make_blocking_iterator(AsyncRecoveries.upload)
-    watch = make_blocking_iterator(AsyncRecoveries.watch)
-    cancel = make_blocking_method(AsyncRecoveries.cancel)
-    get = make_blocking_method(AsyncRecoveries.get)
-    list = make_blocking_method(AsyncRecoveries.list)
 
 
-class Retention(CoordinatorClient[AsyncRetention]):
+class Retention(Blocking[AsyncRetention]):
     """The blocking form of AsyncRetention."""
-
-    _async_class = AsyncRetention
 
     plan = make_blocking_method(AsyncRetention.plan)
     apply = make_blocking_method(AsyncRetention.apply)
     collect = make_blocking_method(AsyncRetention.collect)
 
 
-class OrientDbFiles(CoordinatorClient[AsyncOrientDbFiles]):
+class OrientDbFiles(Blocking[AsyncOrientDbFiles]):
     """The blocking form of AsyncOrientDbFiles."""
-
-    _async_class = AsyncOrientDbFiles
 
     import_file = make_blocking_iterator(AsyncOrientDbFiles.import_file)
     export = make_blocking_iterator(AsyncOrientDbFiles.export)

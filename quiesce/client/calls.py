@@ -2,7 +2,7 @@
 
 `RetryState` decides how long an attempt may take, whether to retry, and which error to raise at the end. `Discovery`
 finds the members, follows which of them is drained, and probes nodes that do not serve until they serve again.
-`quiesce.client.router` chooses the node.
+`quiesce.client.routing` chooses the node.
 """
 
 from __future__ import annotations
@@ -10,14 +10,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from enum import Enum
 from random import Random
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from quiesce.client.batching import Batcher
-from quiesce.client.connections import Connection, ConnectionPool, Request, Response
+from quiesce.client.connections import Connection, ConnectionPool, Request, Response, build_selector
 from quiesce.client.routing import (
     DrainReported,
     MembersReported,
@@ -47,7 +45,9 @@ from quiesce.errors import (
 from quiesce.limits import CLIENT_REQUESTS
 from quiesce.records import arguments
 from quiesce.rpc.credentials import Credentials
+from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
 from quiesce.v1 import node_pb2
+from quiesce.v1 import services_pb2_methods as rpc
 
 if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
@@ -65,10 +65,7 @@ class CallDispatcher:
         self.timeout_s = arguments.check_seconds("timeout_s", timeout_s)
         self._attempt_timeout_s = arguments.check_seconds("attempt_timeout_s", attempt_timeout_s)
         self._random = Random()  # noqa: S311  for load balancing, not for security
-        self._read_batcher, write_batcher = Batcher(), Batcher()
-        self.connections = ConnectionPool(
-            lambda channel: Connection(channel, self._read_batcher, write_batcher), credentials
-        )
+        self.connections = ConnectionPool(credentials)
         self.router = Router(seeds, self._random)
         self.discovery = Discovery(self.router, self.connections)
         self._slots = {target: asyncio.Semaphore(CLIENT_REQUESTS) for target in RoutingTarget}
@@ -85,29 +82,15 @@ class CallDispatcher:
         total_s = self.timeout_s if timeout_s is None else arguments.check_seconds("timeout_s", timeout_s)
         return RetryState(operation, idempotency, time.monotonic(), total_s, self._attempt_timeout_s, self._random)
 
-    async def call_any_node(
-        self,
-        select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, Response]],
-        request: Request,
-        operation: str,
-    ) -> Response:
-        """Make a call that changes nothing. Any node that serves may answer it."""
-        return await self.call_with_retries(
-            select_method, request, self.new_retry_state(operation, Idempotency.READ_ONLY)
-        )
+    async def call_any_node(self, call: RpcCall[ResponseT]) -> ResponseT:
+        """Make a call that any serving node may answer."""
+        attempts = self.new_retry_state(call.method.operation, call.idempotency)
+        return await self.call_with_retries(build_selector(call), call.request, attempts)
 
-    async def call_leader(
-        self,
-        select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, Response]],
-        request: Request,
-        operation: str,
-        idempotency: Idempotency,
-        timeout_s: float | None = None,
-    ) -> Response:
-        """Make a call that changes something. Only the leader answers it."""
-        return await self.call_with_retries(
-            select_method, request, self.new_retry_state(operation, idempotency, timeout_s), target=RoutingTarget.LEADER
-        )
+    async def call_leader(self, call: RpcCall[ResponseT], timeout_s: float | None = None) -> ResponseT:
+        """Make a call that only the leader answers."""
+        attempts = self.new_retry_state(call.method.operation, call.idempotency, timeout_s)
+        return await self.call_with_retries(build_selector(call), call.request, attempts, target=RoutingTarget.LEADER)
 
     async def call_with_retries(
         self,
@@ -195,7 +178,7 @@ class CallDispatcher:
 
     def _choose_node_for_read_batch(self) -> str | None:
         """Return the node for a read. Reads that leave together share one, and so a call."""
-        if self._batch_address is None or not self._read_batcher.has_pending:
+        if self._batch_address is None or not self.connections.read_batcher.has_pending:
             self._batch_address = self.router.choose_node(RoutingTarget.SERVING, time.monotonic())
         return self._batch_address
 
@@ -223,6 +206,17 @@ class CallDispatcher:
                 raise attempts.choose_final_error(error, now_s)
 
 
+async def fetch_pages(
+    send: Callable[[RpcCall[ResponseT]], Awaitable[ResponseT]], call: RpcCall[ResponseT]
+) -> list[ResponseT]:
+    """Return all pages of a list, whose method has the fields `page_token` and `next_page_token`."""
+    pages: list[Any] = [await send(call)]
+    while pages[-1].next_page_token:
+        call.request.page_token = pages[-1].next_page_token
+        pages.append(await send(call))
+    return pages
+
+
 async def _acquire_request_slot(slots: asyncio.Semaphore, attempts: RetryState) -> None:
     """Wait until fewer than CLIENT_REQUESTS requests are on their way.
 
@@ -247,17 +241,6 @@ INITIAL_BACKOFF_S = 0.02
 MAX_BACKOFF_S = 1.0
 # If less time than this is left, no further attempt is started.
 MIN_ATTEMPT_S = 0.05
-
-
-class Idempotency(Enum):
-    """What a second attempt does if the answer to the first one was lost."""
-
-    # The call changes nothing.
-    READ_ONLY = "none"
-    # The second attempt finds the change already made, and gives the same answer.
-    IDEMPOTENT = "same"
-    # The second attempt would make the change twice, or fail because it is already made.
-    NOT_IDEMPOTENT = "twice"
 
 
 def is_unanswered(error: QuiesceError) -> bool:
@@ -430,13 +413,12 @@ REFRESH_S = 5.0
 DRAIN_WAIT_S = 4.0
 # A client without calls for this time stops following drains, so that it costs the nodes nothing.
 IDLE_S = 30.0
-CLUSTER_ID_KEY = "quiesce-cluster-id"
 
 
 class Discovery:
     """Asks nodes for the members, and whether they serve."""
 
-    def __init__(self, router: Router, connections: ConnectionPool[Connection]) -> None:
+    def __init__(self, router: Router, connections: ConnectionPool) -> None:
         self._router = router
         self._random = router.random
         self._connections = connections
@@ -500,8 +482,8 @@ class Discovery:
                 leader = self._router.leader
                 address = leader if leader and not failures else self._random.choice(self._router.addresses)
                 try:
-                    members = await self._connections.call_unary(
-                        address, lambda node: node.node.WatchDrain, request, "watching for a drain", 2 * DRAIN_WAIT_S
+                    members = await self._connections.call(
+                        address, rpc.Node.WatchDrain.with_request(request), 2 * DRAIN_WAIT_S
                     )
                     self.update_members(members)
                 except QuiesceError:
@@ -574,10 +556,7 @@ class Discovery:
         return Unavailable(addresses=", ".join(self._seeds), seconds=f"{PROBE_TIMEOUT_S:g}", detail=details)
 
     async def _fetch_members(self, address: str) -> node_pb2.MemberList:
-        request = node_pb2.ListMembersRequest()
-        return await self._connections.call_unary(
-            address, lambda node: node.node.ListMembers, request, "asking for the members", PROBE_TIMEOUT_S
-        )
+        return await self._connections.call(address, rpc.Node.ListMembers(), PROBE_TIMEOUT_S)
 
     def update_members(self, member_list: node_pb2.MemberList) -> None:
         """Store the members that a node has reported.
@@ -586,8 +565,7 @@ class Discovery:
             WrongCluster: the node belongs to another cluster.
         """
         if self.cluster_id is None:
-            self.cluster_id = member_list.cluster_id
-            self._connections.metadata = ((CLUSTER_ID_KEY, member_list.cluster_id),)
+            self.cluster_id = self._connections.cluster_id = member_list.cluster_id
         elif member_list.cluster_id != self.cluster_id:
             raise WrongCluster(actual=member_list.cluster_id, expected=self.cluster_id)
         members = tuple((member.node_id, member.address) for member in member_list.members)
@@ -622,13 +600,7 @@ class Discovery:
 
     async def _probe_node(self, address: str) -> None:
         try:
-            status = await self._connections.call_unary(
-                address,
-                lambda node: node.node.GetStatus,
-                node_pb2.GetStatusRequest(),
-                "probing the node",
-                PROBE_TIMEOUT_S,
-            )
+            status = await self._connections.call(address, rpc.Node.GetStatus(), PROBE_TIMEOUT_S)
         except QuiesceError:
             self._router.handle_event(NodeFailed(address), time.monotonic())
             return

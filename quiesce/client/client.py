@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from quiesce.client import schema
 from quiesce.client.admin import AsyncAdmin, AsyncAuditLog, AsyncUsers
-from quiesce.client.calls import ATTEMPT_TIMEOUT_S, LOST_ATTEMPT, CallDispatcher, Idempotency
+from quiesce.client.calls import ATTEMPT_TIMEOUT_S, LOST_ATTEMPT, CallDispatcher, fetch_pages
 from quiesce.client.connections import split_addresses
 from quiesce.client.record_change import ChangeFunction, RecordChange
 from quiesce.client.results import AsyncScan, GetResult, LookupResult, WriteResult, scan_batches
@@ -32,7 +32,9 @@ from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, Record, arguments, encode_key
 from quiesce.records.changes import WatchToken
 from quiesce.rpc.credentials import Credentials, TokenSource, resolve_credentials
-from quiesce.v1 import database_pb2, record_pb2
+from quiesce.rpc.method import Idempotency
+from quiesce.v1 import record_pb2
+from quiesce.v1 import services_pb2_methods as rpc
 from quiesce.v1.database_pb2 import Database, SchemaChange
 from quiesce.v1.record_pb2 import Operation, ScanIndexResponse
 
@@ -406,22 +408,13 @@ class AsyncClient:
 
     async def list_databases(self, *, all: bool = False) -> list[Database]:  # noqa: A002  named like the command's option
         """Return the databases. With `all`, include unfinished imports and the database `system`."""
-        request = arguments.build_message(database_pb2.ListDatabasesRequest, all=all, max_response_bytes=MESSAGE_BYTES)
-        databases: list[Database] = []
-        while True:
-            response = await self._calls.call_any_node(
-                lambda node: node.databases.List, request, "listing the databases"
-            )
-            databases += response.databases
-            if not response.next_page_token:
-                return databases
-            request.page_token = response.next_page_token
+        call = rpc.Databases.List(all=all, max_response_bytes=MESSAGE_BYTES)
+        return [database for page in await fetch_pages(self._calls.call_any_node, call) for database in page.databases]
 
     async def database(self, name: str) -> Database:
         """Return the record clusters, classes and indexes of a database."""
         arguments.check_text("name", name, "the name of a database")
-        request = database_pb2.GetDatabaseRequest(name=name, max_response_bytes=MESSAGE_BYTES)
-        return await self._calls.call_any_node(lambda node: node.databases.Get, request, "asking for the database")
+        return await self._calls.call_any_node(rpc.Databases.Get(name=name, max_response_bytes=MESSAGE_BYTES))
 
     async def create_database(self, name: str, *, importing: bool = False, request_id: str = "") -> Database:
         """Create a database. With `importing`, the database stays hidden until `publish_database`.
@@ -433,15 +426,8 @@ class AsyncClient:
             OutcomeUnknown: the answer was lost. If a second call raises DatabaseExists, the first one was applied.
         """
         arguments.check_text("name", name, "the name of a database")
-        request = arguments.build_message(
-            database_pb2.CreateDatabaseRequest,
-            name=name,
-            importing=importing,
-            request_id=request_id or uuid.uuid4().hex,
-        )
-        return await self._calls.call_leader(
-            lambda node: node.databases.Create, request, "creating the database", Idempotency.IDEMPOTENT
-        )
+        call = rpc.Databases.Create(name=name, importing=importing, request_id=request_id or uuid.uuid4().hex)
+        return await self._calls.call_leader(call)
 
     async def drop_database(self, name: str) -> None:
         """Remove a database with all its records and definitions.
@@ -450,10 +436,7 @@ class AsyncClient:
             OutcomeUnknown: the answer was lost. The database may be removed some seconds later.
         """
         arguments.check_text("name", name, "the name of a database")
-        request = database_pb2.DropDatabaseRequest(name=name)
-        await self._calls.call_leader(
-            lambda node: node.databases.Drop, request, "dropping the database", Idempotency.NOT_IDEMPOTENT
-        )
+        await self._calls.call_leader(rpc.Databases.Drop(name=name))
 
     async def create_class(
         self,
@@ -645,33 +628,22 @@ class AsyncClient:
             FailedAfterChange: a large index was not built, and the other changes remain.
             OutcomeUnknown: the answer was lost. The changes may be applied some seconds later.
         """
-        request = arguments.build_message(
-            database_pb2.AlterSchemaRequest,
+        call = rpc.Databases.AlterSchema(
             database=arguments.check_text("name", name, "the name of a database"),
             changes=arguments.check_list("changes", changes, "SchemaChange messages"),
             max_response_bytes=MESSAGE_BYTES,
         )
-        database = await self._calls.call_leader(
-            lambda node: node.databases.AlterSchema,
-            request,
-            "changing the schema",
-            Idempotency.NOT_IDEMPOTENT,
-            timeout_s,
-        )
+        database = await self._calls.call_leader(call, timeout_s)
         with wrap_errors_after_change(
-            "The schema was changed, except for an index", has_changed=len(request.changes) > 1
+            "The schema was changed, except for an index", has_changed=len(call.request.changes) > 1
         ):
             return await self._wait_for_index_builds(database, changes, timeout_s)
 
     async def publish_database(self, name: str, *, replaces: str = "") -> Database:
         """Make an imported database visible. With `replaces`, it takes the name and place of an empty database."""
         arguments.check_text("name", name, "the name of a database")
-        request = arguments.build_message(
-            database_pb2.PublishDatabaseRequest, name=name, replaces=replaces, max_response_bytes=MESSAGE_BYTES
-        )
-        return await self._calls.call_leader(
-            lambda node: node.databases.Publish, request, "publishing the database", Idempotency.NOT_IDEMPOTENT
-        )
+        call = rpc.Databases.Publish(name=name, replaces=replaces, max_response_bytes=MESSAGE_BYTES)
+        return await self._calls.call_leader(call)
 
     async def _scan_after_pending_writes(
         self, batches: AsyncGenerator[Response, None], timeout_s: float | None
@@ -686,17 +658,13 @@ class AsyncClient:
 
     async def _ensure_schema_change(self, database: str, change: SchemaChange, timeout_s: float | None) -> None:
         """Apply a change of `quiesce.client.schema`, unless it is applied already."""
-        request = database_pb2.AlterSchemaRequest(
+        call = rpc.Databases.AlterSchema(
             database=arguments.check_database_name(database), changes=[change], max_response_bytes=MESSAGE_BYTES
         )
+        # A second attempt is refused. The definition then shows whether the change is applied.
+        call.idempotency = Idempotency.IDEMPOTENT
         try:
-            definition = await self._calls.call_leader(
-                lambda node: node.databases.AlterSchema,
-                request,
-                "changing the schema",
-                Idempotency.IDEMPOTENT,
-                timeout_s,
-            )
+            definition = await self._calls.call_leader(call, timeout_s)
         except (InvalidSchemaChange, FailedAfterChange) as error:
             retried = isinstance(error, FailedAfterChange)
             if retried and not isinstance(error.__cause__, InvalidSchemaChange):

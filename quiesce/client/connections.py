@@ -1,4 +1,4 @@
-"""Connections to nodes, and single calls to one address. A failed call raises a typed error."""
+"""Connections to daemons, and single calls to one address. A failed call raises a typed error."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 import grpc.aio
 
@@ -17,25 +17,16 @@ from quiesce.records import arguments
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.channel import wait_for_pending_results
 from quiesce.rpc.credentials import Credentials, Metadata, build_auth_metadata
+from quiesce.rpc.method import ResponseT, RpcCall
 from quiesce.rpc.tls import TrustedAuthorities, read_authority_ends
 from quiesce.v1 import (
-    access_pb2_grpc,
-    audit_pb2_grpc,
-    change_pb2_grpc,
-    database_pb2_grpc,
-    node_pb2_grpc,
     record_pb2_grpc,
 )
 from quiesce.v1.record_pb2 import ScanRequest
 
 if TYPE_CHECKING:
-    from grpc.aio import StreamStreamMultiCallable, UnaryStreamMultiCallable, UnaryUnaryMultiCallable
+    from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
 
-    from quiesce.v1.access_pb2_grpc import UsersAsyncStub
-    from quiesce.v1.audit_pb2_grpc import AuditAsyncStub
-    from quiesce.v1.change_pb2_grpc import ChangesAsyncStub
-    from quiesce.v1.database_pb2_grpc import DatabasesAsyncStub
-    from quiesce.v1.node_pb2_grpc import NodeAsyncStub
     from quiesce.v1.record_pb2 import (
         GetRequest,
         GetResponse,
@@ -48,16 +39,15 @@ if TYPE_CHECKING:
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
-Stub = TypeVar("Stub")
+
+CLUSTER_ID_KEY = "quiesce-cluster-id"
 
 
 class Connection:
-    """The services of one node. All connections of a client share `read_batcher` and `write_batcher`."""
+    """A channel to one daemon. The methods for records are bound in advance, because they are called most often."""
 
-    def __init__(
-        self, channel: grpc.aio.Channel, read_batcher: Batcher | None = None, write_batcher: Batcher | None = None
-    ) -> None:
-        read_batcher, write_batcher = read_batcher or Batcher(), write_batcher or Batcher()
+    def __init__(self, channel: grpc.aio.Channel, read_batcher: Batcher, write_batcher: Batcher) -> None:
+        self.channel = channel
         self.records: RecordsAsyncStub = record_pb2_grpc.RecordsStub(channel)
         # These methods of `records` for many small requests.
         self.get: UnaryUnaryMultiCallable[GetRequest, GetResponse] = cast(
@@ -73,42 +63,39 @@ class Connection:
         self.packed_scan: UnaryStreamMultiCallable[ScanRequest, bytes] = channel.unary_stream(
             "/quiesce.v1.Records/Scan", request_serializer=ScanRequest.SerializeToString
         )
-        self.databases: DatabasesAsyncStub = database_pb2_grpc.DatabasesStub(channel)
-        self.node: NodeAsyncStub = node_pb2_grpc.NodeStub(channel)
-        self.users: UsersAsyncStub = access_pb2_grpc.UsersStub(channel)
-        self.audit: AuditAsyncStub = audit_pb2_grpc.AuditStub(channel)
-        self.changes: ChangesAsyncStub = change_pb2_grpc.ChangesStub(channel)
 
 
-class ConnectionPool(Generic[Stub]):
+def build_selector(call: RpcCall[Any]) -> Callable[[Connection], Any]:
+    """Return the argument `select_method` for a call."""
+    return lambda connection: call.method.bind(connection.channel)
+
+
+class ConnectionPool:
     """The connections by address. Each is opened on first use.
 
+    A call raises the error of the daemon, or Unavailable or DeadlineExceeded.
+
     Args:
-        connect: returns the services at the other end of a channel.
         credentials: what the connections trust, and what the calls present.
+        cluster_id: sent with every call, so that a node of another cluster at the same address refuses it.
         connect_timeout_ms: as for `open_channel`.
     """
 
     def __init__(
-        self,
-        connect: Callable[[grpc.aio.Channel], Stub],
-        credentials: Credentials,
-        *,
-        connect_timeout_ms: int | None = None,
+        self, credentials: Credentials, *, cluster_id: str = "", connect_timeout_ms: int | None = None
     ) -> None:
-        # Sent with every call, so that a node of another cluster at the same address refuses it.
-        self.metadata: Metadata = ()
+        self.cluster_id = cluster_id
         self.credentials = credentials
-        self._connect = connect
+        self.read_batcher, self._write_batcher = Batcher(), Batcher()
         self._connect_timeout_ms = connect_timeout_ms
         self._authorities = TrustedAuthorities(Path(credentials["ca"])) if credentials["ca"] else None
         self._trusted_certificates = b""
-        self._by_address: dict[str, Stub] = {}
+        self._by_address: dict[str, Connection] = {}
         # Also those from before a change of the trusted authorities, because some calls may still use them.
         self._channels: list[grpc.aio.Channel] = []
         self._closed = False
 
-    def get_connection(self, address: str) -> Stub:
+    def get_connection(self, address: str) -> Connection:
         """Return the connection to an address."""
         if self._authorities and self._trusted_certificates != (certificates := self._authorities.load_certificates()):
             # A channel keeps the authorities that it got at first, and could not connect to a renewed node again.
@@ -121,53 +108,90 @@ class ConnectionPool(Generic[Stub]):
             self._channels.append(
                 open_channel(address, self.credentials, self._authorities, connect_timeout_ms=self._connect_timeout_ms)
             )
-            connection = self._by_address[address] = self._connect(self._channels[-1])
+            connection = self._by_address[address] = Connection(
+                self._channels[-1], self.read_batcher, self._write_batcher
+            )
         return connection
+
+    async def call(
+        self, address: str, call: RpcCall[ResponseT], timeout_s: float, *, any_cluster: bool = False
+    ) -> ResponseT:
+        """Send a call to one daemon, without retries."""
+        return await self.call_unary(
+            address, build_selector(call), call.request, call.method.operation, timeout_s, any_cluster=any_cluster
+        )
+
+    def stream(self, address: str, call: RpcCall[ResponseT], idle_s: float) -> AsyncGenerator[ResponseT, None]:
+        """Read a stream from one daemon, without retries. Each response may take `idle_s`."""
+        return self.read_stream(
+            address,
+            build_selector(call),
+            call.request,
+            call.method.operation,
+            first_timeout_s=idle_s,
+            idle_timeout_s=idle_s,
+        )
 
     async def call_unary(
         self,
         address: str,
-        select_method: Callable[[Stub], UnaryUnaryMultiCallable[Request, Response]],
+        select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, Response]],
         request: Request,
         operation: str,
         timeout_s: float,
+        *,
+        any_cluster: bool = False,
     ) -> Response:
-        """Call one daemon, as the function `call_unary`."""
+        """Send a request and return the answer. With `any_cluster`, a node of another cluster may answer, too."""
         method = select_method(self.get_connection(address))
-        return await call_unary(
-            method,
-            request,
-            address=address,
-            operation=operation,
-            timeout_s=timeout_s,
-            metadata=self.metadata,
-            credentials=self.credentials,
-        )
+        try:
+            return await method(request, timeout=timeout_s, metadata=self._build_metadata(any_cluster=any_cluster))
+        except grpc.aio.AioRpcError as rpc_error:
+            raise _to_typed_error(rpc_error, address, operation, timeout_s, self.credentials) from None
 
-    def read_stream(
+    async def read_stream(
         self,
         address: str,
-        select_method: Callable[
-            [Stub], UnaryStreamMultiCallable[Any, Response] | StreamStreamMultiCallable[Any, Response]
-        ],
+        select_method: Callable[[Connection], UnaryStreamMultiCallable[Any, Response]],
         request: Any,
         operation: str,
         *,
         first_timeout_s: float,
         idle_timeout_s: float,
     ) -> AsyncGenerator[Response, None]:
-        """Read a stream from one daemon, as the function `read_stream`."""
+        """Yield the responses. The first may take `first_timeout_s`, each further one `idle_timeout_s`."""
         method = select_method(self.get_connection(address))
-        return read_stream(
-            method,
-            request,
-            address=address,
-            operation=operation,
-            first_timeout_s=first_timeout_s,
-            idle_timeout_s=idle_timeout_s,
-            metadata=self.metadata,
-            credentials=self.credentials,
-        )
+        # The stream as a whole has no deadline: it may last as long as answers arrive, and the caller may be slow.
+        stream = method(request, metadata=self._build_metadata())
+        timeout_s = first_timeout_s
+        try:
+            while True:
+                read_started_s = time.monotonic()
+                try:
+                    async with asyncio.timeout(timeout_s):
+                        response = await stream.read()
+                except TimeoutError:
+                    raise DeadlineExceeded(operation=operation, seconds=f"{timeout_s:g}") from None
+                except grpc.aio.AioRpcError as rpc_error:
+                    # A stream can break long before its limit. So the message names the time that was spent on this answer.
+                    waited_s = max(round(time.monotonic() - read_started_s, 1), 0.1)
+                    raise _to_typed_error(rpc_error, address, operation, waited_s, self.credentials) from None
+                if response is grpc.aio.EOF:
+                    return
+                yield cast("Response", response)
+                timeout_s = idle_timeout_s
+        finally:
+            stream.cancel()
+
+    def _build_metadata(self, *, any_cluster: bool = False) -> Metadata:
+        metadata = build_auth_metadata(self.credentials)
+        return metadata if any_cluster or not self.cluster_id else ((CLUSTER_ID_KEY, self.cluster_id), *metadata)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
     async def close(self) -> None:
         """Close all connections. Running calls are cancelled."""
@@ -216,66 +240,6 @@ def _describe_connect_failure(detail: str, credentials: Credentials) -> str:
             "Socket closed. If the cluster uses TLS, set QUIESCE_CA, `ca=` in a program, or `certificates` for a daemon"
         )
     return detail.rpartition(": ")[2]
-
-
-async def call_unary(
-    method: UnaryUnaryMultiCallable[Request, Response],
-    request: Request,
-    *,
-    address: str,
-    operation: str,
-    timeout_s: float,
-    credentials: Credentials,
-    metadata: Metadata = (),
-) -> Response:
-    """Send a request and return the answer.
-
-    Raises:
-        QuiesceError: the error of the node, or Unavailable or DeadlineExceeded.
-    """
-    try:
-        return await method(request, timeout=timeout_s, metadata=metadata + build_auth_metadata(credentials))
-    except grpc.aio.AioRpcError as rpc_error:
-        raise _to_typed_error(rpc_error, address, operation, timeout_s, credentials) from None
-
-
-async def read_stream(
-    method: UnaryStreamMultiCallable[Any, Response] | StreamStreamMultiCallable[Any, Response],
-    request: Any,
-    *,
-    address: str,
-    operation: str,
-    first_timeout_s: float,
-    idle_timeout_s: float,
-    credentials: Credentials,
-    metadata: Metadata = (),
-) -> AsyncGenerator[Response, None]:
-    """Send a request and yield the responses. The first may take `first_timeout_s`, each further one `idle_timeout_s`.
-
-    Raises:
-        QuiesceError: the error of the node, or Unavailable or DeadlineExceeded.
-    """
-    # The stream as a whole has no deadline: it may last as long as answers arrive, and the caller may be slow.
-    stream = method(request, metadata=metadata + build_auth_metadata(credentials))
-    timeout_s = first_timeout_s
-    try:
-        while True:
-            read_started_s = time.monotonic()
-            try:
-                async with asyncio.timeout(timeout_s):
-                    response = await stream.read()
-            except TimeoutError:
-                raise DeadlineExceeded(operation=operation, seconds=f"{timeout_s:g}") from None
-            except grpc.aio.AioRpcError as rpc_error:
-                # A stream can break long before its limit. So the message names the time that was spent on this answer.
-                waited_s = max(round(time.monotonic() - read_started_s, 1), 0.1)
-                raise _to_typed_error(rpc_error, address, operation, waited_s, credentials) from None
-            if response is grpc.aio.EOF:
-                return
-            yield cast("Response", response)
-            timeout_s = idle_timeout_s
-    finally:
-        stream.cancel()
 
 
 _ADDRESSES_HINT = "texts with host and port, such as 127.0.0.1:7101"

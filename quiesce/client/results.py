@@ -8,10 +8,11 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterable, Iterator
 from typing import NamedTuple, Self
 
-from quiesce.client.calls import CallDispatcher, Idempotency, is_outcome_ambiguous
+from quiesce.client.calls import CallDispatcher, is_outcome_ambiguous
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Record
 from quiesce.records.changes import WatchToken
+from quiesce.rpc.method import Idempotency
 from quiesce.v1 import record_pb2
 from quiesce.v1.record_pb2 import ScanRequest, ScanResponse
 

@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from dataclasses import is_dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from quiesce.client.calls import CallDispatcher, Idempotency, RetryState, is_outcome_ambiguous
+from quiesce.client.calls import CallDispatcher, RetryState, is_outcome_ambiguous
 from quiesce.client.connections import Connection, Request, Response
 from quiesce.client.results import WriteResult
 from quiesce.client.single_reads import KnownDefinition, SingleRead, ViewNeeded, may_need_one_read
@@ -32,6 +32,7 @@ from quiesce.errors import (
 from quiesce.indexing import KeyInterval
 from quiesce.limits import INDEX_PAGE_ENTRIES, INDEX_RANGES, MESSAGE_BYTES
 from quiesce.records import RID, Record, arguments, encode_key
+from quiesce.rpc.method import Idempotency
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.database_access import IndexPage
 from quiesce.sql.execution import CommandResult, WriteStatement, run_command, run_query

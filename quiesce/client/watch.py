@@ -7,10 +7,13 @@ from collections.abc import AsyncGenerator, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from quiesce.client.calls import CallDispatcher, Idempotency, is_outcome_ambiguous
+from quiesce.client.calls import CallDispatcher, is_outcome_ambiguous
+from quiesce.client.connections import build_selector
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Record, RecordKind, arguments
 from quiesce.records.changes import ChangePosition, WatchToken
+from quiesce.rpc.method import Idempotency
+from quiesce.v1 import services_pb2_methods as rpc
 from quiesce.v1.change_pb2 import Change, DefinitionChange, WatchRequest, WatchResponse
 
 # A watch fails if so many streams in a row end after their first answer.
@@ -68,12 +71,11 @@ def build_watch_request(database: str, after: WatchToken | str | None) -> WatchR
 
 async def stream_changes(calls: CallDispatcher, request: WatchRequest) -> AsyncGenerator[WatchResponse, None]:
     """Yield whole answers until the caller stops, or no node answers within the client's timeout."""
+    call = (rpc.Changes.Watch if request.database else rpc.Changes.WatchAll).with_request(request)
     fruitless_streams = 0
     while True:
         attempts = calls.new_retry_state("the watch", Idempotency.READ_ONLY)
-        messages = calls.stream_with_retries(
-            lambda node: node.changes.Watch if request.database else node.changes.WatchAll, request, attempts
-        )
+        messages = calls.stream_with_retries(build_selector(call), request, attempts)
         fragments: list[bytes] = []
         answer_count = 0
         try:

@@ -14,14 +14,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import cast
 
-from quiesce.client.calls import (
-    LOST_ATTEMPT,
-    CallDispatcher,
-    Idempotency,
-    RetryState,
-    describe_failure,
-    is_outcome_ambiguous,
-)
+from quiesce.client.calls import LOST_ATTEMPT, CallDispatcher, RetryState, describe_failure, is_outcome_ambiguous
 from quiesce.client.routing import RoutingTarget
 from quiesce.errors import (
     BatchTooLarge,
@@ -58,6 +51,7 @@ from quiesce.errors import (
 )
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, count_operations
 from quiesce.records import arguments
+from quiesce.rpc.method import Idempotency
 from quiesce.v1.record_pb2 import OpenSessionRequest, Operation, WriteRequest, WriteResponse
 
 # The number of outcomes that the cluster keeps for each session.

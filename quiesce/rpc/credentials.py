@@ -28,7 +28,7 @@ TokenSource: TypeAlias = str | Callable[[], str]
 
 
 class Credentials(TypedDict):
-    """The arguments `ca`, `token` and `insecure` of any client, all given: `Backups(address, **client.credentials)`."""
+    """The arguments `ca`, `token` and `insecure`, all given: `Coordinator(address, **client.credentials)`."""
 
     # The file with the certificate of the cluster's authority. Empty: no TLS.
     ca: str | Path

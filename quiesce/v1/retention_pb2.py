@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aquiesce/v1/retention.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\"j\n\x11RetentionDecision\x12\x13\n\x0bsnapshot_id\x18\x01 \x01(\t\x12\r\n\x05\x61t_ms\x18\x02 \x01(\x04\x12\x0c\n\x04keep\x18\x03 \x01(\x08\x12\x0f\n\x07reasons\x18\x04 \x03(\t\x12\x12\n\nrepository\x18\x46 \x01(\t\"n\n\x14PlanRetentionRequest\x12\x0e\n\x06policy\x18\x01 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\x12\x16\n\x0e\x61\x66ter_next_run\x18\x04 \x01(\x08\"b\n\x15PlanRetentionResponse\x12\x30\n\tdecisions\x18\x01 \x03(\x0b\x32\x1d.quiesce.v1.RetentionDecision\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\'\n\x15\x41pplyRetentionRequest\x12\x0e\n\x06policy\x18\x01 \x01(\t\"\xa7\x01\n\x16\x41pplyRetentionResponse\x12\x30\n\tdecisions\x18\x01 \x03(\x0b\x32\x1d.quiesce.v1.RetentionDecision\x12\x0f\n\x07removed\x18\x02 \x03(\t\x12+\n\x07refused\x18\x03 \x03(\x0b\x32\x1a.quiesce.v1.RefusedRemoval\x12\x1d\n\x14removed_change_files\x18\xd2\x01 \x01(\x04\"5\n\x0eRefusedRemoval\x12\x13\n\x0bsnapshot_id\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\"`\n\x15\x43ollectGarbageRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x15\n\x08grace_ms\x18\x03 \x01(\x04H\x00\x88\x01\x01\x42\x0b\n\t_grace_ms\"|\n\x16\x43ollectGarbageResponse\x12\x0f\n\x07removed\x18\x01 \x01(\x04\x12\x15\n\rremoved_bytes\x18\x02 \x01(\x04\x12\x0f\n\x07waiting\x18\x03 \x01(\x04\x12\x15\n\rwaiting_bytes\x18\x04 \x01(\x04\x12\x12\n\nsuperseded\x18\x05 \x01(\x08\x32\x8c\x02\n\tRetention\x12Q\n\x04Plan\x12 .quiesce.v1.PlanRetentionRequest\x1a!.quiesce.v1.PlanRetentionResponse\"\x04\xc8\xa5\x19\x06\x12T\n\x05\x41pply\x12!.quiesce.v1.ApplyRetentionRequest\x1a\".quiesce.v1.ApplyRetentionResponse\"\x04\xc8\xa5\x19\t\x12V\n\x07\x43ollect\x12!.quiesce.v1.CollectGarbageRequest\x1a\".quiesce.v1.CollectGarbageResponse\"\x04\xc8\xa5\x19\tB4\n\nquiesce.v1B\x0eRetentionProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aquiesce/v1/retention.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\"j\n\x11RetentionDecision\x12\x13\n\x0bsnapshot_id\x18\x01 \x01(\t\x12\r\n\x05\x61t_ms\x18\x02 \x01(\x04\x12\x0c\n\x04keep\x18\x03 \x01(\x08\x12\x0f\n\x07reasons\x18\x04 \x03(\t\x12\x12\n\nrepository\x18\x46 \x01(\t\"n\n\x14PlanRetentionRequest\x12\x0e\n\x06policy\x18\x01 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\x12\x16\n\x0e\x61\x66ter_next_run\x18\x04 \x01(\x08\"b\n\x15PlanRetentionResponse\x12\x30\n\tdecisions\x18\x01 \x03(\x0b\x32\x1d.quiesce.v1.RetentionDecision\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\'\n\x15\x41pplyRetentionRequest\x12\x0e\n\x06policy\x18\x01 \x01(\t\"\xa7\x01\n\x16\x41pplyRetentionResponse\x12\x30\n\tdecisions\x18\x01 \x03(\x0b\x32\x1d.quiesce.v1.RetentionDecision\x12\x0f\n\x07removed\x18\x02 \x03(\t\x12+\n\x07refused\x18\x03 \x03(\x0b\x32\x1a.quiesce.v1.RefusedRemoval\x12\x1d\n\x14removed_change_files\x18\xd2\x01 \x01(\x04\"5\n\x0eRefusedRemoval\x12\x13\n\x0bsnapshot_id\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\"`\n\x15\x43ollectGarbageRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x15\n\x08grace_ms\x18\x03 \x01(\x04H\x00\x88\x01\x01\x42\x0b\n\t_grace_ms\"|\n\x16\x43ollectGarbageResponse\x12\x0f\n\x07removed\x18\x01 \x01(\x04\x12\x15\n\rremoved_bytes\x18\x02 \x01(\x04\x12\x0f\n\x07waiting\x18\x03 \x01(\x04\x12\x15\n\rwaiting_bytes\x18\x04 \x01(\x04\x12\x12\n\nsuperseded\x18\x05 \x01(\x08\x32\x95\x02\n\tRetention\x12T\n\x04Plan\x12 .quiesce.v1.PlanRetentionRequest\x1a!.quiesce.v1.PlanRetentionResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x12W\n\x05\x41pply\x12!.quiesce.v1.ApplyRetentionRequest\x1a\".quiesce.v1.ApplyRetentionResponse\"\x07\x90\x02\x02\xc8\xa5\x19\t\x12Y\n\x07\x43ollect\x12!.quiesce.v1.CollectGarbageRequest\x1a\".quiesce.v1.CollectGarbageResponse\"\x07\x90\x02\x02\xc8\xa5\x19\tB4\n\nquiesce.v1B\x0eRetentionProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,11 +34,11 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\016RetentionProtoP\001Z\024quiesce/v1;quiescev1'
   _globals['_RETENTION'].methods_by_name['Plan']._loaded_options = None
-  _globals['_RETENTION'].methods_by_name['Plan']._serialized_options = b'\310\245\031\006'
+  _globals['_RETENTION'].methods_by_name['Plan']._serialized_options = b'\220\002\001\310\245\031\006'
   _globals['_RETENTION'].methods_by_name['Apply']._loaded_options = None
-  _globals['_RETENTION'].methods_by_name['Apply']._serialized_options = b'\310\245\031\t'
+  _globals['_RETENTION'].methods_by_name['Apply']._serialized_options = b'\220\002\002\310\245\031\t'
   _globals['_RETENTION'].methods_by_name['Collect']._loaded_options = None
-  _globals['_RETENTION'].methods_by_name['Collect']._serialized_options = b'\310\245\031\t'
+  _globals['_RETENTION'].methods_by_name['Collect']._serialized_options = b'\220\002\002\310\245\031\t'
   _globals['_RETENTIONDECISION']._serialized_start=67
   _globals['_RETENTIONDECISION']._serialized_end=173
   _globals['_PLANRETENTIONREQUEST']._serialized_start=175
@@ -56,5 +56,5 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_COLLECTGARBAGERESPONSE']._serialized_start=751
   _globals['_COLLECTGARBAGERESPONSE']._serialized_end=875
   _globals['_RETENTION']._serialized_start=878
-  _globals['_RETENTION']._serialized_end=1146
+  _globals['_RETENTION']._serialized_end=1155
 # @@protoc_insertion_point(module_scope)

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Iterable
 
 from quiesce.client import AsyncClient
-from quiesce.client.recoveries import RECOVERY_ID_PREFIX
+from quiesce.client.coordinator.recoveries import RECOVERY_ID_PREFIX
 from quiesce.errors import UnknownDatabase
 from quiesce.v1.database_pb2 import Database, DatabaseState
 from quiesce.v1.recovery_pb2 import RecoverRequest, RecoveryReport, WholeDatabaseReport

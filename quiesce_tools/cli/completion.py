@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable
 import click
 from click.shell_completion import CompletionItem
 
-from quiesce.client import AsyncBackups, AsyncClient, AsyncPolicies, AsyncSnapshots
+from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.errors import QuiesceError
 from quiesce_tools.cli.options import find_credentials, resolve_addresses
 
@@ -68,21 +68,21 @@ async def complete_snapshots(ctx: click.Context) -> Iterable[object]:
     if repository and not is_repository_name(repository):
         return [LATEST, *sorted(open_repository(repository).list_snapshot_ids(), reverse=True)]
     addresses = resolve_addresses(ctx, "coordinator")
-    async with AsyncSnapshots(addresses, **find_credentials(addresses, ctx)) as snapshots:
-        return [LATEST, *sorted((summary.id for summary in await snapshots.list(repository)), reverse=True)]
+    async with AsyncCoordinator(addresses, **find_credentials(addresses, ctx)) as coordinator:
+        return [LATEST, *sorted((summary.id for summary in await coordinator.snapshots.list(repository)), reverse=True)]
 
 
 @_make_completer
 async def complete_jobs(ctx: click.Context) -> Iterable[object]:
     """Complete the id of a backup, the newest first."""
     addresses = resolve_addresses(ctx, "coordinator")
-    async with AsyncBackups(addresses, **find_credentials(addresses, ctx)) as backups:
-        return [job.id for job in await backups.list()]
+    async with AsyncCoordinator(addresses, **find_credentials(addresses, ctx)) as coordinator:
+        return [job.id for job in await coordinator.backups.list()]
 
 
 @_make_completer
 async def complete_policies(ctx: click.Context) -> Iterable[object]:
     """Complete the name of a policy."""
     addresses = resolve_addresses(ctx, "coordinator")
-    async with AsyncPolicies(addresses, **find_credentials(addresses, ctx)) as client:
-        return [policy.spec.name for policy in await client.list()]
+    async with AsyncCoordinator(addresses, **find_credentials(addresses, ctx)) as client:
+        return [policy.spec.name for policy in await client.policies.list()]

@@ -12,7 +12,8 @@ from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import format_point, point_to_json
 from quiesce.text import format_rfc3339, format_time
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
-from quiesce_tools.cli.options import find_credentials, is_repository_address
+from quiesce_tools.cli.clients import connect_coordinator
+from quiesce_tools.cli.options import is_repository_address
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.cli.snapshot_files import is_snapshot_file, open_user_file
 
@@ -87,23 +88,20 @@ def open_snapshot(
         yield _open_database(point, snapshot, database)
         return
     if not is_repository_address(source.repository):
-        from quiesce.client import SnapshotRecords
-
-        with SnapshotRecords(source.coordinator, **find_credentials(source.coordinator)) as records:
-            served = records.open(
-                snapshot, database, repository=source.repository, source_cluster=source.source_cluster, at=target
-            )
-            summary = served.snapshot
-            yield OpenedSnapshot(
-                served,
-                summary.id,
-                summary.log_position.time_ms,
-                summary.cluster_id,
-                summary.databases,
-                summary.log_position.index,
-                served.from_encrypted_repository,
-                served.point,
-            )
+        served = connect_coordinator(source.coordinator).snapshot_records.open(
+            snapshot, database, repository=source.repository, source_cluster=source.source_cluster, at=target
+        )
+        summary = served.snapshot
+        yield OpenedSnapshot(
+            served,
+            summary.id,
+            summary.log_position.time_ms,
+            summary.cluster_id,
+            summary.databases,
+            summary.log_position.index,
+            served.from_encrypted_repository,
+            served.point,
+        )
         return
     # Imported here, because a console on a cluster must start quickly.
     from quiesce_core.repository import open_repository

@@ -10,10 +10,9 @@ from dataclasses import dataclass, field
 from typing import Any
 from zoneinfo import ZoneInfo
 
-from quiesce.client import AsyncBackups, AsyncPolicies, AsyncRetention, AsyncSnapshots
+from quiesce.client import AsyncCoordinator
 from quiesce.errors import QuiesceError, RepositoryMissing, build_error_from_reason
-from quiesce.limits import STATUS_JOBS, STATUS_POLICIES, STATUS_REQUEST_S, STATUS_SNAPSHOTS
-from quiesce.rpc.credentials import Credentials
+from quiesce.limits import STATUS_JOBS, STATUS_POLICIES, STATUS_SNAPSHOTS
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus, HealthReport
 from quiesce.v1.job_pb2 import Job
@@ -130,11 +129,8 @@ class SnapshotInventory:
 class BackupReader:
     """Reads from the coordinator with the rights of one user."""
 
-    def __init__(self, addresses: str, credentials: Credentials) -> None:
-        self._backups = AsyncBackups(addresses, **credentials)
-        self._policies = AsyncPolicies(addresses, **credentials)
-        self._snapshots = AsyncSnapshots(addresses, timeout_s=STATUS_REQUEST_S, **credentials)
-        self._retention = AsyncRetention(addresses, timeout_s=STATUS_REQUEST_S, **credentials)
+    def __init__(self, coordinator: AsyncCoordinator) -> None:
+        self.coordinator = coordinator
         self._snapshot_cache: dict[str, tuple[str, float, list[SnapshotSummary]]] = {}
         self._due_times_cache: dict[str, tuple[object, float, list[int]]] = {}
 
@@ -143,7 +139,9 @@ class BackupReader:
     ) -> dict[str, Any]:
         """Return the policies with their calendars, the time line, the snapshots, and the latest backups."""
         now_ms = clock_ms()
-        policies, jobs = await asyncio.gather(self._policies.list(), self._backups.list(limit=STATUS_JOBS))
+        policies, jobs = await asyncio.gather(
+            self.coordinator.policies.list(), self.coordinator.backups.list(limit=STATUS_JOBS)
+        )
         inventory = await self._build_inventory(jobs)
         snapshots = inventory.select_by_lineage(lineage)
         newest = find_newest_snapshot(snapshots)
@@ -201,7 +199,9 @@ class BackupReader:
 
     async def read_repositories(self, lineage: Lineage | None) -> dict[str, Any]:
         """Return the repositories with their sizes, their protection and their copies."""
-        policies, jobs = await asyncio.gather(self._policies.list(), self._backups.list(limit=STATUS_JOBS))
+        policies, jobs = await asyncio.gather(
+            self.coordinator.policies.list(), self.coordinator.backups.list(limit=STATUS_JOBS)
+        )
         inventory = await self._build_inventory(jobs, measure=True)
         newest = find_newest_snapshot(inventory.select_by_lineage(lineage))
         return {
@@ -212,18 +212,18 @@ class BackupReader:
     async def read_job(self, job_id: str) -> dict[str, Any]:
         """Return one backup, or the latest one if the id is empty."""
         if not job_id:
-            latest = await self._backups.list(limit=1)
+            latest = await self.coordinator.backups.list(limit=1)
             if not latest:
                 return {"answer": build_impact_headline(None), "job": None}
             job_id = latest[0].id
-        job = await self._backups.get(job_id)
+        job = await self.coordinator.backups.get(job_id)
         timeline = [[point.at_ms, point.reads_p99_us, point.writes_p99_us] for point in job.backup.clients.timeline]
         return {"answer": build_impact_headline(job), "job": job_to_json(job) | {"timeline": timeline}}
 
     async def read_retention_plans(self) -> dict[str, Any]:
         """Return what will happen to each snapshot after the next backup of its policy."""
-        names = [policy.spec.name for policy in await self._policies.list()][:STATUS_POLICIES]
-        plans = await asyncio.gather(*(self._retention.plan(name, after_next_run=True) for name in names))
+        names = [policy.spec.name for policy in await self.coordinator.policies.list()][:STATUS_POLICIES]
+        plans = await asyncio.gather(*(self.coordinator.retention.plan(name, after_next_run=True) for name in names))
         decisions = {
             decision.snapshot_id: fields_to_json(decision, "keep", "reasons") for plan in plans for decision in plan
         }
@@ -231,7 +231,7 @@ class BackupReader:
 
     async def read_snapshot_details(self, snapshot_id: str, repository: str) -> dict[str, Any]:
         """Return the databases of a snapshot, and the nodes that had the same content."""
-        manifest = decode_manifest((await self._snapshots.get(snapshot_id, repository=repository)).manifest)
+        manifest = decode_manifest((await self.coordinator.snapshots.get(snapshot_id, repository=repository)).manifest)
         content_ids = manifest.replica_content_ids or {}
         nodes = [node for node, content_id in content_ids.items() if content_id == manifest.content_id]
         return {"databases": manifest.databases, "nodes": nodes}
@@ -245,13 +245,15 @@ class BackupReader:
         cached_schedule, cached_at_s, times_ms = self._due_times_cache.get(policy.spec.name, (None, 0.0, []))
         if cached_schedule != schedule or time.monotonic() > cached_at_s + _DUE_TIMES_CACHE_S:
             since_ms = now_ms - CALENDAR_DAYS * DAY_MS
-            runs = await self._policies.list_next_runs(policy.spec.name, count=_MAX_DUE_TIMES, since_ms=since_ms)
+            runs = await self.coordinator.policies.list_next_runs(
+                policy.spec.name, count=_MAX_DUE_TIMES, since_ms=since_ms
+            )
             times_ms = extend_due_times([run.at_ms for run in runs], now_ms, complete=len(runs) < _MAX_DUE_TIMES)
             self._due_times_cache[policy.spec.name] = schedule, time.monotonic(), times_ms
         return times_ms
 
     async def _build_inventory(self, jobs: Sequence[Job], *, measure: bool = False) -> SnapshotInventory:
-        statuses = await self._snapshots.list_repositories(measure=measure)
+        statuses = await self.coordinator.snapshots.list_repositories(measure=measure)
         statuses.sort(key=lambda status: (status.name != DEFAULT_REPOSITORY, status.name))
         inventory = SnapshotInventory({status.name: status for status in statuses})
         last_job_id = next((job.id for job in jobs if job.ended_ms), "")
@@ -285,7 +287,7 @@ class BackupReader:
         """
         cached_job_id, cached_at_s, snapshots = self._snapshot_cache.get(repository, ("", 0.0, []))
         if cached_job_id != last_job_id or time.monotonic() > cached_at_s + _SNAPSHOT_CACHE_S:
-            snapshots = await self._snapshots.list(repository=repository)
+            snapshots = await self.coordinator.snapshots.list(repository=repository)
             self._snapshot_cache[repository] = last_job_id, time.monotonic(), snapshots
         return [*snapshots]
 

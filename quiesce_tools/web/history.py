@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Mapping
 from typing import Any
 
-from quiesce.client import AsyncSnapshotRecords
+from quiesce.client.coordinator.snapshot_records import AsyncSnapshotRecords
 from quiesce.errors import ChangeLogOff, InvalidRequest, NoArchive, RepositoryMissing
 from quiesce.records.changes import format_statement_id
 from quiesce.v1.history_pb2 import GetHistoryResponse, StatementSummary

@@ -14,7 +14,7 @@ from dataclasses import asdict
 from itertools import islice
 from typing import Any, NamedTuple
 
-from quiesce.client import AsyncServedDatabase, AsyncSnapshotRecords, ServedDatabase
+from quiesce.client.coordinator.snapshot_records import AsyncServedDatabase, AsyncSnapshotRecords, ServedDatabase
 from quiesce.client.statements import ClientDatabase, StatementThread
 from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, RepositoryMissing, UnknownDatabase
 from quiesce.limits import HTTP_STATEMENT_S, STATUS_DIFFERENCES, STATUS_REQUEST_S, STATUS_SNAPSHOTS

@@ -24,7 +24,8 @@ from starlette.responses import Response
 from coordinator.health.conditions import ConditionKind
 from coordinator.health.report import fetch_health
 from coordinator.health.state import NODE_STATUS_TIMEOUT_S
-from quiesce.client import AsyncClient, AsyncServedDatabase, AsyncSnapshotRecords
+from quiesce.client import AsyncClient, AsyncCoordinator
+from quiesce.client.coordinator.snapshot_records import AsyncServedDatabase, AsyncSnapshotRecords
 from quiesce.errors import InvalidDocument, InvalidRequest, NotAllowed, QuiesceError, RequestTooLarge
 from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
 from quiesce.records.recovery_target import point_to_json
@@ -113,7 +114,6 @@ class StatusPage:
         self._coordinator = coordinator
         # A user's clients end with the client for the nodes, which belongs to the log-in.
         self._readers: WeakKeyDictionary[AsyncClient, BackupReader] = WeakKeyDictionary()
-        self._snapshot_clients: WeakKeyDictionary[AsyncClient, AsyncSnapshotRecords] = WeakKeyDictionary()
         self._lineage: Lineage | None = None
         self.routes: dict[tuple[str, str], Callable[[WebRequest], Awaitable[Any]]] = {
             ("GET", "health"): self._read_health,
@@ -210,7 +210,7 @@ class StatusPage:
     def _get_backup_reader(self, request: WebRequest) -> BackupReader:
         client = request.session.client
         if client not in self._readers:
-            self._readers[client] = BackupReader(self._coordinator, client.credentials)
+            self._readers[client] = BackupReader(AsyncCoordinator(self._coordinator, **client.credentials))
         return self._readers[client]
 
     # --- the views Data and Query. The second argument of a path is a live database, or a `SnapshotPath`.
@@ -270,10 +270,7 @@ class StatusPage:
         )
 
     def _get_snapshot_client(self, request: WebRequest) -> AsyncSnapshotRecords:
-        client = request.session.client
-        if client not in self._snapshot_clients:
-            self._snapshot_clients[client] = AsyncSnapshotRecords(self._coordinator, **client.credentials)
-        return self._snapshot_clients[client]
+        return self._get_backup_reader(request).coordinator.snapshot_records
 
 
 def _build_error_response(status: HTTPStatus, reason: str, message: str) -> Response:

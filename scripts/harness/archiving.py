@@ -8,7 +8,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from coordinator.health.report import fetch_health
-from quiesce import AsyncClient, Policies
+from quiesce import AsyncClient
+from quiesce.client import Coordinator
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
 from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport
@@ -26,8 +27,8 @@ _WAIT_S = 120
 def turn_on(cluster: Cluster) -> ArchiveStatus:
     """Create a policy with continuous backup, and wait until the recovery window has begun."""
     spec = PolicySpec(name=CONTINUOUS_POLICY, schedule=Schedule(cron="0 0 1 1 *"), continuous_ms=7 * DAY_MS)
-    with Policies(cluster.coordinator_address, timeout_s=60, **get_daemon_credentials()) as policies:
-        policies.create(spec)
+    with Coordinator(cluster.coordinator_address, timeout_s=60, **get_daemon_credentials()) as coordinator:
+        coordinator.policies.create(spec)
     return wait_until_restorable(cluster)
 
 

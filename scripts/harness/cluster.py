@@ -17,8 +17,10 @@ from typing import Self
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from quiesce import Backups, Client, Snapshots
+from quiesce import Client
 from quiesce.addresses import INTERNAL_PORT_OFFSET
+from quiesce.client import Coordinator
+from quiesce.client.blocking import Backups, Snapshots
 from quiesce.errors import MembershipChangeRefused, QuiesceError
 from quiesce.rpc import tls
 from quiesce.rpc.credentials import Credentials
@@ -150,11 +152,15 @@ class RunningCluster:
     def client(self, *, timeout_s: float = 30.0) -> Client:
         return Client(self.addresses, timeout_s=timeout_s, **self.credentials)
 
-    def backups(self, *, timeout_s: float = 30.0) -> Backups:
-        return Backups(self.coordinator_address, timeout_s=timeout_s, **self.credentials)
+    @contextlib.contextmanager
+    def backups(self, *, timeout_s: float = 30.0) -> Iterator[Backups]:
+        with Coordinator(self.coordinator_address, timeout_s=timeout_s, **self.credentials) as coordinator:
+            yield coordinator.backups
 
-    def snapshots(self) -> Snapshots:
-        return Snapshots(self.coordinator_address, **self.credentials)
+    @contextlib.contextmanager
+    def snapshots(self) -> Iterator[Snapshots]:
+        with Coordinator(self.coordinator_address, **self.credentials) as coordinator:
+            yield coordinator.snapshots
 
     def status(self, node: int, client: Client) -> node_pb2.NodeStatus | None:
         """Return what a node says of itself; None where it does not answer."""

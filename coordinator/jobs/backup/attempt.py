@@ -40,7 +40,7 @@ from coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.state.jobs import JobStore
 from quiesce import errors
-from quiesce.client import AsyncAdmin
+from quiesce.client.admin import AsyncAdmin
 from quiesce.errors import ClusterDegraded, DeadlineExceeded, LeaseLost, QuiesceError
 from quiesce.text import clock_ms, format_duration
 from quiesce.v1.backup_pb2 import DRAIN_ALWAYS, PUBLICATION_DONE, PUBLICATION_IN_DOUBT, PUBLICATION_UNSPECIFIED

@@ -12,7 +12,7 @@ from statistics import median_low
 import structlog
 
 from coordinator.jobs.backup.replicas import ClusterSurvey, CurrentLease, ReplicaContentId, ReplicaStatus
-from quiesce.client import AsyncAdmin
+from quiesce.client.admin import AsyncAdmin
 from quiesce.errors import (
     ChecksumMismatch,
     DamagedStore,

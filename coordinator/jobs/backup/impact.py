@@ -11,7 +11,7 @@ from typing import Any
 
 import structlog
 
-from quiesce.client import AsyncAdmin
+from quiesce.client.admin import AsyncAdmin
 from quiesce.errors import QuiesceError
 from quiesce.text import clock_ms, format_duration
 from quiesce.v1.job_pb2 import Job

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from coordinator.jobs.backup.cluster import fetch_active_lease
 from coordinator.jobs.backup.replicas import CurrentLease
 from coordinator.jobs.runner import JobRunner
-from quiesce.client import AsyncAdmin
+from quiesce.client.admin import AsyncAdmin
 from quiesce.errors import DeadlineExceeded, LeaseInUse, LeaseLost, OutcomeUnknown, QuiesceError
 from quiesce.text import format_duration
 from quiesce.v1.job_pb2 import Job

@@ -9,7 +9,7 @@ from coordinator.jobs.backup.cluster import ReplicaVerification
 from coordinator.jobs.backup.replicas import ReplicaContentId, compare_replicas
 from coordinator.jobs.runner import JobRunner
 from coordinator.repositories.access import RepositoryHandle, decode_draft
-from quiesce.client import AsyncAdmin
+from quiesce.client.admin import AsyncAdmin
 from quiesce.errors import QuiesceError, ReplicaDiverged, SnapshotWorkerFailed
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.text import format_node_ids, format_size

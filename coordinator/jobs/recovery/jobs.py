@@ -18,7 +18,7 @@ from coordinator.jobs.results import build_failure, build_job_error
 from coordinator.jobs.runner import JobRunner
 from coordinator.state.jobs import JobStore, is_running
 from quiesce.client import AsyncClient
-from quiesce.client.recoveries import RECOVERY_ID_PREFIX
+from quiesce.client.coordinator.recoveries import RECOVERY_ID_PREFIX
 from quiesce.errors import (
     FailedAfterChange,
     QuiesceError,

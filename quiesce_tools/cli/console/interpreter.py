@@ -17,7 +17,7 @@ from typing import Any, TypeVar, assert_never, cast, get_args
 
 import click
 
-from quiesce.client import Backups, Client
+from quiesce.client import Client
 from quiesce.errors import (
     InvalidRequest,
     InvalidTransaction,
@@ -86,6 +86,7 @@ from quiesce.sql.syntax import (
 )
 from quiesce.sql.transactions import build_schema_statement_error
 from quiesce_core.orientdb.options import parse_import_options
+from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.console import display
 from quiesce_tools.cli.console.confirmation import describe_script_loss, describe_statement_loss, is_destructive
 from quiesce_tools.cli.console.database_check import check_database
@@ -604,9 +605,9 @@ def backup_database(session: ConsoleSession, output: Output, arguments: str) -> 
     # The session may have moved to another cluster. Check that the database exists there, and learn the id of the
     # cluster.
     session.fetch_catalog()
-    with Backups(session.coordinator, **find_credentials(session.coordinator)) as backups:
-        responses = backups.create(databases=[session.database_name], cluster_id=session.client.cluster_id or "")
-        snapshot_id = follow_backup(output, session.coordinator, responses)
+    backups = connect_coordinator(session.coordinator).backups
+    responses = backups.create(databases=[session.database_name], cluster_id=session.client.cluster_id or "")
+    snapshot_id = follow_backup(output, session.coordinator, responses)
     if file:
         source = SnapshotLocation("", session.coordinator, "", session.passphrase_file)
         names = [session.database_name]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 from collections.abc import Iterator
@@ -9,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import Client, Policies
+from quiesce import Client
+from quiesce.client import Coordinator
+from quiesce.client.blocking import Policies
 from quiesce.errors import ChangeLogOff, ContinuousPolicyExists, InvalidRequest
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
@@ -38,8 +41,10 @@ def archived(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster
         yield cluster
 
 
-def connect_policies(cluster: Cluster) -> Policies:
-    return Policies(cluster.coordinator_address, timeout_s=60, **get_daemon_credentials())
+@contextlib.contextmanager
+def connect_policies(cluster: Cluster) -> Iterator[Policies]:
+    with Coordinator(cluster.coordinator_address, timeout_s=60, **get_daemon_credentials()) as coordinator:
+        yield coordinator.policies
 
 
 def write_person(client: Client, filler: str = "") -> None:

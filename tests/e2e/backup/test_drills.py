@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import Drills
+from quiesce.client import Coordinator
 from quiesce.errors import DamagedObject, Unavailable, UnknownPolicy, UnknownSnapshot
 from quiesce.records import RID, create
 from quiesce_core.base import failpoints
@@ -55,8 +55,8 @@ def backup(cluster: Cluster, repository: str = "") -> str:
 
 def in_restore(cluster: Cluster, snapshot_id: str) -> str:
     """Begin a drill, and return its id as soon as it restores."""
-    with Drills(cluster.coordinator_address) as client:
-        return next(answer.job.id for answer in client.run(snapshot_id) if answer.job.step == "restore")
+    with Coordinator(cluster.coordinator_address) as client:
+        return next(answer.job.id for answer in client.drills.run(snapshot_id) if answer.job.step == "restore")
 
 
 def left_on_disk(cluster: Cluster) -> list[str]:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.client import Policies
+from quiesce.client import Coordinator
 from quiesce.errors import ConfirmationRequired, DamagedObject, LastSnapshot, QuiesceError, SnapshotPinned
 from quiesce.records import create
 from quiesce_core.repository import open_repository, verify_snapshot
@@ -49,9 +49,9 @@ def snapshots(cluster: Cluster) -> list[str]:
 
 
 def run(cluster: Cluster, policy: str) -> None:
-    with Policies(cluster.coordinator_address) as policies:
-        policies.run(policy)
-        until(lambda: not policies.get(policy).running, 60, "the run has ended")
+    with Coordinator(cluster.coordinator_address) as coordinator:
+        coordinator.policies.run(policy)
+        until(lambda: not coordinator.policies.get(policy).running, 60, "the run has ended")
 
 
 def write(cluster: Cluster, first: int, count: int) -> None:

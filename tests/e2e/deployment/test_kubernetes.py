@@ -13,7 +13,8 @@ from urllib.request import urlopen
 
 import pytest
 
-from quiesce import Backups, Client
+from quiesce import Client
+from quiesce.client import Coordinator
 from quiesce.errors import MembershipChangeRefused, NodeRemoved
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED
 from scripts.harness.cluster import free_ports
@@ -148,8 +149,8 @@ def test_a_pod_that_lost_its_volume_gets_a_new_node(pods: Pods) -> None:
 def test_a_host_is_drained_during_the_backup_of_its_node(pods: Pods) -> None:
     """Kubernetes stops the pod, and starts it again elsewhere with its volume."""
     stopped = 0
-    with Backups(pods.coordinator, timeout_s=30) as backups:
-        for progress in backups.create(rate_limit=SLOW):
+    with Coordinator(pods.coordinator, timeout_s=30) as coordinator:
+        for progress in coordinator.backups.create(rate_limit=SLOW):
             if progress.job.step == "snapshot" and not stopped:
                 stopped = progress.job.backup.node_id
                 (pod,) = (name for name in pods.running if (pods.directory / name / f"node-{stopped}").exists())

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.client import AsyncOrientDbFiles
+from quiesce.client import AsyncCoordinator
 from quiesce.errors import (
     DuplicateKeyInExport,
     MalformedExport,
@@ -72,9 +72,9 @@ def records(cluster: Cluster, database: str) -> int:
 
 async def exported(cluster: Cluster, database: str, path: Path) -> dict[str, object]:
     report = {}
-    async with AsyncOrientDbFiles(cluster.coordinator_address) as orientdb_files:
+    async with AsyncCoordinator(cluster.coordinator_address) as coordinator:
         with path.open("wb") as file:
-            async for answer in orientdb_files.export(database):
+            async for answer in coordinator.orientdb_files.export(database):
                 file.write(answer.data)
                 if answer.WhichOneof("event") == "report":
                     report = json.loads(answer.report)
@@ -158,8 +158,8 @@ def test_truncated_upload(cluster: Cluster, tmp_path: Path) -> None:
     async def half() -> None:
         path = tmp_path / "half"
         path.write_bytes(WORLD.read_bytes()[:2_000_000])
-        async with AsyncOrientDbFiles(cluster.coordinator_address) as orientdb_files:
-            async for answer in orientdb_files.import_file(path, "half"):
+        async with AsyncCoordinator(cluster.coordinator_address) as coordinator:
+            async for answer in coordinator.orientdb_files.import_file(path, "half"):
                 if answer.received:
                     return
 
@@ -172,8 +172,8 @@ def test_concurrent_transfers_are_limited(cluster: Cluster) -> None:
     """One caller gets two of the three."""
 
     async def three() -> None:
-        async with AsyncOrientDbFiles(cluster.coordinator_address) as orientdb_files:
-            streams = [orientdb_files.import_file(WORLD, f"many{number}") for number in range(3)]
+        async with AsyncCoordinator(cluster.coordinator_address) as coordinator:
+            streams = [coordinator.orientdb_files.import_file(WORLD, f"many{number}") for number in range(3)]
             await asyncio.gather(*(anext(stream) for stream in streams[:2]))
             with pytest.raises(SpoolFull):
                 await anext(streams[2])

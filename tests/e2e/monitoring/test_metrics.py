@@ -10,7 +10,7 @@ import pytest
 
 from coordinator.health.metrics import build_metrics
 from coordinator.health.state import HealthState
-from quiesce.client import Policies
+from quiesce.client import Coordinator
 from quiesce.errors import AddressInUse, InvalidConfiguration
 from quiesce.v1 import policy_pb2
 from scripts.harness.cli import quiesce
@@ -26,8 +26,8 @@ YEARLY = policy_pb2.Schedule(cron="@yearly")
 def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path, project_root: Path) -> None:
     with Cluster(tmp_path, metrics=True, node_options=STABLE_LEADER, repositories=["offsite"]) as cluster:
         coordinator = cluster.metrics[cluster.coordinator_address]
-        with Policies(cluster.coordinator_address) as policies:
-            policies.create(
+        with Coordinator(cluster.coordinator_address) as coordinator_client:
+            coordinator_client.policies.create(
                 policy_pb2.PolicySpec(
                     name="yearly",
                     schedule=YEARLY,
@@ -39,8 +39,8 @@ def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path
             until(lambda: value(coordinator, "coordinator_leads") == 1, 30, "that it leads among the metrics")
             # The age of the policy itself: a new one raises no alert.
             assert math.isfinite(value(coordinator, "policy_success_age_seconds", "yearly"))
-            policies.run("yearly")
-            until(lambda: policies.get("yearly").last_success_ms, 60, "a run")
+            coordinator_client.policies.run("yearly")
+            until(lambda: coordinator_client.policies.get("yearly").last_success_ms, 60, "a run")
         until(lambda: value(coordinator, "jobs", "succeeded") == 1, 30, "the run among the metrics")
         shown = scrape(coordinator)
         assert math.isfinite(shown["policy_verified_age_seconds"]["yearly"])

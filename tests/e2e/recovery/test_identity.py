@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import Recoveries, create
+from quiesce import create
+from quiesce.client import Coordinator
 from quiesce.errors import LineageConflict, PartOfOtherDatabase, SeveralClusters, WrongCluster
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
@@ -61,8 +62,8 @@ def restart_refusing_coordinator(cluster: Cluster, refusals: int) -> None:
 
 
 def check_no_part_is_recovered(cluster: Cluster, snapshot_id: str) -> None:
-    with Recoveries(cluster.coordinator_address) as recoveries, pytest.raises(PartOfOtherDatabase, match="set back"):
-        list(recoveries.run(snapshot_id, "lost", classes=["V"], dry_run=True))
+    with Coordinator(cluster.coordinator_address) as coordinator, pytest.raises(PartOfOtherDatabase, match="set back"):
+        list(coordinator.recoveries.run(snapshot_id, "lost", classes=["V"], dry_run=True))
 
 
 def try_backup(cluster: Cluster) -> str:

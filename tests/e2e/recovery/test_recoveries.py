@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
 import shlex
 import time
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from quiesce import RID, Client, Recoveries, create, update
+from quiesce import RID, Client, create, update
+from quiesce.client import Coordinator
+from quiesce.client.blocking import Recoveries
 from quiesce.errors import (
     ConfirmationRequired,
     DamagedSnapshotFile,
@@ -37,10 +41,14 @@ from tests.support.e2e.people import DATABASE, advanced, check_all, contents, ha
 from tests.support.e2e.production import NAME, Production, turn_on_in_production
 
 
-def connect_as(site: Production, user: str, *options: str) -> Recoveries:
+@contextlib.contextmanager
+def connect_as(site: Production, user: str, *options: str) -> Iterator[Recoveries]:
     site.run("users", "create", user, "--no-password", *options)
     coordinators = [f"{address}:7100" for address, host in site.hosts.items() if "coordinator" in host.daemons]
-    return Recoveries(coordinators, ca=site.application_ca, token=site.run("users", "token", user).strip())
+    with Coordinator(
+        coordinators, ca=site.application_ca, token=site.run("users", "token", user).strip()
+    ) as coordinator:
+        yield coordinator.recoveries
 
 
 def read_bodies(client: Client, database: str) -> dict[Any, bytes]:
@@ -235,15 +243,15 @@ def test_console_saves_a_file_and_restores_it(cluster: Cluster, people: Client, 
     # The coordinator makes the checks of the command again.
     cut, names = tmp_path / "cut.snapshot", [database.name for database in people.list_databases(all=True)]
     cut.write_bytes(file.read_bytes()[:100_000])
-    with Recoveries(cluster.coordinator_address) as recoveries:
+    with Coordinator(cluster.coordinator_address) as coordinator:
         for path, error in ((file, SnapshotFileLocked), (cut, DamagedSnapshotFile)):
-            responses = recoveries.upload(path, passphrase=passphrase.read_text().upper())
+            responses = coordinator.recoveries.upload(path, passphrase=passphrase.read_text().upper())
             upload_id = next(response.upload_id for response in responses if response.upload_id)
             with pytest.raises(WrongCluster):
-                list(recoveries.run("", DATABASE, upload_id=upload_id, expected_cluster_id="another"))
+                list(coordinator.recoveries.run("", DATABASE, upload_id=upload_id, expected_cluster_id="another"))
             with pytest.raises(error, match=path.name):
-                list(recoveries.run("", DATABASE, upload_id=upload_id, replace=True))
+                list(coordinator.recoveries.run("", DATABASE, upload_id=upload_id, replace=True))
             assert list(responses) == []
             with pytest.raises(UploadGone):
-                list(recoveries.run("", DATABASE, upload_id=upload_id, dry_run=True))
+                list(coordinator.recoveries.run("", DATABASE, upload_id=upload_id, dry_run=True))
     assert [database.name for database in people.list_databases(all=True)] == names

@@ -11,7 +11,8 @@ from random import Random
 
 import pytest
 
-from quiesce import RID, Client, SnapshotRecords
+from quiesce import RID, Client
+from quiesce.client import Coordinator
 from quiesce.errors import (
     InvalidStatement,
     NotAllowed,
@@ -80,11 +81,11 @@ def test_generated_queries_give_the_rows_of_a_restored_cluster(tmp_path: Path) -
             point, verdicts = RecoveryPoint(repository, find_snapshot(repository, "latest")), Counter[str]()
             with (
                 new.client() as restored,
-                SnapshotRecords(old.coordinator_address, **get_daemon_credentials()) as records,
+                Coordinator(old.coordinator_address, **get_daemon_credentials()) as coordinator,
             ):
                 for seed in SEEDS:
                     name, generator = f"generated{seed}", SqlGenerator(Random(seed), rids[seed])
-                    served, direct = records.open("latest", name), point.open_database(name)
+                    served, direct = coordinator.snapshot_records.open("latest", name), point.open_database(name)
                     for text in (generator.query() for _ in range(QUERY_COUNT // len(SEEDS))):
                         rows = run_or_refuse(served.query, text)
                         assert rows == run_or_refuse(partial(query_point_database, direct), text), text
@@ -140,11 +141,11 @@ def test_users_read_only_their_databases_and_are_audited(production: Production)
     original = site.run_json("snapshots", "show", first_id)["manifest"]
     assert (restored["content_id"], restored["users"], restored["policies"]) == (original["content_id"], None, [])
 
-    with SnapshotRecords(addresses, ca=site.application_ca, token=tokens["analyst"]) as records:
-        assert [list(snapshot.databases) for snapshot in records.list()] == [["orders"]] * 2
+    with Coordinator(addresses, ca=site.application_ca, token=tokens["analyst"]) as coordinator:
+        assert [list(snapshot.databases) for snapshot in coordinator.snapshot_records.list()] == [["orders"]] * 2
         with pytest.raises(UnknownRepository):
-            records.open("latest", "orders", repository=site.s3.address("foreign"))
-        orders = records.open(first_id, "orders")
+            coordinator.snapshot_records.open("latest", "orders", repository=site.s3.address("foreign"))
+        orders = coordinator.snapshot_records.open(first_id, "orders")
         for position in range(30):
             list(orders.query(f"SELECT FROM #6:{position}"))
 
@@ -170,7 +171,7 @@ def test_users_read_only_their_databases_and_are_audited(production: Production)
         site.run("snapshots", "delete", first_id, "--yes")
         with pytest.raises(SnapshotDeleted):
             list(orders.query("SELECT FROM #6:30"))
-        orders = records.open("latest", "orders")
+        orders = coordinator.snapshot_records.open("latest", "orders")
         site.run("users", "revoke", "analyst")
 
         def is_refused() -> bool:

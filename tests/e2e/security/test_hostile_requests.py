@@ -23,7 +23,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 from quiesce import AsyncClient
-from quiesce.client import AsyncBackups
+from quiesce.client import AsyncCoordinator
 from quiesce.errors import ServerOverloaded
 from quiesce.limits import MESSAGE_BYTES, METRICS_CONNECTIONS, REQUEST_BYTES, REQUEST_BYTES_BY_METHOD, REQUESTS_MEMORY
 from quiesce.records import create
@@ -151,10 +151,10 @@ class Others:
                     assert await client.list_databases()
 
     async def _jobs(self) -> None:
-        async with AsyncBackups(self._cluster.coordinator_address, timeout_s=DEADLINE_S) as backups:
+        async with AsyncCoordinator(self._cluster.coordinator_address, timeout_s=DEADLINE_S) as coordinator:
             while not self._stopped:
                 async with self._counted("jobs"):
-                    await backups.list()
+                    await coordinator.backups.list()
 
     async def _metrics(self) -> None:
         while not self._stopped:

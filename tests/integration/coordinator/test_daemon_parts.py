@@ -10,7 +10,7 @@ import pytest
 from coordinator import daemon
 from coordinator.config import parse_coordinator_config
 from coordinator.health.heartbeats import Heartbeats
-from quiesce.client import AsyncPolicies
+from quiesce.client import AsyncCoordinator
 from quiesce_core.repository import open_repository
 from scripts.harness.cluster import free_ports
 from scripts.harness.waiting import async_until
@@ -34,16 +34,18 @@ async def test_backups_of_a_policy_are_copied_and_pruned(tmp_path: Path, monkeyp
     coordinator = daemon.RunningCoordinator(parse_coordinator_config(settings), client, Heartbeats({}))
     running = asyncio.create_task(coordinator.run(stop, None))
     try:
-        async with AsyncPolicies(settings["listen"]) as policies:
-            await policies.create(make_spec(cron="@yearly", copy_to=["offsite"], retention={"keep_last": 1}))
+        async with AsyncCoordinator(settings["listen"]) as coordinator_client:
+            await coordinator_client.policies.create(
+                make_spec(cron="@yearly", copy_to=["offsite"], retention={"keep_last": 1})
+            )
 
             async def count_events(word: str) -> int:
-                return sum(word in event.text for event in (await policies.get("nightly")).events)
+                return sum(word in event.text for event in (await coordinator_client.policies.get("nightly")).events)
 
-            await policies.run("nightly")
+            await coordinator_client.policies.run("nightly")
             await async_until(lambda: count_events("copied"), 60)
             first_ids = open_repository(there).list_snapshot_ids()
-            await policies.run("nightly")
+            await coordinator_client.policies.run("nightly")
             await async_until(
                 lambda: not any(first_ids & open_repository(site).list_snapshot_ids() for site in (here, there)), 60
             )

@@ -5,11 +5,13 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from quiesce import RID, Client, Policies
+from quiesce import RID, Client
+from quiesce.client import Coordinator
+from quiesce.client.blocking import Policies
 from quiesce.errors import QuiesceError
 from quiesce.records import create, delete
 from quiesce.records.changes import ChangePosition
@@ -226,8 +228,10 @@ class ArchiveCrashes:
         self._file.unlink(missing_ok=True)
         return True
 
-    def _connect(self) -> Policies:
-        return Policies(self._cluster.coordinator_address, timeout_s=60)
+    @contextlib.contextmanager
+    def _connect(self) -> Iterator[Policies]:
+        with Coordinator(self._cluster.coordinator_address, timeout_s=60) as coordinator:
+            yield coordinator.policies
 
     def _create_policy(self) -> None:
         with self._connect() as policies:

@@ -5,8 +5,7 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from quiesce import Policies
-from quiesce.client import Drills
+from quiesce.client import Coordinator
 from quiesce.errors import PolicyExists, QuiesceError
 from quiesce.v1 import policy_pb2
 from quiesce.v1.drill_pb2 import Assertion
@@ -34,8 +33,8 @@ class MaintenanceCrashes:
             self._run()
         field.restart(field.cluster.coordinator, point)
         field.expect(field.answers, 30, "a coordinator answers")
-        with Policies(field.cluster.coordinator_address) as policies:
-            policies.run(POLICY)
+        with Coordinator(field.cluster.coordinator_address) as coordinator:
+            coordinator.policies.run(POLICY)
         self._dead(point)
         field.start(field.cluster.coordinator)
         return field.expect(self._kept, RUN_S, f"{KEPT} snapshots of the policy, each whole")
@@ -64,17 +63,17 @@ class MaintenanceCrashes:
             retention=policy_pb2.RetentionRules(keep_last=KEPT),
         )
         self._field.expect(self._field.answers, 30, "a coordinator answers")
-        with Policies(self._field.cluster.coordinator_address) as policies:
+        with Coordinator(self._field.cluster.coordinator_address) as coordinator:
             try:
-                policies.create(spec)
+                coordinator.policies.create(spec)
             except PolicyExists:
                 return
 
     def _run(self) -> None:
         """Have the policy make one more snapshot."""
         before = len(self._mine())
-        with Policies(self._field.cluster.coordinator_address) as policies:
-            policies.run(POLICY)
+        with Coordinator(self._field.cluster.coordinator_address) as coordinator:
+            coordinator.policies.run(POLICY)
         self._field.expect(lambda: len(self._mine()) > before, RUN_S, "a run of the policy")
 
     def _mine(self) -> list[str]:
@@ -91,8 +90,10 @@ class MaintenanceCrashes:
         return True
 
     def _drill(self) -> None:
-        with Drills(self._field.cluster.coordinator_address) as drills:
-            for _ in drills.run(assertions=[Assertion(database=DATABASE, query="SELECT count(*) >= 0 FROM V")]):
+        with Coordinator(self._field.cluster.coordinator_address) as coordinator:
+            for _ in coordinator.drills.run(
+                assertions=[Assertion(database=DATABASE, query="SELECT count(*) >= 0 FROM V")]
+            ):
                 pass
 
     def _drills(self) -> bool:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from quiesce import RID, Client, Recoveries, SnapshotRecords
+from quiesce import RID, Client
+from quiesce.client import Coordinator
+from quiesce.client.blocking import Recoveries
 from quiesce.errors import CoordinatorNotLeader, QuiesceError, RecoveryUnfinished, Scope
 from quiesce.limits import BATCH_OPERATIONS
 from quiesce.records import create, delete
@@ -103,8 +105,8 @@ class RecoveryCrashes:
     def _deal_undo(self, client: Client, failpoint: str, victim: str) -> Job:
         self._start_archive()
         client.command(DATABASE, "UPDATE Person SET name = 'wrong' WHERE number < ?", _UPDATED_PEOPLE)
-        with SnapshotRecords(self._field.cluster.coordinator_address) as records:
-            statement_id = records.get_history(DATABASE).statements[0].id
+        with Coordinator(self._field.cluster.coordinator_address) as coordinator:
+            statement_id = coordinator.snapshot_records.get_history(DATABASE).statements[0].id
         client.command(DATABASE, "UPDATE Person SET later = true WHERE number = 7")
         job = self._finish_part(client, failpoint, victim, {"statement": statement_id})
         if client.command(DATABASE, "UPDATE Person REMOVE later WHERE later = true").count != 1:
@@ -143,8 +145,10 @@ class RecoveryCrashes:
         field.expect(lambda: not _has_hidden_database(client), JOB_ENDS_S, "no hidden database is left")
         return job
 
-    def _connect(self) -> Recoveries:
-        return Recoveries(self._field.cluster.coordinator_address)
+    @contextlib.contextmanager
+    def _connect(self) -> Iterator[Recoveries]:
+        with Coordinator(self._field.cluster.coordinator_address) as coordinator:
+            yield coordinator.recoveries
 
     def _back_up(self, client: Client, *, for_part: bool) -> None:
         if not self._snapshot_id:

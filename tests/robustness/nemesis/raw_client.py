@@ -6,9 +6,9 @@ from collections.abc import Iterable, Sequence
 from random import Random
 
 from quiesce import RID
-from quiesce.client import connections
-from quiesce.client.connections import Connection, ConnectionPool
+from quiesce.client.connections import ConnectionPool
 from quiesce.v1 import node_pb2, record_pb2
+from quiesce.v1 import services_pb2_methods as rpc
 from quiesce.v1.record_pb2 import (
     GetResponse,
     LookupResponse,
@@ -32,7 +32,7 @@ class RawClient:
         self._nodes = nodes
         self._addresses = nodes.addresses
         self._random = random
-        self._connections = ConnectionPool(Connection, get_daemon_credentials())
+        self._connections = ConnectionPool(get_daemon_credentials())
 
     async def close(self) -> None:
         await self._connections.close()
@@ -42,29 +42,13 @@ class RawClient:
 
     async def status(self, node: int, timeout_s: float = 1.0) -> node_pb2.NodeStatus:
         address = self._addresses[node]
-        call = self._connections.get_connection(address).node.GetStatus
         request = node_pb2.GetStatusRequest()
-        return await connections.call_unary(
-            call,
-            request,
-            address=address,
-            operation="status",
-            timeout_s=timeout_s,
-            credentials=self._connections.credentials,
-        )
+        return await self._connections.call(address, rpc.Node.GetStatus.with_request(request), timeout_s)
 
     async def transfer(self, leader: int, to: int, timeout_s: float = 5.0) -> int:
         address = self._addresses[leader]
-        call = self._connections.get_connection(address).node.TransferLeadership
         request = node_pb2.TransferLeadershipRequest(to_node_id=to)
-        answer = await connections.call_unary(
-            call,
-            request,
-            address=address,
-            operation="transfer",
-            timeout_s=timeout_s,
-            credentials=self._connections.credentials,
-        )
+        answer = await self._connections.call(address, rpc.Node.TransferLeadership.with_request(request), timeout_s)
         return answer.leader_id
 
     async def get(
@@ -77,66 +61,26 @@ class RawClient:
     ) -> GetResponse:
         address = self._addresses[node]
         request = record_pb2.GetRequest(database=database, ids=[rid.to_proto() for rid in ids], consistency=consistency)
-        call = self._connections.get_connection(address).records.Get
-        return await connections.call_unary(
-            call,
-            request,
-            address=address,
-            operation="get",
-            timeout_s=timeout_s,
-            credentials=self._connections.credentials,
-        )
+        return await self._connections.call(address, rpc.Records.Get.with_request(request), timeout_s)
 
     async def lookup(self, node: int, database: str, index: str, key: bytes, timeout_s: float = 2.0) -> LookupResponse:
         address = self._addresses[node]
         request = record_pb2.LookupRequest(database=database, index_name=index, keys=[key], consistency=LINEARIZABLE)
-        call = self._connections.get_connection(address).records.Lookup
-        return await connections.call_unary(
-            call,
-            request,
-            address=address,
-            operation="lookup",
-            timeout_s=timeout_s,
-            credentials=self._connections.credentials,
-        )
+        return await self._connections.call(address, rpc.Records.Lookup.with_request(request), timeout_s)
 
     async def write(self, node: int, request: WriteRequest, timeout_s: float = 3.0) -> WriteResponse:
         address = self._addresses[node]
-        call = self._connections.get_connection(address).records.Write
-        return await connections.call_unary(
-            call,
-            request,
-            address=address,
-            operation="write",
-            timeout_s=timeout_s,
-            credentials=self._connections.credentials,
-        )
+        return await self._connections.call(address, rpc.Records.Write.with_request(request), timeout_s)
 
     async def open_session(self, node: int, timeout_s: float = 3.0) -> OpenSessionResponse:
         address = self._addresses[node]
-        call = self._connections.get_connection(address).records.OpenSession
         request = record_pb2.OpenSessionRequest(client="nemesis")
-        return await connections.call_unary(
-            call,
-            request,
-            address=address,
-            operation="session",
-            timeout_s=timeout_s,
-            credentials=self._connections.credentials,
-        )
+        return await self._connections.call(address, rpc.Records.OpenSession.with_request(request), timeout_s)
 
     async def scan(
         self, node: int, database: str, consistency: ReadConsistency.ValueType, timeout_s: float = 5.0
     ) -> Sequence[ScanResponse]:
         address = self._addresses[node]
         request = record_pb2.ScanRequest(database=database, whole_database=True, consistency=consistency)
-        batches = connections.read_stream(
-            self._connections.get_connection(address).records.Scan,
-            request,
-            address=address,
-            operation="scan",
-            first_timeout_s=timeout_s,
-            idle_timeout_s=timeout_s,
-            credentials=self._connections.credentials,
-        )
+        batches = self._connections.stream(address, rpc.Records.Scan.with_request(request), timeout_s)
         return [batch async for batch in batches]

@@ -15,7 +15,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from quiesce import AsyncClient, Policies
+from quiesce import AsyncClient
+from quiesce.client import Coordinator
 from quiesce.errors import CoordinatorNotLeader, Unavailable
 from quiesce.records import Record
 from quiesce.records.changes import END_OF_ENTRY, ChangePosition
@@ -77,10 +78,10 @@ class RecoveryPointCheck:
 
         def create_policy() -> bool:
             with (
-                Policies(COORDINATOR, timeout_s=60) as policies,
+                Coordinator(COORDINATOR, timeout_s=60) as coordinator,
                 contextlib.suppress(Unavailable, CoordinatorNotLeader),
             ):
-                return bool(policies.create(spec))
+                return bool(coordinator.policies.create(spec))
             return False
 
         await asyncio.to_thread(until, create_policy, _ARCHIVED_WITHIN_S, "the policy is created", every_s=0.5)

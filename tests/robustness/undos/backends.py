@@ -17,7 +17,8 @@ from typing import Any
 
 import pytest
 
-from quiesce import Client, SnapshotRecords
+from quiesce import Client
+from quiesce.client import Coordinator
 from quiesce.errors import QuiesceError, RecoveryUnfinished, build_error_from_reason
 from quiesce.records import RID, Record
 from quiesce.records.changes import ChangePosition, format_statement_id
@@ -234,8 +235,8 @@ class RealProcesses:
         return any(definition.name == name for definition in self._clients[OPERATOR].database(self._database).classes)
 
     def read_times(self) -> dict[int, tuple[int, int]]:
-        with SnapshotRecords(self._cluster.coordinator_address) as records:
-            lines = records.get_history(self._database, limit=1_000).statements
+        with Coordinator(self._cluster.coordinator_address) as coordinator:
+            lines = coordinator.snapshot_records.get_history(self._database, limit=1_000).statements
         return {line.id: (line.first_ms, line.last_ms) for line in lines}
 
     def check_database(self) -> None:

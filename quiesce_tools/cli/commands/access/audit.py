@@ -9,11 +9,11 @@ from typing import Any
 import click
 
 from quiesce.audit import hash_entry
-from quiesce.client import Client
 from quiesce.errors import AuditLogChanged
 from quiesce.text import clock_ms, format_amount, format_time, parse_duration_ms
 from quiesce.v1.audit_pb2 import AuditEntry
-from quiesce_tools.cli.options import LONG_TIMEOUT_S, Decorated, ParsedValue, cluster_option, find_credentials
+from quiesce_tools.cli.clients import connect_cluster
+from quiesce_tools.cli.options import LONG_TIMEOUT_S, Decorated, ParsedValue, cluster_option
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.json_forms import fields_to_json
 
@@ -73,17 +73,14 @@ def list_entries(output: Output, since: int, user: str, call: str, about: str, c
     It has log-ins, refused calls, exports, scans, and calls that change databases, backups, nodes or users. Entries
     are kept for 90 days.
     """
-    with Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
-        entries = [
-            entry
-            for entry in client.audit.list_entries(since_ms=since)
-            if (not user or entry.user == user)
-            and call.lower() in entry.call.lower()
-            and (
-                not about
-                or any(about in _SEPARATORS.split(value) or about == value for value in entry.subject.values())
-            )
-        ]
+    client = connect_cluster(cluster, LONG_TIMEOUT_S)
+    entries = [
+        entry
+        for entry in client.audit.list_entries(since_ms=since)
+        if (not user or entry.user == user)
+        and call.lower() in entry.call.lower()
+        and (not about or any(about in _SEPARATORS.split(value) or about == value for value in entry.subject.values()))
+    ]
     rows = [
         [
             format_time(entry.time_ms),
@@ -129,8 +126,7 @@ def verify_audit_log(output: Output, expected_hash: str, cluster: str) -> None:
     node could write the whole log again. To find this, keep the printed hash on another machine, and give it to
     --contains later.
     """
-    with Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
-        entries, unverified_nodes = client.audit.verify()
+    entries, unverified_nodes = connect_cluster(cluster, LONG_TIMEOUT_S).audit.verify()
     if expected_hash and expected_hash.lower() not in {hash_entry(entry).hex() for entry in entries}:
         raise AuditLogChanged(detail=f"no entry has the hash {expected_hash}, unless the entry was too old and deleted")
     newest = {entry.chain: entry for entry in entries}

@@ -8,7 +8,8 @@ from quiesce.client import Client
 from quiesce.errors import NotAllowed, UnknownTokenId, UnknownUser
 from quiesce.text import clock_ms, escape_to_single_line, format_time
 from quiesce.v1.access_pb2 import TokenInfo, User
-from quiesce_tools.cli.options import TIMEOUT_S, MutatingCommand, cluster_option, find_credentials
+from quiesce_tools.cli.clients import connect_cluster
+from quiesce_tools.cli.options import MutatingCommand, cluster_option
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.json_forms import fields_to_json
 
@@ -43,8 +44,8 @@ def list_tokens(output: Output, user_name: str, cluster: str) -> None:
 
     $ quiesce tokens list --user shop
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        tokens = [(user.name, token) for user in _fetch_users(client, user_name) for token in user.tokens]
+    client = connect_cluster(cluster)
+    tokens = [(user.name, token) for user in _fetch_users(client, user_name) for token in user.tokens]
     rows = [
         [
             token.id[:_SHOWN_ID_CHARACTERS],
@@ -76,18 +77,18 @@ def revoke_token(output: Output, token_id: str, cluster: str) -> None:
     if not len(token_id) >= _MIN_ID_CHARACTERS or token_id.strip("0123456789abcdef"):
         # The message must not repeat the argument: it may be the secret.
         raise click.UsageError(f"ID has at least {_MIN_ID_CHARACTERS} hexadecimal digits. `quiesce tokens` shows it.")
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        matches = [
-            (user.name, token.id)
-            for user in _fetch_users(client, "")
-            for token in user.tokens
-            # The argument may also be the whole hash, which is longer than the id.
-            if token.id.startswith(token_id) or token_id.startswith(token.id)
-        ]
-        if len(matches) != 1:
-            raise UnknownTokenId(token=token_id, count=len(matches))
-        [(name, full_id)] = matches
-        client.users.revoke_tokens(name, full_id)
+    client = connect_cluster(cluster)
+    matches = [
+        (user.name, token.id)
+        for user in _fetch_users(client, "")
+        for token in user.tokens
+        # The argument may also be the whole hash, which is longer than the id.
+        if token.id.startswith(token_id) or token_id.startswith(token.id)
+    ]
+    if len(matches) != 1:
+        raise UnknownTokenId(token=token_id, count=len(matches))
+    [(name, full_id)] = matches
+    client.users.revoke_tokens(name, full_id)
     output.print_result({"user": name, "id": full_id}, f"Token {token_id} of `{name}` revoked.")
 
 

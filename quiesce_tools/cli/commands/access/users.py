@@ -13,6 +13,7 @@ from quiesce.contexts import ClusterContext, find_context_by_address, read_conte
 from quiesce.errors import NotAuthenticated, UnknownToken, UnknownUser
 from quiesce.text import escape_to_single_line, format_time
 from quiesce.v1.access_pb2 import Role, User
+from quiesce_tools.cli.clients import connect_cluster
 from quiesce_tools.cli.options import (
     DURATION,
     TIMEOUT_S,
@@ -69,8 +70,7 @@ def list_users(output: Output, cluster: str) -> None:
 
     $ quiesce users list
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        users = client.users.list()
+    users = connect_cluster(cluster).users.list()
     rows = [
         [
             user.name,
@@ -145,8 +145,8 @@ def create_user(
     $ quiesce users create ada --role writer --database shop
     """
     password = "" if no_password else read_password(password_file, f"Password of {name}", confirm=True)
-    with Client(cluster, timeout_s=_PASSWORD_TIMEOUT_S, **find_credentials(cluster)) as client:
-        user = client.users.create(name, password=password, roles=_parse_roles(roles), databases=databases)
+    client = connect_cluster(cluster, _PASSWORD_TIMEOUT_S)
+    user = client.users.create(name, password=password, roles=_parse_roles(roles), databases=databases)
     hint = "" if roles else f" The user has no rights yet. To let it read: quiesce users update {name} --role reader"
     output.print_result(_user_to_json(user), f"User `{name}` created.{hint}")
 
@@ -177,13 +177,12 @@ def update_user(
         raise click.UsageError("--database and --all-databases contradict each other.")
     if not roles and not databases and not all_databases and locked is None:
         raise click.UsageError("Nothing to change. See --help for the options.")
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        user = client.users.update(
-            name,
-            roles=_parse_roles(roles) if roles else None,
-            databases=databases if databases or all_databases else None,
-            locked=locked,
-        )
+    user = connect_cluster(cluster).users.update(
+        name,
+        roles=_parse_roles(roles) if roles else None,
+        databases=databases if databases or all_databases else None,
+        locked=locked,
+    )
     output.print_result(_user_to_json(user), f"User `{name}` changed.")
 
 
@@ -204,8 +203,7 @@ def change_password(output: Output, name: str, own: bool, password_file: TextIO 
     """
     old_password = read_password(password_file, "Present password") if own else ""
     new_password = read_password(password_file, f"New password of {name}", confirm=True)
-    with Client(cluster, timeout_s=_PASSWORD_TIMEOUT_S, **find_credentials(cluster)) as client:
-        client.users.set_password(name, new_password, old_password=old_password)
+    connect_cluster(cluster, _PASSWORD_TIMEOUT_S).users.set_password(name, new_password, old_password=old_password)
     output.print_result({"name": name}, f"Password of `{name}` changed.")
 
 
@@ -220,8 +218,7 @@ def delete_user(output: Output, name: str, cluster: str) -> None:
     $ quiesce users delete ada
     """
     output.confirm_change(lambda: f"This deletes user `{name}`. Programs with its tokens lose access.")
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        client.users.delete(name)
+    connect_cluster(cluster).users.delete(name)
     output.print_result({"name": name}, f"User `{name}` deleted.")
 
 
@@ -241,8 +238,7 @@ def create_token(output: Output, name: str, description: str, ttl_ms: int, clust
     The program presents it in the environment variable QUIESCE_TOKEN, and trusts the certificate in QUIESCE_CA.
     `quiesce tokens` lists and revokes tokens.
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        created = client.users.create_token(name, description=description, ttl_ms=ttl_ms)
+    created = connect_cluster(cluster).users.create_token(name, description=description, ttl_ms=ttl_ms)
     output.print_result({"token": created.token, **fields_to_json(created.info, "id", "expires_ms")}, created.token)
 
 
@@ -257,8 +253,7 @@ def revoke_tokens(output: Output, name: str, cluster: str) -> None:
 
     `quiesce tokens` lists them, and `quiesce tokens revoke` ends a single one.
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        client.users.revoke_tokens(name)
+    connect_cluster(cluster).users.revoke_tokens(name)
     output.print_result({"name": name}, f"All tokens of `{name}` revoked.")
 
 
@@ -276,8 +271,7 @@ def login(output: Output, user: str | None, password_file: TextIO | None, cluste
     """
     user = user or output.prompt_user_name()
     name, _ = _find_tls_context(cluster)
-    with Client(cluster, timeout_s=_PASSWORD_TIMEOUT_S, **find_credentials(cluster)) as client:
-        token = client.users.log_in(user, read_password(password_file))
+    token = connect_cluster(cluster, _PASSWORD_TIMEOUT_S).users.log_in(user, read_password(password_file))
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster) | {"token": token.token}) as client:
         _store_token(name, token.token, client.admin.members().cluster_id)
     output.print_result(

@@ -7,11 +7,12 @@ from contextlib import ExitStack
 
 import click
 
-from quiesce.client import Backups, Recoveries, Snapshots
-from quiesce.client.recoveries import RECOVERY_ID_PREFIX
+from quiesce.client.blocking import Backups, Recoveries
+from quiesce.client.coordinator.recoveries import RECOVERY_ID_PREFIX
 from quiesce.errors import NodesDiverged, Unavailable
 from quiesce.v1.backup_pb2 import BackupCandidate, Drain
 from quiesce.v1.job_pb2 import Job, JobProgress, JobState
+from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.commands.backups.recover import (
     follow_recovery,
     format_recovery,
@@ -108,27 +109,27 @@ def run_backup(
     after Ctrl-C. `quiesce jobs` shows it. To see its steps, add `--output wide`.
     """
     drain_mode = Drain.Value(f"DRAIN_{drain.upper()}")
-    with Backups(coordinator, **find_credentials(coordinator)) as backups:
-        if dry_run:
-            preview_backup(output, backups, databases, node_id or 0, drain_mode)
-            return
-        responses = backups.create(
-            repository=repository or "",
-            databases=databases,
-            node_id=node_id or 0,
-            lease_ms=lease_ms or 0,
-            rate_limit=rate_limit or 0,
-            drain=drain_mode,
-            create_repository=create_repository,
-            full=full,
+    backups = connect_coordinator(coordinator).backups
+    if dry_run:
+        preview_backup(output, backups, databases, node_id or 0, drain_mode)
+        return
+    responses = backups.create(
+        repository=repository or "",
+        databases=databases,
+        node_id=node_id or 0,
+        lease_ms=lease_ms or 0,
+        rate_limit=rate_limit or 0,
+        drain=drain_mode,
+        create_repository=create_repository,
+        full=full,
+    )
+    if detach:
+        job = next(responses).job
+        output.print_result(
+            job_to_json(job), f"Backup {job.id} is running. Follow it with: quiesce jobs watch {job.id}"
         )
-        if detach:
-            job = next(responses).job
-            output.print_result(
-                job_to_json(job), f"Backup {job.id} is running. Follow it with: quiesce jobs watch {job.id}"
-            )
-            return
-        follow_backup(output, coordinator, responses)
+        return
+    follow_backup(output, coordinator, responses)
 
 
 def preview_backup(
@@ -191,8 +192,7 @@ def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgr
             f"Warning: the base or a page stamp was wrong, so all records were read again: {job.backup.reread_reason}. "
             "This snapshot is right. See docs/guide/verification.md."
         )
-    with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
-        details = snapshots.get(job.snapshot_id, repository=job.repository)
+    details = connect_coordinator(coordinator).snapshots.get(job.snapshot_id, repository=job.repository)
     properties = build_snapshot_properties(details.summary)
     output.print_result(
         {**job_to_json(job), "snapshot": summary_to_json(details.summary)},
@@ -231,8 +231,7 @@ def list_jobs(output: Output, limit: int, coordinator: str) -> None:
 
     $ quiesce jobs list --limit 5
     """
-    with Backups(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as backups:
-        jobs = backups.list(limit=limit)
+    jobs = connect_coordinator(coordinator, TIMEOUT_S).backups.list(limit=limit)
     with _connect_to_recoveries(coordinator) as client:
         recoveries = client.list(limit=limit)
     rows = [
@@ -292,8 +291,8 @@ def show_job(output: Output, job_id: str, coordinator: str) -> None:
             recovery = recoveries.get(job_id)
         output.print_result(recovery_to_json(recovery), format_recovery(recovery))
         return
-    with Backups(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as backups:
-        job = backups.get(_resolve_job_id(backups, job_id))
+    backups = connect_coordinator(coordinator, TIMEOUT_S).backups
+    job = backups.get(_resolve_job_id(backups, job_id))
     output.print_result(job_to_json(job), format_job(job))
 
 
@@ -310,8 +309,8 @@ def watch_job(output: Output, job_id: str, coordinator: str) -> None:
         with _connect_to_recoveries(coordinator) as recoveries:
             follow_recovery(output, recoveries.watch(job_id))
         return
-    with Backups(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as backups:
-        follow_backup(output, coordinator, backups.watch(_resolve_job_id(backups, job_id)), detailed=True)
+    backups = connect_coordinator(coordinator, TIMEOUT_S).backups
+    follow_backup(output, coordinator, backups.watch(_resolve_job_id(backups, job_id)), detailed=True)
 
 
 @jobs_group.command("cancel", cls=MutatingCommand)
@@ -329,6 +328,5 @@ def cancel_job(output: Output, job_id: str, coordinator: str) -> None:
         text = recovery.error.message or f"Recovery {recovery.id} had succeeded already."
         output.print_result(recovery_to_json(recovery), text)
         return
-    with Backups(coordinator, **find_credentials(coordinator)) as backups:
-        job = backups.cancel(job_id)
+    job = connect_coordinator(coordinator).backups.cancel(job_id)
     output.print_result(job_to_json(job), f"Backup {job.id}: {format_job_state(job)}.")

@@ -7,12 +7,12 @@ from typing import Any
 
 import click
 
-from quiesce.client import Drills
 from quiesce.records.recovery_target import format_point, point_to_json
 from quiesce.text import format_duration, format_size, format_time
 from quiesce.v1.drill_pb2 import Assertion
 from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_SUCCEEDED, Job, JobProgress
 from quiesce_core.snapshot.manifest import LATEST
+from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.commands.backups.policies import assert_option
 from quiesce_tools.cli.commands.backups.snapshots import resolve_snapshot_id
 from quiesce_tools.cli.completion import complete_policies, complete_snapshots
@@ -23,7 +23,6 @@ from quiesce_tools.cli.options import (
     MutatingCommand,
     add_source_cluster_option,
     coordinator_option,
-    find_credentials,
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
 from quiesce_tools.json_forms import fields_to_json, format_job_state
@@ -84,7 +83,8 @@ def run_drill(
     if source_cluster:
         resolved_id = resolve_snapshot_id(coordinator, snapshot_id or LATEST, source_cluster, repository or "")
     report = Job()
-    with Drills(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as drills, ExitStack() as stack:
+    drills = connect_coordinator(coordinator, TIMEOUT_S).drills
+    with ExitStack() as stack:
         printer = _DrillProgressPrinter(output, stack)
         responses = drills.run(resolved_id, repository=repository or "", policy=policy, assertions=assertions)
         try:
@@ -114,8 +114,7 @@ def list_drills(output: Output, limit: int, coordinator: str) -> None:
 
     $ quiesce drills list --limit 5
     """
-    with Drills(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as drills:
-        reports = drills.list(limit=limit)
+    reports = connect_coordinator(coordinator, TIMEOUT_S).drills.list(limit=limit)
     rows = [
         [report.snapshot_id, format_outcome(report), output.format_past_time(report.started_ms),
             _format_drill_duration(report), report.drill.records, report.id,

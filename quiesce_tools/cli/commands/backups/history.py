@@ -7,19 +7,18 @@ from typing import Any
 
 import click
 
-from quiesce.client import SnapshotRecords
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.records.recovery_target import parse_time_ms
 from quiesce.text import clock_ms, format_time, parse_duration_ms
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, RecordVersion
+from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.completion import complete_databases
 from quiesce_tools.cli.options import (
     COUNT,
     ParsedValue,
     add_source_cluster_option,
     add_source_options,
-    find_credentials,
     is_repository_address,
 )
 from quiesce_tools.cli.output import Output, pass_output
@@ -69,8 +68,7 @@ def show_history(output: Output, /, repository: str, coordinator: str, source_cl
             "--source-cluster needs --repository with an address. A coordinator shows its own cluster."
         )
     else:
-        with SnapshotRecords(coordinator, **find_credentials(coordinator)) as records:
-            history = records.get_history(repository=repository, **filters)
+        history = connect_coordinator(coordinator).snapshot_records.get_history(repository=repository, **filters)
     for warning in history.warnings:
         output.print_message(f"Warning: {warning}")
     if history.more:

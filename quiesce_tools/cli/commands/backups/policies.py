@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import click
 
-from quiesce.client import Backups, Policies
+from quiesce.client.blocking import Backups, Policies
 from quiesce.errors import QuiesceError, UnknownJob
 from quiesce.text import (
     escape_to_single_line,
@@ -27,6 +27,7 @@ from quiesce.v1.drill_pb2 import Assertion
 from quiesce.v1.policy_pb2 import Policy, RetentionRules
 from quiesce.v1.retention_pb2 import RetentionDecision
 from quiesce_core.base.advanced_option import AdvancedOption
+from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.commands.backups.backup import follow_backup
 from quiesce_tools.cli.completion import complete_databases, complete_policies
 from quiesce_tools.cli.formatting import format_properties
@@ -45,7 +46,6 @@ from quiesce_tools.cli.options import (
     ParsedValue,
     add_yes_option,
     coordinator_option,
-    find_credentials,
 )
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.json_forms import fields_to_json, parse_enum_value
@@ -274,8 +274,7 @@ def create_policy(output: Output, /, name: str, coordinator: str, **option_value
         raise click.UsageError("A policy needs a schedule, for example --every 1d or --cron '30 2 * * *'.")
     check_retention_rules(spec.retention)
     spec.name = name
-    with Policies(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as policies:
-        policy = policies.create(spec)
+    policy = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies.create(spec)
     _print_policy_warnings(output, policy)
     text = f'Policy "{name}" created. Next run: {_format_time_in_policy_zone(policy, policy.next_ms)}.'
     output.print_result(policy_to_json(policy), text + (_CONTINUOUS_NOTE if spec.continuous_ms else ""))
@@ -325,8 +324,7 @@ def update_policy(
         paths += [path] if flag else []
     if not paths:
         raise click.UsageError("Nothing to change. See --help for the options.")
-    with Policies(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as policies:
-        policy = policies.update(name, spec, paths)
+    policy = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies.update(name, spec, paths)
     _print_policy_warnings(output, policy)
     if policy.paused:
         text = f'Policy "{name}" changed. It is paused: quiesce policies resume {name}'
@@ -344,8 +342,7 @@ def list_policies(output: Output, coordinator: str) -> None:
 
     $ quiesce policies list
     """
-    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
-        policy_list = policies.list()
+    policy_list = connect_coordinator(coordinator, TIMEOUT_S).policies.list()
     rows = [
         [
             policy.spec.name,
@@ -378,8 +375,7 @@ def show_policy(output: Output, name: str, coordinator: str) -> None:
 
     $ quiesce policies show nightly
     """
-    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
-        policy = policies.get(name)
+    policy = connect_coordinator(coordinator, TIMEOUT_S).policies.get(name)
     spec = policy.spec
     lines = {
         "Policy": f"{name}, {format_policy_state(policy)}",
@@ -421,8 +417,8 @@ def pause_policy(output: Output, name: str, coordinator: str) -> None:
 
     $ quiesce policies pause nightly
     """
-    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
-        output.print_result(policy_to_json(policies.pause(name)), f'Policy "{name}" paused.')
+    policies = connect_coordinator(coordinator, TIMEOUT_S).policies
+    output.print_result(policy_to_json(policies.pause(name)), f'Policy "{name}" paused.')
 
 
 @policies_group.command("resume", cls=MutatingCommand)
@@ -434,8 +430,7 @@ def resume_policy(output: Output, name: str, coordinator: str) -> None:
 
     $ quiesce policies resume nightly
     """
-    with Policies(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as policies:
-        policy = policies.resume(name)
+    policy = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies.resume(name)
     output.print_result(
         policy_to_json(policy),
         f'Policy "{name}" resumed. Next run: {_format_time_in_policy_zone(policy, policy.next_ms)}.',
@@ -454,15 +449,15 @@ def run_policy(output: Output, name: str, wait: bool, coordinator: str) -> None:
 
     For the retention rules, its snapshot never replaces a scheduled one.
     """
-    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
-        if wait:
-            previous_job_id = policies.get(name).job_id
-            policies.run(name)
-            with Backups(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as backups:
-                job_id = _wait_for_next_job(output, policies, backups, name, previous_job_id)
-                follow_backup(output, coordinator, backups.watch(job_id))
-            return
-        policy = policies.run(name)
+    policies = connect_coordinator(coordinator, TIMEOUT_S).policies
+    if wait:
+        previous_job_id = policies.get(name).job_id
+        policies.run(name)
+        backups = connect_coordinator(coordinator, TIMEOUT_S).backups
+        job_id = _wait_for_next_job(output, policies, backups, name, previous_job_id)
+        follow_backup(output, coordinator, backups.watch(job_id))
+        return
+    policy = policies.run(name)
     output.print_result(
         policy_to_json(policy), f'Policy "{name}" started. Follow the backup with: quiesce jobs watch {policy.job_id}'
     )
@@ -495,9 +490,9 @@ def delete_policy(output: Output, name: str, coordinator: str) -> None:
 
     $ quiesce policies delete nightly
     """
-    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
-        output.confirm_change(lambda: _describe_policy_loss(policies.get(name)))
-        policies.delete(name)
+    policies = connect_coordinator(coordinator, TIMEOUT_S).policies
+    output.confirm_change(lambda: _describe_policy_loss(policies.get(name)))
+    policies.delete(name)
     output.print_result({"name": name, "deleted": True}, f'Policy "{name}" deleted.')
 
 
@@ -528,9 +523,9 @@ def list_next_runs(output: Output, name: str, count: int, coordinator: str) -> N
 
     $ quiesce policies next nightly --count 3
     """
-    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
-        runs = policies.list_next_runs(name, count=count)
-        by_name = {policy.spec.name: policy for policy in policies.list()}
+    policies = connect_coordinator(coordinator, TIMEOUT_S).policies
+    runs = policies.list_next_runs(name, count=count)
+    by_name = {policy.spec.name: policy for policy in policies.list()}
     json_form = {"runs": [fields_to_json(planned_run, "policy", "at_ms") for planned_run in runs]}
     # A policy may have been deleted in between.
     rows = [

@@ -10,7 +10,6 @@ from typing import Any
 
 import click
 
-from quiesce.client import Recoveries
 from quiesce.errors import RecordsConflict, Unavailable
 from quiesce.records.changes import format_statement_id, format_statement_ids
 from quiesce.records.recovery_target import format_point, point_to_json
@@ -18,6 +17,7 @@ from quiesce.text import format_amount, format_time
 from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, Job, JobProgress
 from quiesce.v1.recovery_pb2 import PlannedRecord, RecoveryReport, UploadResponse
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.formatting import format_properties
 from quiesce_tools.cli.options import (
@@ -26,7 +26,6 @@ from quiesce_tools.cli.options import (
     add_source_cluster_option,
     add_yes_option,
     coordinator_option,
-    find_credentials,
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
 from quiesce_tools.cli.part_recovery import (
@@ -99,26 +98,26 @@ def run_recovery(
     **options: Any,
 ) -> None:
     """Make a dry run, ask the user, and recover from a snapshot or a file. `options` are those of `Recoveries.run`."""
-    with Recoveries(coordinator, **find_credentials(coordinator)) as recoveries:
-        if isinstance(source, Path):
-            # The coordinator keeps the file while this stream is open: until the client is closed.
-            responses = recoveries.upload(source, passphrase=_check_file(source, passphrase_file))
-            options["upload_id"] = _follow_upload(output, responses, source.stat().st_size)
-        snapshot_id = "" if isinstance(source, Path) else source
+    recoveries = connect_coordinator(coordinator).recoveries
+    if isinstance(source, Path):
+        # The coordinator keeps the file while this stream is open: until the client is closed.
+        responses = recoveries.upload(source, passphrase=_check_file(source, passphrase_file))
+        options["upload_id"] = _follow_upload(output, responses, source.stat().st_size)
+    snapshot_id = "" if isinstance(source, Path) else source
 
-        def start_recovery(plan: Job) -> Iterator[JobProgress]:
-            # `latest` and a time may mean another state by now.
-            if plan.recovery.request.HasField("point"):
-                options["at"] = RecoveryTarget(position=plan.recovery.request.point.position)
-            return recoveries.run(plan.recovery.request.snapshot_id, **options)
+    def start_recovery(plan: Job) -> Iterator[JobProgress]:
+        # `latest` and a time may mean another state by now.
+        if plan.recovery.request.HasField("point"):
+            options["at"] = RecoveryTarget(position=plan.recovery.request.point.position)
+        return recoveries.run(plan.recovery.request.snapshot_id, **options)
 
-        confirm_and_run(
-            output,
-            lambda change_limit: recoveries.run(snapshot_id, dry_run=True, change_limit=change_limit, **options),
-            start_recovery,
-            dry_run=dry_run,
-            detach=detach,
-        )
+    confirm_and_run(
+        output,
+        lambda change_limit: recoveries.run(snapshot_id, dry_run=True, change_limit=change_limit, **options),
+        start_recovery,
+        dry_run=dry_run,
+        detach=detach,
+    )
 
 
 def confirm_and_run(

@@ -11,7 +11,6 @@ from typing import Any
 
 import click
 
-from quiesce.client import Snapshots
 from quiesce.errors import (
     ArchiveDiverged,
     DamagedObject,
@@ -52,6 +51,7 @@ from quiesce_core.repository.upkeep.recovery_kit import (
 from quiesce_core.repository.upkeep.summary import read_statistics
 from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
 from quiesce_core.snapshot.lineage import select_cluster_snapshots
+from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.formatting import format_properties
 from quiesce_tools.cli.options import (
     NAMED_REPOSITORY,
@@ -63,7 +63,6 @@ from quiesce_tools.cli.options import (
     add_source_cluster_option,
     add_yes_option,
     coordinator_option,
-    find_credentials,
 )
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.cli.window_report import describe_window
@@ -428,15 +427,13 @@ def accept_repository(output: Output, repository: str, coordinator: str) -> None
     The cluster remembers each repository of its coordinators, and refuses another one at the same address. This command
     also lets policies copy snapshots to a repository with shorter locks. It needs the role `admin`.
     """
-    with Snapshots(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
-        status = snapshots.list_repositories(repository)[0]
-        if not status.HasField("actual"):
-            raise build_error_from_reason(status.error_reason, dict(status.error_fields))
-        expected, actual = Protection.from_message(status.expected), Protection.from_message(status.actual)
-        output.confirm_change(
-            lambda: f"This accepts repository {status.address}, which is {actual}. It was {expected}."
-        )
-        snapshots.accept_repository(repository, status.actual)
+    snapshots = connect_coordinator(coordinator, TIMEOUT_S).snapshots
+    status = snapshots.list_repositories(repository)[0]
+    if not status.HasField("actual"):
+        raise build_error_from_reason(status.error_reason, dict(status.error_fields))
+    expected, actual = Protection.from_message(status.expected), Protection.from_message(status.actual)
+    output.confirm_change(lambda: f"This accepts repository {status.address}, which is {actual}. It was {expected}.")
+    snapshots.accept_repository(repository, status.actual)
     json_form = {"repository": status.address, "id": actual.id, **protection_to_json(status.actual)}
     output.print_result(json_form, f"Repository {status.address} accepted: {actual}.")
 

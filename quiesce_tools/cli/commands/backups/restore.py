@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from quiesce.addresses import format_members, parse_members, to_client_address
+from quiesce.client import Coordinator
 from quiesce.errors import (
     ArchiveDamaged,
     ClusterAwaitsRestore,
@@ -38,6 +39,7 @@ from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, build_past_address
 from quiesce_core.snapshot import Manifest, decode_manifest
 from quiesce_core.snapshot.manifest import LATEST
+from quiesce_tools.cli.clients import connect_cluster, connect_coordinator
 from quiesce_tools.cli.completion import complete_snapshots
 from quiesce_tools.cli.formatting import format_snapshot_protection, show_restore_progress
 from quiesce_tools.cli.options import (
@@ -321,12 +323,10 @@ def _fetch_waiting_members(cluster: str, wait: DaemonStartWait) -> dict[int, str
         NotAwaitingRestore: the node has data.
         Unavailable: it does not answer. A restore needs all nodes.
     """
-    from quiesce.client import Client
     from quiesce.client.connections import split_addresses
 
     address = split_addresses(cluster)[0]
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        status = wait.call(partial(client.admin.status, address))
+    status = wait.call(partial(connect_cluster(cluster).admin.status, address))
     if status.serving != SERVING_STATE_AWAITING_RESTORE:
         raise NotAwaitingRestore(node_id=status.node_id, address=address)
     if not status.members:
@@ -348,11 +348,9 @@ def _wait_for_members(members: dict[int, str], coordinator: str, wait: DaemonSta
 
 def _suggest_other_repositories(output: Output, coordinator: str, repository: str) -> None:
     """Name the other repositories of the coordinator. None is chosen automatically, because a copy may be older."""
-    from quiesce.client import SnapshotRecords
-
     credentials = find_credentials(coordinator)
-    with suppress(QuiesceError), SnapshotRecords(coordinator, timeout_s=TIMEOUT_S, **credentials) as records:
-        for name in records.list_repositories():
+    with suppress(QuiesceError), Coordinator(coordinator, timeout_s=TIMEOUT_S, **credentials) as client:
+        for name in client.snapshot_records.list_repositories():
             if name != (repository or DEFAULT_REPOSITORY):
                 output.print_message(f"Repository {name} may have a copy. To restore from it, use --repository {name}")
 
@@ -444,47 +442,44 @@ def _restore_into_waiting_nodes(
     options: RestoreOptions,
     wait: DaemonStartWait,
 ) -> None:
-    from quiesce.client import Snapshots
 
     # For `latest`, a new coordinator first reads every manifest in the bucket.
-    with Snapshots(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
-        try:
-            details = wait.call(
-                partial(
-                    snapshots.get, snapshot_id, repository=repository, source_cluster=source_cluster, at=options.target
-                )
-            )
-        except (ClusterAwaitsRestore, DeadlineExceeded, Unavailable):
-            output.print_message(_LOGIN_CHECK_HINT)
-            raise
-        except (UnknownSnapshot, RepositoryUnusable):
-            _suggest_other_repositories(output, coordinator, repository)
-            raise
-        _wait_for_members(members, coordinator, wait)
-        manifest = decode_manifest(details.manifest)
-        point = details.point if details.HasField("point") else None
-        if options.target is None:
-            _check_later_changes(
-                output,
-                snapshot_id,
-                manifest,
-                lambda: snapshots.get(manifest.snapshot_id, repository=repository, at=_END).point,
-            )
-        print_point(output, point)
-        until = point and ChangePosition.from_message(point.position)
-        has_changes = until is not None and until != ChangePosition(manifest.log_position.index)
-        arguments: dict[str, Any] = {
-            "until": until if has_changes else None,
-            "repository": repository,
-            "exclusions": options.exclusions,
-            "staging": options.staging,
-        }
-        if options.dry_run:
-            plan = snapshots.plan_restore(manifest.snapshot_id, members, **arguments)
-        else:
-            progresses = snapshots.restore(manifest.snapshot_id, members, **arguments)
-            with _suggest_earlier_snapshot(output, point):
-                plan = _follow_node_restore(output, progresses)
+    snapshots = connect_coordinator(coordinator, LONG_TIMEOUT_S).snapshots
+    try:
+        details = wait.call(
+            partial(snapshots.get, snapshot_id, repository=repository, source_cluster=source_cluster, at=options.target)
+        )
+    except (ClusterAwaitsRestore, DeadlineExceeded, Unavailable):
+        output.print_message(_LOGIN_CHECK_HINT)
+        raise
+    except (UnknownSnapshot, RepositoryUnusable):
+        _suggest_other_repositories(output, coordinator, repository)
+        raise
+    _wait_for_members(members, coordinator, wait)
+    manifest = decode_manifest(details.manifest)
+    point = details.point if details.HasField("point") else None
+    if options.target is None:
+        _check_later_changes(
+            output,
+            snapshot_id,
+            manifest,
+            lambda: snapshots.get(manifest.snapshot_id, repository=repository, at=_END).point,
+        )
+    print_point(output, point)
+    until = point and ChangePosition.from_message(point.position)
+    has_changes = until is not None and until != ChangePosition(manifest.log_position.index)
+    arguments: dict[str, Any] = {
+        "until": until if has_changes else None,
+        "repository": repository,
+        "exclusions": options.exclusions,
+        "staging": options.staging,
+    }
+    if options.dry_run:
+        plan = snapshots.plan_restore(manifest.snapshot_id, members, **arguments)
+    else:
+        progresses = snapshots.restore(manifest.snapshot_id, members, **arguments)
+        with _suggest_earlier_snapshot(output, point):
+            plan = _follow_node_restore(output, progresses)
     restored = decode_manifest(plan.point_manifest) if has_changes else manifest
     summary = RestoreSummary(manifest, restored, point, options, plan)
     result_json = {**summary.to_json(), "members": {str(node_id): address for node_id, address in members.items()}}

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quiesce.client import SnapshotRecords
+from quiesce.client.blocking import SnapshotRecords
 from quiesce.errors import InvalidRequest
 from quiesce.text import escape_to_single_line, format_amount, format_size, format_time
 from quiesce_core.repository import RecoveryPoint, open_repository
@@ -18,11 +18,11 @@ from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.snapshot import SegmentRow, decode_manifest
 from quiesce_core.snapshot.manifest import LATEST
+from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.options import (
     add_source_cluster_option,
     add_source_options,
-    find_credentials,
     is_repository_address,
 )
 from quiesce_tools.cli.output import Output, pass_output
@@ -30,7 +30,7 @@ from quiesce_tools.cli.snapshot_files import add_passphrase_option, choose_passp
 from quiesce_tools.cli.snapshot_source import SnapshotLocation
 
 if TYPE_CHECKING:
-    from quiesce.client.snapshot_records import ServedDatabase
+    from quiesce.client.coordinator.snapshot_records import ServedDatabase
     from quiesce_core.repository.snapshots.snapshot_file import DatabaseToSave
 
 
@@ -137,16 +137,16 @@ def _open_through_coordinator(
     """Yield the databases, and whether their repository is encrypted."""
     from quiesce_core.repository.snapshots.snapshot_file import DatabaseToSave
 
-    with SnapshotRecords(source.coordinator, **find_credentials(source.coordinator)) as records:
-        first_name = names[0] if names else _find_readable_database(records, source, snapshot)
-        # This decides what `latest` means. A backup may end while the other databases are opened.
-        first = records.open(snapshot, first_name, repository=source.repository, source_cluster=source.source_cluster)
-        served = [
-            first if name == first_name else records.open(first.snapshot.id, name, repository=source.repository)
-            for name in dict.fromkeys(names or first.snapshot.databases)
-        ]
-        databases = [DatabaseToSave(decode_manifest(database.manifest), _read_frames(database)) for database in served]
-        yield databases, first.from_encrypted_repository
+    records = connect_coordinator(source.coordinator).snapshot_records
+    first_name = names[0] if names else _find_readable_database(records, source, snapshot)
+    # This decides what `latest` means. A backup may end while the other databases are opened.
+    first = records.open(snapshot, first_name, repository=source.repository, source_cluster=source.source_cluster)
+    served = [
+        first if name == first_name else records.open(first.snapshot.id, name, repository=source.repository)
+        for name in dict.fromkeys(names or first.snapshot.databases)
+    ]
+    databases = [DatabaseToSave(decode_manifest(database.manifest), _read_frames(database)) for database in served]
+    yield databases, first.from_encrypted_repository
 
 
 def _find_readable_database(records: SnapshotRecords, source: SnapshotLocation, snapshot: str) -> str:

@@ -7,7 +7,7 @@ from typing import Any
 import click
 import msgspec
 
-from quiesce.client import Retention, SnapshotRecords, Snapshots
+from quiesce.client.blocking import Retention
 from quiesce.errors import DamagedObject, UnknownSnapshot
 from quiesce.text import (
     clock_ms,
@@ -38,6 +38,7 @@ from quiesce_core.repository.upkeep.summary import summarise_all_snapshots, summ
 from quiesce_core.snapshot import decode_manifest
 from quiesce_core.snapshot.manifest import LATEST, Manifest
 from quiesce_core.snapshot.omissions import describe_omissions
+from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.commands.backups.policies import retention_decision_to_json
 from quiesce_tools.cli.commands.backups.snapshot_save import save_snapshot_command
 from quiesce_tools.cli.completion import complete_policies, complete_snapshots
@@ -60,7 +61,6 @@ from quiesce_tools.cli.options import (
     add_source_options,
     add_yes_option,
     coordinator_option,
-    find_credentials,
     is_repository_address,
 )
 from quiesce_tools.cli.output import Output, ProgressDisplay, pass_output
@@ -80,8 +80,8 @@ def resolve_snapshot_id(coordinator: str, snapshot_id: str, source_cluster: str,
     """Return the id of a snapshot that may be given as `latest`, for requests without a field for a cluster."""
     if snapshot_id != LATEST and not source_cluster:
         return snapshot_id
-    with Snapshots(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
-        return snapshots.get(snapshot_id, repository=repository, source_cluster=source_cluster).summary.id
+    snapshots = connect_coordinator(coordinator, TIMEOUT_S).snapshots
+    return snapshots.get(snapshot_id, repository=repository, source_cluster=source_cluster).summary.id
 
 
 @click.group(name="snapshots", invoke_without_command=True)
@@ -124,8 +124,7 @@ def list_snapshots(output: Output, readable: bool, bucket_time: str | None, repo
     if (direct_repository := open_repository_if_address(repository)) is not None:
         summaries = summarise_all_snapshots(direct_repository, damages.append)
     else:
-        with Snapshots(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
-            summaries = snapshots.list(repository)
+        summaries = connect_coordinator(coordinator, TIMEOUT_S).snapshots.list(repository)
     columns = (
         "id", "taken", "cluster", ">records", "verified", ">pages", ">uploaded", "policy", "pinned", "databases"
     )  # fmt: skip
@@ -150,8 +149,7 @@ def list_snapshots(output: Output, readable: bool, bucket_time: str | None, repo
 
 
 def _list_readable_snapshots(output: Output, repository: str, coordinator: str) -> None:
-    with SnapshotRecords(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as records:
-        snapshots = records.list(repository)[::-1]
+    snapshots = connect_coordinator(coordinator, LONG_TIMEOUT_S).snapshot_records.list(repository)[::-1]
     rows = [
         (snapshot.id, format_time(snapshot.log_position.time_ms), ", ".join(snapshot.databases))
         for snapshot in snapshots
@@ -233,8 +231,8 @@ def _read_summary_and_manifest(
     if (direct_repository := open_repository_if_address(repository)) is not None:
         manifest = find_snapshot(direct_repository, snapshot_id, source_cluster)
         return summarise_snapshots(direct_repository, [manifest])[0], manifest
-    with Snapshots(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
-        details = snapshots.get(snapshot_id, repository=repository, source_cluster=source_cluster)
+    snapshots = connect_coordinator(coordinator, TIMEOUT_S).snapshots
+    details = snapshots.get(snapshot_id, repository=repository, source_cluster=source_cluster)
     return details.summary, decode_manifest(details.manifest)
 
 
@@ -299,10 +297,10 @@ def _verify_via_coordinator(
     coordinator: str, snapshot_id: str, repository: str, bar: ProgressDisplay
 ) -> tuple[int, int]:
     pages = bytes_read = 0
-    with Snapshots(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
-        for step in snapshots.verify(snapshot_id, repository=repository):
-            bar.update(step.pages_done, step.pages_total)
-            pages, bytes_read = step.pages_total, step.bytes_read
+    snapshots = connect_coordinator(coordinator, TIMEOUT_S).snapshots
+    for step in snapshots.verify(snapshot_id, repository=repository):
+        bar.update(step.pages_done, step.pages_total)
+        pages, bytes_read = step.pages_total, step.bytes_read
     return pages, bytes_read
 
 
@@ -338,8 +336,7 @@ def run_snapshot_deletion(output: Output, snapshot_id: str, force: bool, reposit
             now_ms=clock_ms(),
         )
     else:
-        with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
-            snapshots.delete(snapshot_id, repository=repository, force=force)
+        connect_coordinator(coordinator).snapshots.delete(snapshot_id, repository=repository, force=force)
     output.print_result({"id": snapshot_id, "deleted": True}, f"Snapshot {snapshot_id} deleted.{window_loss}")
 
 
@@ -374,8 +371,8 @@ def _describe_window_loss(snapshot_id: str, repository: str, coordinator: str) -
                 direct_repository.read_manifest(snapshot_id)
             )
         else:
-            with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
-                end_ms = snapshots.get(snapshot_id, repository=repository, with_window=True).sole_base_end_ms
+            snapshots = connect_coordinator(coordinator).snapshots
+            end_ms = snapshots.get(snapshot_id, repository=repository, with_window=True).sole_base_end_ms
     except (DamagedObject, UnknownSnapshot):
         return ""
     return f" The recovery window loses all times from this snapshot to {format_time(end_ms)}." if end_ms else ""
@@ -399,8 +396,8 @@ def pin_snapshot_command(
         pin_snapshot(direct_repository, resolved_id, reason, owner=get_os_user_name(), now_ms=clock_ms())
     else:
         resolved_id = resolve_snapshot_id(coordinator, snapshot_id, source_cluster, repository)
-        with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
-            snapshots.pin(resolved_id, reason, by=get_os_user_name(), repository=repository)
+        snapshots = connect_coordinator(coordinator).snapshots
+        snapshots.pin(resolved_id, reason, by=get_os_user_name(), repository=repository)
     output.print_result(
         {"id": resolved_id, "pinned": True, "reason": reason}, f"Snapshot {resolved_id} pinned: {reason}"
     )
@@ -421,8 +418,7 @@ def unpin_snapshot_command(output: Output, snapshot_id: str, repository: str, co
     if (direct_repository := open_repository_if_address(repository)) is not None:
         count = unpin_snapshot(direct_repository, snapshot_id)
     else:
-        with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
-            count = snapshots.unpin(snapshot_id, repository=repository)
+        count = connect_coordinator(coordinator).snapshots.unpin(snapshot_id, repository=repository)
     text = f"Snapshot {snapshot_id} is no longer pinned." if count else f"Snapshot {snapshot_id} was not pinned."
     output.print_result({"id": snapshot_id, "pins": count}, text)
 
@@ -437,8 +433,8 @@ def explain_snapshot_retention(output: Output, snapshot_id: str, source_cluster:
 
     $ quiesce snapshots why latest
     """
-    with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
-        explanation = snapshots.explain(resolve_snapshot_id(coordinator, snapshot_id, source_cluster))
+    snapshots = connect_coordinator(coordinator).snapshots
+    explanation = snapshots.explain(resolve_snapshot_id(coordinator, snapshot_id, source_cluster))
     decision = explanation.decision
     head = f"Snapshot {decision.snapshot_id} {'is kept' if decision.keep else 'will be deleted'}:"
     lines = [head, *(f"  {escape_to_single_line(reason)}" for reason in decision.reasons)]
@@ -467,36 +463,36 @@ def prune_snapshots(output: Output, policies: tuple[str, ...], dry_run: bool, co
     After each backup, a policy does this by itself.
     """
     entries, rows = [], []
-    with Retention(coordinator, **find_credentials(coordinator)) as retention:
-        if not dry_run:
-            output.confirm_change(lambda: _describe_prune_loss(retention, policies))
-        for policy in policies:
-            refused: dict[str, str] = {}
-            if dry_run:
-                decisions = list(retention.plan(policy))
-            else:
-                applied = retention.apply(policy)
-                decisions = list(applied.decisions)
-                refused = {refusal.snapshot_id: refusal.reason for refusal in applied.refused}
-                if applied.removed_change_files:
-                    output.print_message(f"{format_amount(applied.removed_change_files, 'change files')} deleted.")
-            for decision in decisions:
-                outcome = "keep" if decision.keep else "would go" if dry_run else "gone"
-                reason = "; ".join(decision.reasons)
-                if decision.snapshot_id in refused:
-                    outcome, reason = "stays", refused[decision.snapshot_id]
-                rows.append(
-                    [decision.snapshot_id, format_time(decision.at_ms), policy, decision.repository, outcome, reason]
-                )
-                entries.append(
-                    {
-                        **retention_decision_to_json(decision),
-                        "policy": policy,
-                        "repository": decision.repository,
-                        "outcome": outcome,
-                        "reason": reason,
-                    }
-                )
+    retention = connect_coordinator(coordinator).retention
+    if not dry_run:
+        output.confirm_change(lambda: _describe_prune_loss(retention, policies))
+    for policy in policies:
+        refused: dict[str, str] = {}
+        if dry_run:
+            decisions = list(retention.plan(policy))
+        else:
+            applied = retention.apply(policy)
+            decisions = list(applied.decisions)
+            refused = {refusal.snapshot_id: refusal.reason for refusal in applied.refused}
+            if applied.removed_change_files:
+                output.print_message(f"{format_amount(applied.removed_change_files, 'change files')} deleted.")
+        for decision in decisions:
+            outcome = "keep" if decision.keep else "would go" if dry_run else "gone"
+            reason = "; ".join(decision.reasons)
+            if decision.snapshot_id in refused:
+                outcome, reason = "stays", refused[decision.snapshot_id]
+            rows.append(
+                [decision.snapshot_id, format_time(decision.at_ms), policy, decision.repository, outcome, reason]
+            )
+            entries.append(
+                {
+                    **retention_decision_to_json(decision),
+                    "policy": policy,
+                    "repository": decision.repository,
+                    "outcome": outcome,
+                    "reason": reason,
+                }
+            )
     columns = ("id", "time", "policy", "repository", "decision", "reason")
     has_copies = len({entry["repository"] for entry in entries}) > 1
     wide_columns = ["time"] if has_copies else ["time", "repository"]
@@ -542,11 +538,11 @@ def confirm_new_lineage(output: Output, repository: str, coordinator: str) -> No
 
     The command also accepts a trial cluster that has used the repository, and times that the recovery window has lost.
     """
-    with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
-        output.confirm_change(
-            lambda: _describe_new_lineage(snapshots.confirm_new_lineage(repository=repository, dry_run=True))
-        )
-        others = snapshots.confirm_new_lineage(repository=repository)
+    snapshots = connect_coordinator(coordinator).snapshots
+    output.confirm_change(
+        lambda: _describe_new_lineage(snapshots.confirm_new_lineage(repository=repository, dry_run=True))
+    )
+    others = snapshots.confirm_new_lineage(repository=repository)
     text = "Nothing to confirm: no snapshot is in conflict."
     if accepted := _describe_new_lineage(others):
         text = f"New lineage confirmed. {accepted} Nothing is deleted."
@@ -577,14 +573,14 @@ def hand_over_snapshots(output: Output, source_cluster: str, repository: str, co
     repositories. Manual snapshots, and those that the other cluster makes later, stay. If a snapshot has data that this
     cluster never had, you need the right `purge`.
     """
-    with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
+    snapshots = connect_coordinator(coordinator).snapshots
 
-        def describe_loss() -> str:
-            others = snapshots.hand_over(source_cluster, repository=repository, dry_run=True)
-            return f"The policies of this cluster may then delete {_format_other_snapshots(others)}."
+    def describe_loss() -> str:
+        others = snapshots.hand_over(source_cluster, repository=repository, dry_run=True)
+        return f"The policies of this cluster may then delete {_format_other_snapshots(others)}."
 
-        output.confirm_change(describe_loss)
-        others = snapshots.hand_over(source_cluster, repository=repository)
+    output.confirm_change(describe_loss)
+    others = snapshots.hand_over(source_cluster, repository=repository)
     plans = "".join(f"\nSee the plan: quiesce snapshots prune --policy {name} --dry-run" for name in others.policies)
     output.print_result(_other_snapshots_to_json(others), f"Handed over: {_format_other_snapshots(others)}.{plans}")
 
@@ -623,8 +619,8 @@ def collect_garbage_command(
             direct_repository, clock_ms(), grace_ms=grace_ms, dry_run=dry_run
         )
     else:
-        with Retention(coordinator, **find_credentials(coordinator)) as retention:
-            report = retention.collect(repository=repository, dry_run=dry_run, grace_ms=grace)
+        retention = connect_coordinator(coordinator).retention
+        report = retention.collect(repository=repository, dry_run=dry_run, grace_ms=grace)
     removed = report.removed if isinstance(report.removed, int) else len(report.removed)
     names = ("removed_bytes", "waiting", "waiting_bytes", "superseded")
     json_form = {"removed": removed, **{name: getattr(report, name) for name in names}, "dry_run": dry_run}

@@ -7,9 +7,9 @@ from typing import Any
 
 import click
 
-from quiesce.client import Recoveries
 from quiesce.v1.job_pb2 import Job, JobProgress
 from quiesce.v1.recovery_pb2 import OnConflict
+from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.commands.backups.history import PAST_TIME
 from quiesce_tools.cli.commands.backups.recover import confirm_and_run
 from quiesce_tools.cli.completion import complete_databases
@@ -18,7 +18,6 @@ from quiesce_tools.cli.options import (
     MutatingCommand,
     add_yes_option,
     coordinator_option,
-    find_credentials,
 )
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.cli.part_recovery import ON_CONFLICT, add_steps_option
@@ -65,15 +64,15 @@ def undo_statement(
         raise click.UsageError("Name a STATEMENT, or select statements with --user and --since.")
     options["repository"] = options["repository"] or ""
     options["on_conflict"] = parse_enum_value(OnConflict.DESCRIPTOR, options["on_conflict"])
-    with Recoveries(coordinator, **find_credentials(coordinator)) as recoveries:
+    recoveries = connect_coordinator(coordinator).recoveries
 
-        def start_dry_run(change_limit: int) -> Iterator[JobProgress]:
-            selection: dict[str, Any] = {"since_ms": since_ms or 0, "until_ms": until_ms or 0, "database": database}
-            return recoveries.undo(*statements, **selection, **options, dry_run=True, change_limit=change_limit)
+    def start_dry_run(change_limit: int) -> Iterator[JobProgress]:
+        selection: dict[str, Any] = {"since_ms": since_ms or 0, "until_ms": until_ms or 0, "database": database}
+        return recoveries.undo(*statements, **selection, **options, dry_run=True, change_limit=change_limit)
 
-        def start_undo(plan: Job) -> Iterator[JobProgress]:
-            # A time may select more statements by now than the user has confirmed.
-            undo = plan.recovery.request.undo.resolved
-            return recoveries.undo(*undo.ids, *undo.schema_ids, database=plan.recovery.request.database, **options)
+    def start_undo(plan: Job) -> Iterator[JobProgress]:
+        # A time may select more statements by now than the user has confirmed.
+        undo = plan.recovery.request.undo.resolved
+        return recoveries.undo(*undo.ids, *undo.schema_ids, database=plan.recovery.request.database, **options)
 
-        confirm_and_run(output, start_dry_run, start_undo, dry_run=dry_run, detach=detach)
+    confirm_and_run(output, start_dry_run, start_undo, dry_run=dry_run, detach=detach)

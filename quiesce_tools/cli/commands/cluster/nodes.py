@@ -17,6 +17,7 @@ from quiesce.client import Client
 from quiesce.errors import InvalidConfiguration, InvalidRequest, MembershipChangeRefused, QuiesceError, UnknownNode
 from quiesce.text import escape_to_single_line, format_amount, format_exact_duration, format_rfc3339, format_size
 from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ReplicaLease
+from quiesce_tools.cli.clients import connect_cluster
 from quiesce_tools.cli.completion import complete_nodes
 from quiesce_tools.cli.formatting import get_os_user_name
 from quiesce_tools.cli.options import (
@@ -26,7 +27,6 @@ from quiesce_tools.cli.options import (
     ParsedValue,
     add_yes_option,
     cluster_option,
-    find_credentials,
 )
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.json_forms import fields_to_json
@@ -57,8 +57,8 @@ def list_nodes(output: Output, cluster: str) -> None:
     LAG is the number of log entries that a node has not applied yet. SCRUBBED is when the node last checked its whole
     store and found no damage.
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        statuses, member_list = client.admin.statuses(), client.admin.members()
+    client = connect_cluster(cluster)
+    statuses, member_list = client.admin.statuses(), client.admin.members()
     reachable_statuses = [status for _, status in statuses if isinstance(status, NodeStatus)]
     commit_index = max((status.commit_index for status in reachable_statuses), default=0)
     entries = [_node_to_json(member, status, commit_index) for member, status in statuses]
@@ -109,10 +109,10 @@ def show_or_hold_level(output: Output, hold: bool | None, cluster: str) -> None:
     The level rises by itself after all nodes were upgraded. Then the nodes cannot return to the previous version. To
     keep this possible, hold the level before the upgrade.
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        if hold is not None:
-            client.admin.hold_level(hold)
-        statuses = client.admin.statuses()
+    client = connect_cluster(cluster)
+    if hold is not None:
+        client.admin.hold_level(hold)
+    statuses = client.admin.statuses()
     level, supported = get_cluster_levels(statuses)
     output.print_result(
         {"level": level.level, "held": level.held, "supported": supported},
@@ -164,8 +164,7 @@ def drain_node(output: Output, node_id: int, ttl_ms: int, reason: str, cluster: 
     $ quiesce nodes drain 2 --for 10m --reason "new disk"
     """
     owner = f"{get_os_user_name()}@{socket.gethostname()}"
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        lease = client.admin.acquire_lease(node_id, owner, reason, ttl_ms)
+    lease = connect_cluster(cluster).admin.acquire_lease(node_id, owner, reason, ttl_ms)
     json_form = {"node_id": node_id, "epoch": lease.epoch, "ttl_ms": ttl_ms, "owner": owner, "reason": reason}
     output.print_result(
         json_form,
@@ -183,10 +182,10 @@ def undrain_node(output: Output, node_id: int, cluster: str) -> None:
 
     $ quiesce nodes undrain 2
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        lease = _find_drain_lease(client, node_id)
-        if lease is not None:
-            client.admin.release_lease(lease.epoch)
+    client = connect_cluster(cluster)
+    lease = _find_drain_lease(client, node_id)
+    if lease is not None:
+        client.admin.release_lease(lease.epoch)
     if lease is None:
         output.print_result({"node_id": node_id, "epoch": None}, f"Node {node_id} is not drained.")
     else:
@@ -215,8 +214,7 @@ def release_space(output: Output, node_id: int, cluster: str) -> None:
 
     Their scans, queries, exports and backups move to another node, or fail.
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        response = client.admin.release_space(node_id)
+    response = connect_cluster(cluster).admin.release_space(node_id)
     views, checkpoints = response.views, response.checkpoints
     output.print_result(
         {"node_id": node_id, "views": views, "checkpoints": checkpoints},
@@ -235,8 +233,7 @@ def transfer_leader(output: Output, node_id: int, cluster: str) -> None:
 
     $ quiesce nodes transfer-leader 3
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        leader = client.admin.transfer_leadership(node_id)
+    leader = connect_cluster(cluster).admin.transfer_leadership(node_id)
     output.print_result({"leader_id": leader}, f"Node {leader} is the leader.")
 
 
@@ -278,20 +275,18 @@ def add_node(output: Output, node: tuple[int, str], promote: bool, wait_ms: int,
     waits, the node remains added.
     """
     node_id, address = node
-    with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S, **find_credentials(cluster)) as client:
-        member_list = client.admin.add_node(node_id, address)
-        start_command = _build_node_start_command(node_id, address, member_list)
-        json_form = {"node_id": node_id, "address": address, "start": start_command}
-        added_text = (
-            f"Node {node_id} added at {address}. Start it there with an empty data directory:\n  {start_command}"
+    client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
+    member_list = client.admin.add_node(node_id, address)
+    start_command = _build_node_start_command(node_id, address, member_list)
+    json_form = {"node_id": node_id, "address": address, "start": start_command}
+    added_text = f"Node {node_id} added at {address}. Start it there with an empty data directory:\n  {start_command}"
+    if not promote:
+        output.print_result(
+            {**json_form, "learner": True}, f"{added_text}\nTo make it a voter: quiesce nodes promote {node_id}"
         )
-        if not promote:
-            output.print_result(
-                {**json_form, "learner": True}, f"{added_text}\nTo make it a voter: quiesce nodes promote {node_id}"
-            )
-            return
-        output.print_message(added_text, **json_form)
-        _promote_when_caught_up(output, client, node_id, time.monotonic() + wait_ms / 1000)
+        return
+    output.print_message(added_text, **json_form)
+    _promote_when_caught_up(output, client, node_id, time.monotonic() + wait_ms / 1000)
     output.print_result({**json_form, "learner": False}, f"Node {node_id} has caught up, and is now a voter.")
 
 
@@ -334,8 +329,7 @@ def promote_node(output: Output, node_id: int, cluster: str) -> None:
 
     $ quiesce nodes promote 4
     """
-    with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S, **find_credentials(cluster)) as client:
-        client.admin.promote_node(node_id)
+    connect_cluster(cluster, _CHANGE_TIMEOUT_S).admin.promote_node(node_id)
     output.print_result({"node_id": node_id, "learner": False}, f"Node {node_id} is now a voter.")
 
 
@@ -353,9 +347,9 @@ def remove_node(output: Output, node_id: int, force: bool, cluster: str) -> None
     If the node is the leader, another node becomes the leader first. The command is refused if the remaining nodes that
     answer would be no majority. To remove a running node, they must be one more than a majority, or you need --force.
     """
-    with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S, **find_credentials(cluster)) as client:
-        output.confirm_change(lambda: _describe_node_removal(node_id, client.admin.members()))
-        member_list = client.admin.remove_node(node_id, force=force)
+    client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
+    output.confirm_change(lambda: _describe_node_removal(node_id, client.admin.members()))
+    member_list = client.admin.remove_node(node_id, force=force)
     remaining_ids = sorted(member.node_id for member in member_list.members)
     output.print_result(
         {"node_id": node_id, "members": remaining_ids, "removed": list(member_list.removed_node_ids)},
@@ -395,10 +389,10 @@ def change_node_address(output: Output, node: tuple[int, str], force: bool, clus
     $ quiesce nodes address 2=10.0.0.9:7101
     """
     node_id, new_address = node
-    with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S, **find_credentials(cluster)) as client:
-        if not force:
-            _check_node_at_address(client, node_id, new_address)
-        client.admin.change_node_address(node_id, new_address)
+    client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
+    if not force:
+        _check_node_at_address(client, node_id, new_address)
+    client.admin.change_node_address(node_id, new_address)
     output.print_result(
         {"node_id": node_id, "address": new_address}, f"Node {node_id} now has the address {new_address}."
     )

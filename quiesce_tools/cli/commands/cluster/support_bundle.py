@@ -24,7 +24,7 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 from coordinator.health.state import await_result_or_error
-from quiesce.client import AsyncBackups, AsyncPolicies
+from quiesce.client import AsyncCoordinator
 from quiesce.contexts import read_contexts
 from quiesce.errors import FileUnusable, QuiesceError
 from quiesce.text import clock_ms, format_rfc3339, format_size
@@ -147,14 +147,10 @@ class SupportBundle:
 async def _fetch_policies_and_jobs(
     coordinator: str,
 ) -> tuple[Sequence[Policy] | QuiesceError, Sequence[Job] | QuiesceError]:
-    credentials = find_credentials(coordinator)
-    async with (
-        AsyncPolicies(coordinator, **credentials) as policies,
-        AsyncBackups(coordinator, **credentials) as backups,
-    ):
+    async with AsyncCoordinator(coordinator, **find_credentials(coordinator)) as client:
         return await asyncio.gather(
-            await_result_or_error(policies.list(), coordinator, _COORDINATOR_TIMEOUT_S),
-            await_result_or_error(backups.list(limit=_MAX_JOBS), coordinator, _COORDINATOR_TIMEOUT_S),
+            await_result_or_error(client.policies.list(), coordinator, _COORDINATOR_TIMEOUT_S),
+            await_result_or_error(client.backups.list(limit=_MAX_JOBS), coordinator, _COORDINATOR_TIMEOUT_S),
         )
 
 

@@ -23,7 +23,7 @@ from click.core import ParameterSource
 
 from nodes.offline.cluster_layout import ClusterLayout, build_layout, lock_cluster_directory, read_layout, write_layout
 from quiesce.addresses import join_address, split_address, to_internal_address
-from quiesce.client import AsyncBackups, AsyncClient
+from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.contexts import LOCAL, ClusterContext, read_contexts, write_contexts
 from quiesce.errors import (
     InvalidConfiguration,
@@ -366,10 +366,12 @@ def _is_node_ready(status: NodeStatus) -> bool:
 
 
 async def _wait_for_coordinator(layout: ClusterLayout) -> None:
-    async with AsyncBackups(layout.coordinator, timeout_s=_POLL_INTERVAL_S * 10, **get_daemon_credentials()) as backups:
+    async with AsyncCoordinator(
+        layout.coordinator, timeout_s=_POLL_INTERVAL_S * 10, **get_daemon_credentials()
+    ) as coordinator:
         while True:
             with contextlib.suppress(QuiesceError):
-                await backups.list(limit=1)
+                await coordinator.backups.list(limit=1)
                 return
             await asyncio.sleep(_POLL_INTERVAL_S)
 

@@ -6,13 +6,13 @@ from typing import Any
 
 import click
 
-from quiesce.client import Client
 from quiesce.errors import DatabaseNotImporting
 from quiesce.text import format_amount
 from quiesce.v1.database_pb2 import Database, DatabaseState, SchemaChange
+from quiesce_tools.cli.clients import connect_cluster
 from quiesce_tools.cli.completion import complete_databases
 from quiesce_tools.cli.formatting import format_index_status
-from quiesce_tools.cli.options import TIMEOUT_S, MutatingCommand, add_yes_option, cluster_option, find_credentials
+from quiesce_tools.cli.options import MutatingCommand, add_yes_option, cluster_option
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.json_forms import fields_to_json
 
@@ -38,8 +38,7 @@ def list_databases(output: Output, everything: bool, cluster: str) -> None:
 
     $ quiesce databases list --all
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        databases = client.list_databases(all=everything)
+    databases = connect_cluster(cluster).list_databases(all=everything)
     entries = [_database_to_json(database) for database in databases]
     columns = ("name", "state", ">clusters", ">classes", ">indexes", ">records")
     output.print_table(
@@ -68,8 +67,7 @@ def create_database(output: Output, name: str, cluster: str) -> None:
 
     $ quiesce databases create shop
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        database = client.create_database(name)
+    database = connect_cluster(cluster).create_database(name)
     output.print_result(_database_to_json(database), f"Database `{name}` created.")
 
 
@@ -83,9 +81,9 @@ def drop_database(output: Output, name: str, cluster: str) -> None:
 
     $ quiesce databases drop shop
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        output.confirm_change(lambda: describe_database_loss(client.database(name)))
-        client.drop_database(name)
+    client = connect_cluster(cluster)
+    output.confirm_change(lambda: describe_database_loss(client.database(name)))
+    client.drop_database(name)
     output.print_result({"name": name}, f"Database `{name}` dropped.")
 
 
@@ -106,26 +104,22 @@ def discard_import(output: Output, name: str, cluster: str) -> None:
 
     $ quiesce databases discard-import shop
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        database = client.database(name)
-        importing_clusters = [record_cluster.name for record_cluster in database.clusters if record_cluster.importing]
-        database_importing = database.state == DatabaseState.DATABASE_STATE_IMPORTING
-        if not database_importing and not importing_clusters:
-            raise DatabaseNotImporting(database=name)
-        records = sum(
-            record_cluster.records
-            for record_cluster in database.clusters
-            if database_importing or record_cluster.importing
-        )
-        output.confirm_change(
-            lambda: f"This deletes {format_amount(records, 'records')} of an unfinished import into `{name}`."
-        )
-        if database_importing:
-            client.drop_database(name)
-        else:
-            client.alter_schema(
-                name, [SchemaChange(discard_cluster=cluster_name) for cluster_name in importing_clusters]
-            )
+    client = connect_cluster(cluster)
+    database = client.database(name)
+    importing_clusters = [record_cluster.name for record_cluster in database.clusters if record_cluster.importing]
+    database_importing = database.state == DatabaseState.DATABASE_STATE_IMPORTING
+    if not database_importing and not importing_clusters:
+        raise DatabaseNotImporting(database=name)
+    records = sum(
+        record_cluster.records for record_cluster in database.clusters if database_importing or record_cluster.importing
+    )
+    output.confirm_change(
+        lambda: f"This deletes {format_amount(records, 'records')} of an unfinished import into `{name}`."
+    )
+    if database_importing:
+        client.drop_database(name)
+    else:
+        client.alter_schema(name, [SchemaChange(discard_cluster=cluster_name) for cluster_name in importing_clusters])
     output.print_result({"name": name, "clusters": importing_clusters}, f"Remains of the import into `{name}` deleted.")
 
 
@@ -138,8 +132,7 @@ def show_database(output: Output, name: str, cluster: str) -> None:
 
     $ quiesce databases show shop
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        database = client.database(name)
+    database = connect_cluster(cluster).database(name)
     clusters = [fields_to_json(record_cluster, "id", "name", "records") for record_cluster in database.clusters]
     classes = [
         {

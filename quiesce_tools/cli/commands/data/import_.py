@@ -20,9 +20,8 @@ from typing import IO, Any, TypeVar
 import click
 import msgspec
 
-from quiesce.client import AsyncClient
+from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.client.blocking import run_coroutine
-from quiesce.client.coordinator import AsyncOrientDbFiles
 from quiesce.errors import DeadlineExceeded, FileUnusable, ImportExportFailed, InvalidRequest, QuiesceError, Unavailable
 from quiesce.text import format_amount
 from quiesce.v1.orientdb_pb2 import ImportSettings
@@ -395,8 +394,10 @@ async def import_via_coordinator(
         with ExitStack() as bars:
             progress = StagedProgress(output, bars)
             async with (
-                AsyncOrientDbFiles(coordinator, **find_credentials(coordinator)) as orientdb_files,
-                aclosing(orientdb_files.import_file(file, database, import_options_to_message(options))) as responses,
+                AsyncCoordinator(coordinator, **find_credentials(coordinator)) as client,
+                aclosing(
+                    client.orientdb_files.import_file(file, database, import_options_to_message(options))
+                ) as responses,
             ):
                 async for response in responses:
                     match response.WhichOneof("event"):

@@ -7,12 +7,13 @@ from typing import Any
 
 import click
 
-from quiesce.client import Client, WatchedRecord, WatchEvent
+from quiesce.client import WatchedRecord, WatchEvent
 from quiesce.records import RecordKind
 from quiesce.records.changes import describe_schema_change, format_statement_id
 from quiesce.text import escape_to_single_line, format_rfc3339, format_size, format_time
 from quiesce.v1.change_pb2 import DefinitionChange
-from quiesce_tools.cli.options import LONG_TIMEOUT_S, cluster_option, find_credentials
+from quiesce_tools.cli.clients import connect_cluster
+from quiesce_tools.cli.options import LONG_TIMEOUT_S, cluster_option
 from quiesce_tools.cli.output import Output, pass_output
 
 _MAX_BODY_CHARACTERS = 200
@@ -33,21 +34,21 @@ def watch_database(output: Output, database: str, after: str | None, limit: int 
     log must be on: a policy with --continuous turns it on. Long records are cut, except as JSON or with --output wide.
     """
     count, token = 0, None
-    with Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
-        try:
-            for event in client.watch(database, after=after, progress=True):
-                if token is None:
-                    output.print_message(f"Watching after {event.token}", token=str(event.token))
-                if not event.is_progress:
-                    _print_event(output, event)
-                    count += 1
-                token = event.token
-                if count == limit:
-                    return
-        except BaseException:
-            if token is not None and not output.json:
-                output.print_message(f"To continue, add: --after {token}")
-            raise
+    client = connect_cluster(cluster, LONG_TIMEOUT_S)
+    try:
+        for event in client.watch(database, after=after, progress=True):
+            if token is None:
+                output.print_message(f"Watching after {event.token}", token=str(event.token))
+            if not event.is_progress:
+                _print_event(output, event)
+                count += 1
+            token = event.token
+            if count == limit:
+                return
+    except BaseException:
+        if token is not None and not output.json:
+            output.print_message(f"To continue, add: --after {token}")
+        raise
 
 
 def _print_event(output: Output, event: WatchEvent) -> None:

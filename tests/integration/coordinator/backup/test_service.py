@@ -18,7 +18,8 @@ from coordinator.jobs.backup.jobs import build_backup_job
 from coordinator.jobs.feed import BACKLOG, ProgressFeed
 from coordinator.repositories.access import RepositoryHandle
 from quiesce import errors
-from quiesce.client import AsyncBackups, AsyncSnapshots
+from quiesce.client import AsyncCoordinator
+from quiesce.client.coordinator.services import AsyncBackups, AsyncSnapshots
 from quiesce.text import clock_ms
 from quiesce.v1 import backup_pb2, job_pb2, job_pb2_grpc, snapshot_pb2_grpc
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, JobProgress
@@ -59,11 +60,11 @@ async def serving(
     # The first coordinator wins the election.
     await asyncio.sleep(0.1)
     async with (
-        AsyncBackups(server.address) as client,
-        AsyncSnapshots(server.address) as coordinator.snapshots,
+        AsyncCoordinator(server.address) as client,
     ):
+        coordinator.snapshots = client.snapshots
         try:
-            yield coordinator, client
+            yield coordinator, client.backups
         finally:
             await coordinator.leading.stop()
             server.close()
@@ -490,12 +491,12 @@ async def test_watcher_follows_job_to_next_coordinator(cluster: BackupCluster, t
     async with (
         serving(cluster, repository) as (one, _),
         serving(cluster, repository, "two") as (two, _),
-        AsyncBackups(f"{one.address},{two.address}") as client,
+        AsyncCoordinator(f"{one.address},{two.address}") as client,
     ):
         await one.jobs.ready.wait()
-        creating = asyncio.create_task(collect(client.create(lease_ms=60_000, full=True)))
+        creating = asyncio.create_task(collect(client.backups.create(lease_ms=60_000, full=True)))
         await async_until(lambda: "take_snapshot" in cluster.calls)
-        [left] = await client.list()
+        [left] = await client.backups.list()
         await one.leading.stop()
         cluster.worker_may_end.set()
         seen = await creating

@@ -23,7 +23,8 @@ from coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from coordinator.upkeep.queue import WorkQueue
 from coordinator.upkeep.scheduler import Scheduler
 from quiesce import errors
-from quiesce.client import AsyncPolicies
+from quiesce.client import AsyncCoordinator
+from quiesce.client.coordinator.services import AsyncPolicies
 from quiesce.errors import InvalidRequest
 from quiesce.records import create, decode_document, encode_document
 from quiesce.v1 import job_pb2, policy_pb2, policy_pb2_grpc
@@ -102,9 +103,9 @@ async def serving(coordinator: Coordinator, *, leads: bool = True) -> AsyncItera
     server = MemoryServer()
     policy_pb2_grpc.add_PoliciesServicer_to_server(coordinator.service, server.grpc)
     await coordinator.start(leads=leads)
-    async with AsyncPolicies(server.address) as client:
+    async with AsyncCoordinator(server.address) as client:
         try:
-            yield client
+            yield client.policies
         finally:
             if not coordinator.dead:
                 await coordinator.leading.stop()

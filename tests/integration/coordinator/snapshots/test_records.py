@@ -18,7 +18,8 @@ from coordinator.api import snapshot_records as records
 from coordinator.api.snapshot_records import SnapshotRecordsService
 from coordinator.repositories.access import Repositories
 from coordinator.repositories.statements import StatementSearch
-from quiesce.client import AsyncSnapshotRecords, ServedDatabase, SnapshotRecords
+from quiesce.client import AsyncCoordinator, Coordinator
+from quiesce.client.coordinator.snapshot_records import ServedDatabase
 from quiesce.errors import (
     DamagedObject,
     DatabaseNotInSnapshot,
@@ -75,8 +76,8 @@ class Site:
         """Call `action` with database `world`, as the blocking client gives it."""
 
         def open_and_call() -> Result:
-            with SnapshotRecords(self.address, insecure=True) as client:
-                return action(client.open(snapshot_id, "world"))
+            with Coordinator(self.address, insecure=True) as client:
+                return action(client.snapshot_records.open(snapshot_id, "world"))
 
         return await asyncio.to_thread(open_and_call)
 
@@ -149,12 +150,12 @@ async def test_served_database_equals_that_in_the_repository(
 
 
 async def test_latest_is_resolved_once(site: Site) -> None:
-    async with AsyncSnapshotRecords(site.address, insecure=True) as client:
-        world = await client.open("latest", "world")
+    async with AsyncCoordinator(site.address, insecure=True) as client:
+        world = await client.snapshot_records.open("latest", "world")
         site.store.put(1, 3, 0, b'{"n":-1}')
         take_snapshot(site.store, site.repository, "s2")
         assert [row["n"] async for row in world.query("SELECT n FROM #3:0 WHERE n < ?", 1)] == [0]
-        newer = await client.open("latest", "world")
+        newer = await client.snapshot_records.open("latest", "world")
         assert [row["n"] async for row in newer.query("SELECT n FROM #3:0")] == [-1]
     with pytest.raises(InvalidRequest, match="latest"):
         await site.get("latest")
@@ -190,9 +191,9 @@ async def test_caller_names_only_configured_repositories_and_existing_databases(
     take_snapshot(site.store, tmp_path / "secret", "s1")
     with pytest.raises(UnknownRepository):
         await site.get("s1", str(tmp_path / "secret"))
-    async with AsyncSnapshotRecords(site.address, insecure=True) as client:
+    async with AsyncCoordinator(site.address, insecure=True) as client:
         with pytest.raises(DatabaseNotInSnapshot, match="s1"):
-            await client.open("latest", "system")
+            await client.snapshot_records.open("latest", "system")
 
 
 @pytest.mark.parametrize(
@@ -269,8 +270,8 @@ async def test_point_between_snapshots_is_served_within_its_history_and_limit(
     site.members.ancestors.add(cluster_id="c1", index=first.log_index)
 
     def query(at: ChangePosition) -> list[object]:
-        with SnapshotRecords(site.address, insecure=True) as client:
-            served = client.open("latest", "people", repository="other", at=str(at))
+        with Coordinator(site.address, insecure=True) as client:
+            served = client.snapshot_records.open("latest", "people", repository="other", at=str(at))
             return [len(served.get_records([(6, 0), (6, 1)])), *(row["n"] for row in served.query("SELECT FROM A"))]
 
     with monkeypatch.context() as patch:
@@ -335,5 +336,5 @@ async def test_manifest_has_assertions_only_for_readers_of_all_databases(site: S
 async def test_https_proxy_does_not_capture_calls(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
     monkeypatch.delenv("no_proxy", raising=False)
-    with SnapshotRecords(site.address, insecure=True) as client:
-        await asyncio.to_thread(client.open, "s1", "world")
+    with Coordinator(site.address, insecure=True) as client:
+        await asyncio.to_thread(client.snapshot_records.open, "s1", "world")

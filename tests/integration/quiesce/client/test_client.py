@@ -15,10 +15,10 @@ import grpc
 import pytest
 from grpc.aio import AioRpcError, Metadata
 
-from quiesce.client import AsyncBackups, AsyncClient, AsyncPolicies, Client, writes
+from quiesce.client import AsyncClient, AsyncCoordinator, Client, writes
 from quiesce.client import calls as calls_module
 from quiesce.client.blocking import Blocking, LoopThread, make_blocking_iterator, run_coroutine
-from quiesce.client.connections import read_stream
+from quiesce.client.connections import ConnectionPool
 from quiesce.client.results import WriteResult
 from quiesce.errors import (
     AwaitingRestore,
@@ -631,17 +631,17 @@ async def coordinators() -> AsyncIterator[tuple[str, list[_Coordinator]]]:
 
 async def test_client_fails_over_from_unresponsive_coordinator(coordinators: tuple[str, list[_Coordinator]]) -> None:
     addresses, (silent, other) = coordinators
-    async with AsyncBackups(addresses, timeout_s=2) as client:
+    async with AsyncCoordinator(addresses, timeout_s=2) as client:
         for _ in range(3):
-            assert [job.id for job in await client.list()] == ["job-1"]
+            assert [job.id for job in await client.backups.list()] == ["job-1"]
     assert (silent.asked, other.asked) == (1, 3)
 
 
 async def test_overloaded_coordinator_is_retried(coordinators: tuple[str, list[_Coordinator]]) -> None:
     addresses, (_, other) = coordinators
     other.refusals = 2
-    async with AsyncPolicies(addresses.split(",")[1]) as client:
-        await client.run("nightly")
+    async with AsyncCoordinator(addresses.split(",")[1]) as client:
+        await client.policies.run("nightly")
     assert (other.refusals, other.asked) == (0, 3)
 
 
@@ -651,8 +651,8 @@ async def test_client_returns_to_configured_coordinators_if_leader_is_gone(
     """All coordinators have restarted with new addresses, behind one name. They still name their old leader."""
     addresses, (_, other) = coordinators
     other.refusals, other.refusal = 2, CoordinatorNotLeader(address="n:1", leader_address="127.0.0.1:1")
-    async with AsyncPolicies(addresses.split(",")[1]) as client:
-        await client.run("nightly")
+    async with AsyncCoordinator(addresses.split(",")[1]) as client:
+        await client.policies.run("nightly")
     assert (other.refusals, other.asked) == (0, 3)
 
 
@@ -660,11 +660,11 @@ async def test_non_idempotent_call_does_not_fail_over(
     coordinators: tuple[str, list[_Coordinator]],
 ) -> None:
     addresses, (silent, other) = coordinators
-    async with AsyncPolicies(addresses, timeout_s=2) as client:
+    async with AsyncCoordinator(addresses, timeout_s=2) as client:
         with pytest.raises(DeadlineExceeded):
-            await client.run("nightly")
+            await client.policies.run("nightly")
         assert (silent.asked, other.asked) == (1, 0)
-        await client.run("nightly")
+        await client.policies.run("nightly")
         assert (silent.asked, other.asked) == (1, 1)
 
 
@@ -679,17 +679,13 @@ class BrokenStream:
 
 
 async def test_broken_stream_reports_actual_wait_time() -> None:
+    connections = ConnectionPool({"ca": "", "token": "", "insecure": True})
+    responses = connections.read_stream(
+        "a:1", lambda _: lambda *_, **__: BrokenStream(), None, "Watch", first_timeout_s=9000.0, idle_timeout_s=9000.0
+    )
     with pytest.raises(Unavailable) as caught:
-        async for _ in read_stream(
-            lambda *_, **__: BrokenStream(),
-            None,
-            address="a:1",
-            operation="Watch",
-            first_timeout_s=9000.0,
-            idle_timeout_s=9000.0,
-            credentials={"ca": "", "token": "", "insecure": True},
-        ):
-            pass
+        await anext(responses)
+    await connections.close()
     assert float(caught.value.fields["seconds"]) < 9000
 
 

@@ -10,9 +10,9 @@ from typing import Any
 import grpc.aio
 import pytest
 
-from quiesce.client.coordinator import AsyncBackups, FileUpload
-from quiesce.client.recoveries import AsyncRecoveries
-from quiesce.errors import CoordinatorNotLeader, DeadlineExceeded, Unavailable
+from quiesce.client import AsyncCoordinator
+from quiesce.client.coordinator.calls import FileUpload
+from quiesce.errors import CoordinatorNotLeader, DeadlineExceeded, NoAnswer, Unavailable
 from quiesce.limits import WINDOW_BYTES
 from quiesce.v1 import job_pb2_grpc
 from quiesce.v1.orientdb_pb2 import ImportHeader, ImportRequest
@@ -20,7 +20,7 @@ from quiesce.v1.recovery_pb2 import UploadResponse
 from quiesce_core.server.server import RpcServer
 
 
-async def test_list_timeout_is_not_an_unknown_outcome() -> None:
+async def test_read_timeout_is_not_an_unknown_outcome() -> None:
     """Nothing was changed, so the exit code must not ask the operator to check whether a change was applied."""
 
     async def stay_silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -29,12 +29,12 @@ async def test_list_timeout_is_not_an_unknown_outcome() -> None:
 
     async with await asyncio.start_server(stay_silent, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
-        async with AsyncBackups(f"127.0.0.1:{port}", timeout_s=0.2) as backups:
-            with pytest.raises(Unavailable) as caught:
-                await backups.list()
-            with pytest.raises(DeadlineExceeded):
-                await backups.get("job")
-    assert not isinstance(caught.value, DeadlineExceeded)
+        async with AsyncCoordinator(f"127.0.0.1:{port}", timeout_s=0.2) as coordinator:
+            with pytest.raises(NoAnswer) as caught:
+                await coordinator.backups.list()
+            with pytest.raises(DeadlineExceeded) as unknown:
+                await coordinator.backups.cancel("job")
+    assert caught.value.exit_code == Unavailable.exit_code != unknown.value.exit_code
 
 
 @pytest.mark.parametrize("size", [0, 1, WINDOW_BYTES - 1, WINDOW_BYTES, WINDOW_BYTES + 1, 2 * WINDOW_BYTES - 1])
@@ -67,8 +67,8 @@ async def test_upload_is_complete_after_a_standby_has_refused_it(tmp_path: Path)
     job_pb2_grpc.add_RecoveriesServicer_to_server(StandbyThenLeader(), server.grpc)  # type: ignore[abstract]
     address = f"127.0.0.1:{await server.start([])}"
     try:
-        async with asyncio.timeout(60), AsyncRecoveries(address) as recoveries:
-            async for _ in recoveries.upload(path):
+        async with asyncio.timeout(60), AsyncCoordinator(address) as coordinator:
+            async for _ in coordinator.recoveries.upload(path):
                 pass
     finally:
         await server.stop(0)

@@ -13,8 +13,9 @@ from typing import Any
 import grpc.aio
 import pytest
 
-import quiesce.client
-from quiesce import AsyncClient, Backups, Client
+from quiesce import AsyncClient, Client
+from quiesce.client import Coordinator, blocking
+from quiesce.client.coordinator import snapshot_records
 from quiesce.contexts import ClusterContext, Contexts, write_contexts
 from quiesce.errors import InvalidRequest, NoAnswer, PlainTextRefused, SecretWithoutTls
 from quiesce.v1 import job_pb2, job_pb2_grpc, node_pb2, node_pb2_grpc
@@ -22,8 +23,12 @@ from quiesce_core.server.certificates import create_authority, issue_certificate
 from scripts.harness.paths import ROOT
 from tests.support.client.scripted_servers import ScriptedServers
 
-ASYNC_CLASSES = [getattr(quiesce.client, name) for name in quiesce.client.__all__ if name.startswith("Async")]
-CLASS_PAIRS = [(getattr(quiesce.client, cls.__name__.removeprefix("Async")), cls) for cls in ASYNC_CLASSES]
+NAMES = vars(blocking) | vars(snapshot_records)
+CLASS_PAIRS = [
+    (NAMES[name.removeprefix("Async")], cls)
+    for name, cls in NAMES.items()
+    if name.startswith("Async") and inspect.isclass(cls) and cls.__module__.startswith("quiesce.")
+]
 CLIENT_CLASSES = [cls for pair in CLASS_PAIRS for cls in pair if "addresses" in inspect.signature(cls).parameters]
 
 
@@ -84,10 +89,10 @@ async def test_one_process_uses_two_clusters(clusters: list[TlsCluster], monkeyp
         with (
             Client(east.address) as east_client,
             Client(west.address, ca=str(west.ca), token=lambda: "for west") as west_client,
-            Backups(west.address, **west_client.credentials) as west_backups,
+            Coordinator(west.address, **west_client.credentials) as coordinator,
         ):
             cluster_ids = [client.admin.members().cluster_id for client in (east_client, west_client, east_client)]
-            return [*cluster_ids, west_backups.get("any").id]
+            return [*cluster_ids, coordinator.backups.get("any").id]
 
     assert await asyncio.to_thread(call_both) == ["east", "west", "east", "west"]
     assert (east.authorizations, west.authorizations) == ({"Bearer for east"}, {"Bearer for west"})
@@ -183,7 +188,7 @@ def test_daemons_and_commands_pass_their_credentials() -> None:
 @pytest.mark.parametrize(("blocking_class", "async_class"), CLASS_PAIRS)
 def test_blocking_form_has_the_methods_and_arguments_of_the_async_one(blocking_class: type, async_class: type) -> None:
     names = [name for name in dir(async_class) if not name.startswith("_") and callable(getattr(async_class, name))]
-    for name in {*names, *(["__init__"] if async_class in CLIENT_CLASSES else [])} - {"aclose", "switch_coordinator"}:
+    for name in {*names, *(["__init__"] if async_class in CLIENT_CLASSES else [])} - {"aclose"}:
         method = getattr(blocking_class, name)
         signature = inspect.signature(method)
         assert signature.parameters == inspect.signature(getattr(async_class, name)).parameters, name

@@ -10,7 +10,7 @@ import pytest
 
 from nodes.state import writes as applied_writes
 from quiesce import errors
-from quiesce.client import AsyncClient, AsyncPolicies
+from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.client.writes import STORED_ERRORS
 from quiesce.errors import EarlierWriteOpen, NotApplied, NotAuthenticated, OutcomeUnknown, QuiesceError, StaleVersion
 from quiesce.records import create
@@ -118,9 +118,9 @@ async def test_refusal_after_coordinator_failover_is_not_reported_as_not_applied
     server = RpcServer("127.0.0.1:0")
     policy_pb2_grpc.add_PoliciesServicer_to_server(Refusing(), server.grpc)
     port = await server.start([])
-    async with AsyncPolicies(f"127.0.0.1:{port},localhost:{port}") as policies:
+    async with AsyncCoordinator(f"127.0.0.1:{port},localhost:{port}") as coordinator:
         with pytest.raises(OutcomeUnknown):
-            await policies.pause("nightly")
+            await coordinator.policies.pause("nightly")
         with pytest.raises(NotAuthenticated):
-            await policies.pause("nightly")
+            await coordinator.policies.pause("nightly")
     await server.stop(0)

@@ -11,7 +11,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from quiesce.client import AsyncClient
-from quiesce.client.connections import Connection, ConnectionPool
+from quiesce.client.connections import ConnectionPool
 from quiesce.errors import FileUnusable, InvalidRequest, Unavailable
 from quiesce.rpc import tls
 from quiesce_core.server import signed_tokens
@@ -43,7 +43,7 @@ async def test_changed_certificate_files_are_used_only_if_they_match(
     monkeypatch.setattr(tls, "RELOAD_INTERVAL_S", -1)
     directory = certificates / "node-2"
     certificate = DaemonCertificate(directory)
-    connections = ConnectionPool(Connection, certificate.credentials)
+    connections = ConnectionPool(certificate.credentials)
     first, token, context = (
         connections.get_connection("a:1"),
         certificate.get_signed_token(),

@@ -29,13 +29,13 @@ def answers(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """The answers of the other nodes, by address."""
     found: dict[str, Any] = {}
 
-    async def ask(*_: object, address: str, **__: object) -> Any:
+    async def ask(_pool: object, address: str, *_: object) -> Any:
         answer = found.get(address) or Unavailable(addresses=address, seconds=2, detail="Connection refused")
         if isinstance(answer, Exception):
             raise answer
         return answer
 
-    monkeypatch.setattr("nodes.offline.salvage.call_unary", ask)
+    monkeypatch.setattr("nodes.offline.salvage.ConnectionPool.call", ask)
     monkeypatch.setenv("QUIESCE_INSECURE", "1")
     return found
 

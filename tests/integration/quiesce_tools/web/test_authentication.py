@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.client import AsyncClient, AsyncUsers
+from quiesce.client import AsyncClient
+from quiesce.client.admin import AsyncUsers
 from quiesce.limits import HTTP_STRANGER_BYTES
 from quiesce.v1.access_pb2 import ROLE_READER, Token, User
 from quiesce.v1.database_pb2 import Database

@@ -11,7 +11,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from quiesce.client import AsyncClient, AsyncUsers
+from quiesce.client import AsyncClient
+from quiesce.client.admin import AsyncUsers
 from quiesce.errors import FileUnusable, NotAllowed, RequestTooLarge, UnknownDatabase
 from quiesce.limits import HTTP_BODY_BYTES, HTTP_SESSION_S, HTTP_SESSIONS
 from quiesce.v1.database_pb2 import Database

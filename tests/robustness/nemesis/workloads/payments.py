@@ -13,7 +13,9 @@ from typing import Any
 from nodes.data_directory import DataDirectory
 from nodes.offline.restore import restore_node
 from nodes.store import Store
-from quiesce import AsyncBackups, AsyncClient
+from quiesce import AsyncClient
+from quiesce.client import AsyncCoordinator
+from quiesce.client.coordinator.services import AsyncBackups
 from quiesce.errors import NotApplied, OutcomeUnknown, QuiesceError, Scope, StaleVersion, TransactionAborted
 from quiesce.records import Record
 from quiesce.text import clock_ms
@@ -151,8 +153,8 @@ class PaymentWorkload:
     async def _check_new_snapshot(self, ledger: Ledger) -> None:
         recorder, acknowledged, job = self._world.recorder, ledger.list_acknowledged(), Job()
         try:
-            async with AsyncBackups(COORDINATOR) as backups:
-                job = await _run_backup(backups, ledger.database)
+            async with AsyncCoordinator(COORDINATOR) as coordinator:
+                job = await _run_backup(coordinator.backups, ledger.database)
         except QuiesceError as error:
             recorder.note(f"backup: {error.message()}")
         if job.state != JOB_STATE_SUCCEEDED:

@@ -11,7 +11,7 @@ import pytest
 from coordinator.jobs.backup.cluster import survey_cluster
 from coordinator.jobs.restore import check_awaiting_restore, check_members, restore_cluster
 from quiesce import errors
-from quiesce.client import AsyncAdmin
+from quiesce.client.admin import AsyncAdmin
 from quiesce.v1 import node_pb2
 from quiesce.v1.node_pb2 import (
     NODE_ROLE_FOLLOWER,

@@ -21,7 +21,7 @@ from coordinator.upkeep.queue import WorkQueue
 from coordinator.upkeep.results import UpkeepResults
 from coordinator.upkeep.scheduler import Scheduler
 from quiesce import errors
-from quiesce.client import AsyncDrills as Client
+from quiesce.client.coordinator.services import AsyncDrills as Client
 from quiesce.v1 import job_pb2_grpc
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR, User
 from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest

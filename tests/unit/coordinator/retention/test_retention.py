@@ -25,7 +25,8 @@ from coordinator.policies.retention import RetentionCandidate, plan_retention
 from coordinator.policies.timetable import Timetable
 from coordinator.upkeep.pruner import CopyConstraints, SnapshotOwner, StillRetained, remove_expired_snapshot
 from quiesce import errors
-from quiesce.client import AsyncRetention, AsyncSnapshots
+from quiesce.client import AsyncCoordinator
+from quiesce.client.coordinator.services import AsyncRetention
 from quiesce.limits import COPY_WAIT_DAYS
 from quiesce.text import DAY_MS
 from quiesce.v1 import retention_pb2_grpc, snapshot_pb2_grpc
@@ -47,9 +48,9 @@ async def running(tmp_path: Path) -> AsyncIterator[tuple[Coordinator, AsyncReten
     retention_pb2_grpc.add_RetentionServicer_to_server(RetentionService(pruner=coordinator.keeper), server.grpc)
     service = make_snapshots_service(coordinator.keeper, coordinator.repository, lambda: coordinator.time_ms)
     snapshot_pb2_grpc.add_SnapshotsServicer_to_server(service, server.grpc)
-    async with AsyncRetention(server.address) as client, AsyncSnapshots(server.address) as snapshots:
-        coordinator.snapshots = snapshots
-        yield coordinator, client
+    async with AsyncCoordinator(server.address) as client:
+        coordinator.snapshots = client.snapshots
+        yield coordinator, client.retention
     server.close()
 
 

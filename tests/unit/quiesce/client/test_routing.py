@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quiesce.client.calls import Idempotency, RetryState
+from quiesce.client.calls import RetryState
 from quiesce.client.routing import (
     BLOCK_S,
     DrainReported,
@@ -35,6 +35,7 @@ from quiesce.errors import (
     StaleVersion,
     Unavailable,
 )
+from quiesce.rpc.method import Idempotency
 
 A, B, C = "a:1", "b:1", "c:1"
 MEMBERS = ((1, A), (2, B), (3, C))

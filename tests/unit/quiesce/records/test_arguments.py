@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from quiesce.client import AsyncPolicies, AsyncSnapshots, Client
+from quiesce.client import AsyncCoordinator, Client
 from quiesce.errors import InvalidRequest
 from quiesce.records import RID, create, delete, expect_free_key, update
 
@@ -53,8 +53,8 @@ def client() -> Client:
         (lambda _: expect_free_key("C.name", "Ada"), "`key` must be a list of values"),
         (lambda _: RID.parse(12), "12 is not a record id"),
         (lambda _: Client("db1"), "`addresses` must be host and port, such as 127.0.0.1:7101, not the str 'db1'"),
-        (lambda _: AsyncSnapshots("localhost:1").restore("latest", ANY), "`members` must be a dict"),
-        (lambda _: AsyncPolicies("localhost:1", idle_s=0), "`idle_s` must be a number of seconds above 0"),
+        (lambda _: AsyncCoordinator("localhost:1").snapshots.restore("latest", ANY), "`members` must be a dict"),
+        (lambda _: AsyncCoordinator("localhost:1", idle_s=0), "`idle_s` must be a number of seconds above 0"),
     ],
 )
 def test_the_error_names_the_argument(client: Client, call: Callable[[Any], Any], message: str) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -29,6 +28,6 @@ def test_stalled_promotion_reports_its_reason(
     admin = SimpleNamespace(
         add_node=lambda *_: MemberList(members=[{"node_id": 1, "address": "a:1"}]), promote_node=promote
     )
-    monkeypatch.setattr(nodes, "Client", lambda *_, **__: nullcontext(SimpleNamespace(admin=admin)))
+    monkeypatch.setattr(nodes, "connect_cluster", lambda *_: SimpleNamespace(admin=admin))
     assert run(["nodes", "add", "4=10.0.0.4:7101", "--promote"]) == 0
     assert capsys.readouterr().err.count("Still waiting: node 4 does not answer.") == 2

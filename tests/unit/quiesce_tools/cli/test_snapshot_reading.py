@@ -146,6 +146,6 @@ def test_export_asks_coordinator_for_a_name_that_is_also_a_folder(
     repository: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(Path(repository).parent)
-    monkeypatch.setattr("quiesce.client.SnapshotRecords.open", Mock(side_effect=UnknownRepository))
+    monkeypatch.setattr("quiesce.client.blocking.SnapshotRecords.open", Mock(side_effect=UnknownRepository))
     arguments = ["export", "shop", str(tmp_path / "shop.json.gz"), "--snapshot=s1", "--repository=repository"]
     assert run(arguments) == UnknownRepository.exit_code

@@ -5,7 +5,6 @@ from __future__ import annotations
 import shlex
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import patch
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -55,14 +54,12 @@ async def read_overview(
     async def list_snapshots(repository: str) -> list[SnapshotSummary]:
         return snapshots[repository]
 
-    with patch.multiple(
-        BackupReader.__module__,
-        AsyncBackups=lambda *_, **__: SimpleNamespace(list=list_nothing),
-        AsyncPolicies=lambda *_, **__: SimpleNamespace(list=list_policies, list_next_runs=list_nothing),
-        AsyncSnapshots=lambda *_, **__: SimpleNamespace(list=list_snapshots, list_repositories=list_repositories),
-    ):
-        reader = BackupReader("127.0.0.1:1", {"ca": "", "token": "", "insecure": False})
-    return await reader.read_overview(lineage, ZoneInfo("UTC"), fetch_report)
+    coordinator: Any = SimpleNamespace(
+        backups=SimpleNamespace(list=list_nothing),
+        policies=SimpleNamespace(list=list_policies, list_next_runs=list_nothing),
+        snapshots=SimpleNamespace(list=list_snapshots, list_repositories=list_repositories),
+    )
+    return await BackupReader(coordinator).read_overview(lineage, ZoneInfo("UTC"), fetch_report)
 
 
 async def test_restored_cluster_has_the_snapshots_of_its_history() -> None:

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import contextlib
-import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from pathlib import Path
 
-from quiesce.client.calls import Idempotency
-from quiesce.client.coordinator import AsyncJobClient, FileUpload, open_for_upload
+from quiesce.client.coordinator.services import AsyncJobClient
 from quiesce.records import RID, arguments
 from quiesce.records.changes import parse_statement_id
 from quiesce.records.recovery_target import to_target
+from quiesce.rpc.method import Idempotency, RpcCall
+from quiesce.v1 import services_pb2_methods as rpc
 from quiesce.v1.job_pb2 import JOB_KIND_RECOVERY, JobProgress
 from quiesce.v1.recovery_pb2 import (
     ON_CONFLICT_UNSPECIFIED,
     OnConflict,
-    RecoverRequest,
     RecoverySelection,
     UndoSelection,
     UploadRequest,
@@ -84,8 +82,7 @@ class AsyncRecoveries(AsyncJobClient):
             DamagedObject, RecoveryCancelled, RecoveryInterrupted, ...: it has ended without a change.
             RecoveryUnfinished, FailedAfterChange: a part has ended early, and some of its records may be written.
         """
-        request = arguments.build_message(
-            RecoverRequest,
+        call = rpc.Recoveries.Run(
             snapshot_id=snapshot_id,
             database=database,
             repository=repository,
@@ -108,7 +105,7 @@ class AsyncRecoveries(AsyncJobClient):
                 arguments.check_record_id(f"records[{index}]", rid).to_proto()
                 for index, rid in enumerate(arguments.check_list("records", records or (), "RIDs"))
             ]
-            request.selection.CopyFrom(
+            call.request.selection.CopyFrom(
                 arguments.build_message(
                     RecoverySelection,
                     classes=arguments.check_list("classes", classes or (), "names of classes"),
@@ -117,7 +114,7 @@ class AsyncRecoveries(AsyncJobClient):
                     with_links=with_links,
                 )
             )
-        return self._start(request)
+        return self._start_job(call)
 
     def undo(
         self,
@@ -135,7 +132,7 @@ class AsyncRecoveries(AsyncJobClient):
         """Start the undo of statements or transactions of one database, and yield its events as `run` does.
 
         Args:
-            statements: their ids from `SnapshotRecords.get_history`, as numbers or as 16 hexadecimal digits.
+            statements: their ids from `snapshot_records.get_history`, as numbers or as 16 hexadecimal digits.
             since_ms: without ids, undo all statements of `user` or `database` from this time on, in Unix milliseconds.
             until_ms: the end of that time. 0: now, which needs `user`.
             database: look only in this database.
@@ -153,8 +150,7 @@ class AsyncRecoveries(AsyncJobClient):
             RecoveryUnfinished, FailedAfterChange: it has ended early. The same undo, run again, does the rest.
         """
         ids = [parse_statement_id(statement) if isinstance(statement, str) else statement for statement in statements]
-        request = arguments.build_message(
-            RecoverRequest,
+        call = rpc.Recoveries.Run(
             undo=arguments.build_message(
                 UndoSelection, statement_ids=ids, user=user, since_ms=since_ms, until_ms=until_ms
             ),
@@ -165,18 +161,14 @@ class AsyncRecoveries(AsyncJobClient):
             dry_run=dry_run,
             change_limit=change_limit,
         )
-        return self._start(request)
+        return self._start_job(call)
 
-    def _start(self, request: RecoverRequest) -> AsyncIterator[JobProgress]:
-        # If this request is repeated after a lost answer, it follows the job that the first request started.
-        request.request_id = uuid.uuid4().hex
-        idempotency = Idempotency.READ_ONLY if request.dry_run else Idempotency.IDEMPOTENT
-        events = self._stream_with_failover(
-            lambda stub: stub.recoveries.Run, request, "the recovery", idempotency=idempotency
-        )
-        return self._follow_job(events)
+    def _start_job(self, call: RpcCall[JobProgress]) -> AsyncIterator[JobProgress]:
+        if call.request.dry_run:
+            call.idempotency = Idempotency.READ_ONLY
+        return super()._start_job(call)
 
-    async def upload(self, path: Path, *, passphrase: str = "") -> AsyncGenerator[UploadResponse, None]:
+    def upload(self, path: Path, *, passphrase: str = "") -> AsyncGenerator[UploadResponse, None]:
         """Send a snapshot file, and yield the number of received bytes, and last the `upload_id` for `run`.
 
         Keep the iterator open, and read no further, until `run` has started the job. Until then, closing it
@@ -187,11 +179,4 @@ class AsyncRecoveries(AsyncJobClient):
             SpoolFull: the coordinator has too many files, or this one is too large for it.
         """
         header = arguments.build_message(UploadRequest.Header, file_name=str(path), passphrase=passphrase)
-        with open_for_upload(path) as file:
-            upload = FileUpload(file, UploadRequest(header=header))
-            responses = self._stream_with_failover(lambda stub: stub.recoveries.Upload, upload, "the upload")
-            async with contextlib.aclosing(responses):
-                async for response in responses:
-                    if response.HasField("received"):
-                        upload.acknowledge_bytes(response.received)
-                    yield response
+        return self._upload(path, rpc.Recoveries.Upload(header=header))

@@ -8,52 +8,48 @@ from __future__ import annotations
 import builtins
 import contextlib
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Generator, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from quiesce.client.connections import Request, Response
-from quiesce.client.coordinator import AsyncCoordinatorClient
-from quiesce.errors import DeadlineExceeded, InvalidRequest, NoAnswer, QuiesceError, ReadTooLarge
+from quiesce.client.calls import fetch_pages
+from quiesce.client.coordinator.calls import ServiceClient
+from quiesce.errors import InvalidRequest, QuiesceError, ReadTooLarge
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, arguments
 from quiesce.records.point_database import PageSummary
 from quiesce.records.recovery_target import to_target
-from quiesce.v1 import record_pb2, snapshot_records_pb2_grpc
+from quiesce.rpc.method import ResponseT, RpcCall
+from quiesce.v1 import record_pb2
+from quiesce.v1 import services_pb2_methods as rpc
 from quiesce.v1 import snapshot_records_pb2 as messages
-from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
+from quiesce.v1.history_pb2 import GetHistoryResponse
 
 if TYPE_CHECKING:
-    from grpc.aio import UnaryUnaryMultiCallable
-
     from quiesce.client.statements import CoroutineRunner
     from quiesce.sql.rows import Row
     from quiesce.sql.syntax import Select
     from quiesce.v1.database_pb2 import Database
     from quiesce.v1.recovery_target_pb2 import RecoveryTarget
-    from quiesce.v1.snapshot_records_pb2_grpc import SnapshotRecordsAsyncStub
 
-_OPERATION = "reading the snapshot"
 # Each call asks for twice as many pages as the one before, so that a query that ends early has not fetched much.
 _FIRST_PAGES, _MAX_PAGES = 4, 1_024
 # The coordinator may still find this too many. The call is then split.
 _IDS_PER_CALL = 1_000
 
 
-class AsyncSnapshotRecords(AsyncCoordinatorClient["snapshot_records_pb2_grpc.SnapshotRecordsAsyncStub"]):
+class AsyncSnapshotRecords(ServiceClient):
     """A client for the records in snapshots. An empty `repository` is the coordinator's default."""
 
-    _make_stub = snapshot_records_pb2_grpc.SnapshotRecordsStub
     _timeout_s = 120.0
 
     async def list_repositories(self) -> builtins.list[str]:
         """Return the names of the coordinator's repositories."""
-        return [*(await self._call(lambda stub: stub.ListRepositories, messages.ListRepositoryNamesRequest())).names]
+        return [*(await self._call(rpc.SnapshotRecords.ListRepositories())).names]
 
     async def list(self, repository: str = "") -> builtins.list[messages.ReadableSnapshot]:
         """Return the snapshots of this cluster, newest first, with the databases that the user may read."""
-        request = arguments.build_message(messages.ListReadableSnapshotsRequest, repository=repository)
-        pages = await self._fetch_all_pages(lambda stub: stub.List, request, "listing the snapshots")
+        pages = await fetch_pages(self._call, rpc.SnapshotRecords.List(repository=repository))
         return [snapshot for page in pages for snapshot in page.snapshots]
 
     async def open(
@@ -79,8 +75,7 @@ class AsyncSnapshotRecords(AsyncCoordinatorClient["snapshot_records_pb2_grpc.Sna
             UnknownSnapshot, UnknownDatabase: there is no such snapshot, or it lacks the database.
             NotAllowed: the user lacks `read` in the database, or `restore` for a snapshot of another cluster.
         """
-        request = arguments.build_message(
-            messages.OpenSnapshotDatabaseRequest,
+        call = rpc.SnapshotRecords.Open(
             repository=repository,
             snapshot_id=snapshot_id,
             database=arguments.check_database_name(database),
@@ -88,7 +83,7 @@ class AsyncSnapshotRecords(AsyncCoordinatorClient["snapshot_records_pb2_grpc.Sna
             max_response_bytes=MESSAGE_BYTES,
             at=to_target(at),
         )
-        return AsyncServedDatabase(self, repository, await self._call(lambda stub: stub.Open, request))
+        return AsyncServedDatabase(self, repository, await self._call(call))
 
     async def get_history(
         self,
@@ -120,8 +115,7 @@ class AsyncSnapshotRecords(AsyncCoordinatorClient["snapshot_records_pb2_grpc.Sna
             ChangeLogOff, NoArchive: continuous backup is off, or uses another repository.
             HistoryTimeout: the search takes too long.
         """
-        request = arguments.build_message(
-            GetHistoryRequest,
+        call = rpc.SnapshotRecords.GetHistory(
             database=arguments.check_database_name(database),
             record=None if record is None else arguments.check_record_id("record", record).to_proto(),
             since_ms=since_ms,
@@ -133,19 +127,7 @@ class AsyncSnapshotRecords(AsyncCoordinatorClient["snapshot_records_pb2_grpc.Sna
             repository=repository,
             max_response_bytes=MESSAGE_BYTES,
         )
-        return await self._call(lambda stub: stub.GetHistory, request)
-
-    async def _call(
-        self,
-        select_method: Callable[[SnapshotRecordsAsyncStub], UnaryUnaryMultiCallable[Request, Response]],
-        request: Request,
-    ) -> Response:
-        try:
-            return await self._call_with_failover(select_method, request, _OPERATION)
-        except DeadlineExceeded as error:
-            # A read changes nothing, so its outcome is not in doubt.
-            addresses, seconds = ", ".join(self._addresses), error.fields.get("seconds")
-            raise NoAnswer(addresses=addresses, seconds=seconds, detail="the snapshot was not read") from None
+        return await self._call(call)
 
 
 class AsyncServedDatabase:
@@ -187,18 +169,14 @@ class AsyncServedDatabase:
             async for row in rows:
                 yield row
 
-    async def _call(
-        self,
-        select_method: Callable[[SnapshotRecordsAsyncStub], UnaryUnaryMultiCallable[Request, Response]],
-        request: Request,
-    ) -> Response:
+    async def _call(self, call: RpcCall[ResponseT]) -> ResponseT:
         """Send a request about this database."""
-        addressed: Any = request
-        addressed.repository, addressed.snapshot_id = self._repository, self.snapshot.id
-        addressed.database, addressed.max_response_bytes = self.definition.name, MESSAGE_BYTES
+        request = call.request
+        request.repository, request.snapshot_id = self._repository, self.snapshot.id
+        request.database, request.max_response_bytes = self.definition.name, MESSAGE_BYTES
         if self.point is not None:
-            addressed.until.CopyFrom(self.point.position)
-        return await self._client._call(select_method, request)  # noqa: SLF001  one library
+            request.until.CopyFrom(self.point.position)
+        return await self._client._call(call)  # noqa: SLF001  one library
 
 
 class ServedDatabase:
@@ -225,7 +203,7 @@ class ServedDatabase:
         """Return the pages that have records, in the order of their record ids."""
         pages: list[PageSummary] = []
         while self._pages is None:
-            response = self._call(lambda stub: stub.ListPages, messages.ListSnapshotPagesRequest(skip=len(pages)))
+            response = self._call(rpc.SnapshotRecords.ListPages(skip=len(pages)))
             pages += (PageSummary(page.cluster, page.page, page.digest, page.records) for page in response.pages)
             if len(pages) >= response.total:
                 self._pages = pages
@@ -241,8 +219,8 @@ class ServedDatabase:
             if not pending:
                 return
             requested = [messages.SnapshotPage(cluster=page.cluster, page=page.page) for page in pending]
-            request = messages.ReadSnapshotPagesRequest(pages=requested, skip=done)
-            records = self._call(lambda stub: stub.ReadPages, request).records
+            call = rpc.SnapshotRecords.ReadPages(pages=requested, skip=done)
+            records = self._call(call).records
             if not records:
                 raise QuiesceError(detail=f"the coordinator has sent no record of page {pending[0][:2]}")
             start = 0
@@ -272,7 +250,7 @@ class ServedDatabase:
     def _fetch_records(self, ids: Sequence[tuple[int, int]]) -> Sequence[record_pb2.Record]:
         record_ids = [record_pb2.RecordId(cluster=cluster, position=position) for cluster, position in ids]
         try:
-            return self._call(lambda stub: stub.Get, messages.GetSnapshotRecordsRequest(ids=record_ids)).records
+            return self._call(rpc.SnapshotRecords.Get(ids=record_ids)).records
         except ReadTooLarge:
             if len(ids) == 1:
                 raise
@@ -284,15 +262,11 @@ class ServedDatabase:
             raise InvalidRequest(detail="only a snapshot has stored segments, so open it without `at`")
         done = 0
         while True:
-            response = self._call(lambda stub: stub.ReadSegments, messages.ReadSnapshotSegmentsRequest(skip=done))
+            response = self._call(rpc.SnapshotRecords.ReadSegments(skip=done))
             yield from response.segments
             done += len(response.segments)
             if done >= response.total:
                 return
 
-    def _call(
-        self,
-        select_method: Callable[[SnapshotRecordsAsyncStub], UnaryUnaryMultiCallable[Request, Response]],
-        request: Request,
-    ) -> Response:
-        return self._loop.run(self._database._call(select_method, request))  # noqa: SLF001  one library
+    def _call(self, call: RpcCall[ResponseT]) -> ResponseT:
+        return self._loop.run(self._database._call(call))  # noqa: SLF001  one library

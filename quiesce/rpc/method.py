@@ -1,0 +1,75 @@
+"""A method of the protocol, and a call of it, as values. `quiesce.v1.services_pb2_methods` has all methods."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
+
+from google.protobuf import descriptor_pool
+from google.protobuf.descriptor_pb2 import MethodOptions
+from google.protobuf.message import Message
+
+from quiesce.records.arguments import build_message
+
+if TYPE_CHECKING:
+    import grpc.aio
+
+Fields = ParamSpec("Fields")
+RequestT = TypeVar("RequestT", bound=Message)
+ResponseT = TypeVar("ResponseT", bound=Message)
+
+
+class Idempotency(Enum):
+    """What a second attempt does if the answer to the first one was lost: the `idempotency_level` of a method."""
+
+    # The call changes nothing.
+    READ_ONLY = MethodOptions.NO_SIDE_EFFECTS
+    # The second attempt finds the change already made, and gives the same answer.
+    IDEMPOTENT = MethodOptions.IDEMPOTENT
+    # The second attempt would make the change twice, or fail because it is already made.
+    NOT_IDEMPOTENT = MethodOptions.IDEMPOTENCY_UNKNOWN
+
+
+@dataclass(slots=True)
+class RpcCall(Generic[ResponseT]):
+    """A request for a method, which is not sent yet: `rpc.Policies.Get(name="nightly")`."""
+
+    method: RpcMethod[..., Any, ResponseT]
+    # A message, or an asynchronous iterable of messages for an upload.
+    request: Any
+    # That of the method. Change it if it depends on the request.
+    idempotency: Idempotency
+
+
+class RpcMethod(Generic[Fields, RequestT, ResponseT]):
+    """A method with a name such as `Policies.Get`. Its descriptor says whether it streams, and may be retried."""
+
+    def __init__(self, name: str, request_class: Callable[Fields, RequestT], response_class: type[ResponseT]) -> None:
+        self._descriptor = descriptor_pool.Default().FindMethodByName(f"quiesce.v1.{name}")
+        self._request_class = request_class
+        self._response_class = response_class
+        # For error messages.
+        self.operation = f"the call {name}"
+        self.is_stream: bool = self._descriptor.server_streaming
+        self.idempotency = Idempotency(self._descriptor.GetOptions().idempotency_level)
+
+    def __call__(self, /, *args: Fields.args, **fields: Fields.kwargs) -> RpcCall[ResponseT]:
+        """Return a call whose request has these fields. InvalidRequest names a field with a wrong value."""
+        return self.with_request(build_message(self._request_class, *args, **fields))
+
+    def with_request(self, request: RequestT) -> RpcCall[ResponseT]:
+        """Return a call with a request that exists already."""
+        return RpcCall(self, request, self.idempotency)
+
+    def bind(self, channel: grpc.aio.Channel) -> Any:
+        """Return gRPC's callable for this method on a channel, as a stub has it."""
+        create_callable: Any = channel.unary_stream if self.is_stream else channel.unary_unary
+        if self._descriptor.client_streaming:
+            create_callable = channel.stream_stream
+        return create_callable(
+            f"/{self._descriptor.containing_service.full_name}/{self._descriptor.name}",
+            request_serializer=lambda request: request.SerializeToString(),
+            response_deserializer=self._response_class.FromString,
+        )
