@@ -592,7 +592,7 @@ class LeaseInUse(QuiesceError, status=Status.FAILED_PRECONDITION):
     def message(self) -> str:
         """Return the message. If a running backup is the cause, name its job: it may not have drained any node."""
         if job_id := self.fields.get("job_id"):
-            return f"Backup {job_id} is running. Only one can run at a time. To follow it: quiesce jobs watch {job_id}"
+            return f"Backup {job_id} is running. Only one can run at a time. See: quiesce jobs show --watch {job_id}"
         return super().message()
 
 

@@ -12,11 +12,8 @@ from google.protobuf.message import Message
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import format_rfc3339
 from quiesce.v1 import change_pb2
-from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport
-from quiesce.v1.job_pb2 import Job
 from quiesce.v1.node_pb2 import RepositoryProtection
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
-from quiesce_core.base.client_impact import impact_to_json
 
 # The fields that are points in time. Other fields in milliseconds are durations.
 TIMESTAMP_FIELDS = frozenset(
@@ -131,62 +128,3 @@ def summary_to_json(summary: SnapshotSummary) -> dict[str, Any]:
 def protection_to_json(protection: RepositoryProtection) -> dict[str, Any]:
     """Return the encryption and the locks of a repository in their JSON form."""
     return fields_to_json(protection, "encrypted", "lock_days")
-
-
-def job_to_json(job: Job) -> dict[str, Any]:
-    """Return a job in its JSON form."""
-    json_form = {
-        "id": job.id,
-        **fields_to_json(job, "state", "step"),
-        **fields_to_json(job.backup, "node_id", "epoch"),
-        **fields_to_json(job, "snapshot_id", "repository", "policy", "started_ms", "ended_ms"),
-        "events": [fields_to_json(event, "at_ms", "step", "text") for event in job.events],
-    }
-    if job.backup.drain_reason:
-        json_form |= fields_to_json(job.backup, "drained", "drain_reason", "replicas", "confirmed_nodes")
-    if job.backup.HasField("clients"):
-        json_form["clients"] = impact_to_json(job.backup.clients)
-    if job.backup.request.full:
-        json_form |= fields_to_json(job.backup.request, "full")
-    if job.backup.reread_reason:
-        json_form |= fields_to_json(job.backup, "reread_reason")
-    if job.backup.diverged_nodes:
-        json_form |= fields_to_json(job.backup, "diverged_nodes")
-    if job.error.reason:
-        json_form["error"] = {"reason": job.error.reason, "message": job.error.message}
-    return json_form
-
-
-def format_job_state(job: Job) -> str:
-    """Return the state of a job, such as `running` or `succeeded`."""
-    return str(fields_to_json(job, "state")["state"])
-
-
-def health_to_json(report: HealthReport) -> dict[str, Any]:
-    """Return the conditions of a cluster, and its coordinators, in their JSON form."""
-    names = "kind", "subject", "severity", "summary", "detail", "remedy", "command", "since_ms"
-    return {
-        **fields_to_json(report, "cluster_id", "cluster_name", "nodes", "last_success_ms"),
-        "coordinators": [
-            fields_to_json(coordinator, "address", "version", "leads", "answers") for coordinator in report.coordinators
-        ],
-        "conditions": [fields_to_json(condition, *names) for condition in report.conditions],
-        "archive": archive_to_json(report.archive) if report.HasField("archive") else None,
-    }
-
-
-def archive_to_json(archive: ArchiveStatus) -> dict[str, Any]:
-    """Return the lag, the recovery window and the gaps of continuous backup in their JSON form."""
-    return {
-        **fields_to_json(archive, "policy", "repository", "lag_ms", "cluster_id", "snapshot_id"),
-        "copies": list(map(archive_to_json, archive.copies)),
-        "earlier": list(map(archive_to_json, archive.earlier)),
-        "archived": str(ChangePosition.from_message(archive.archived)) if archive.HasField("archived") else None,
-        "restorable": str(ChangePosition.from_message(archive.restorable)) if archive.HasField("restorable") else None,
-        "window": [fields_to_json(period, "start_ms", "end_ms") for period in archive.periods if not period.gap],
-        "gaps": [
-            fields_to_json(period, "start_ms", "end_ms") | {"reason": period.gap}
-            for period in archive.periods
-            if period.gap
-        ],
-    }

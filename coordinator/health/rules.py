@@ -434,7 +434,7 @@ def _check_paused_policies(state: HealthState) -> Iterator[Condition]:
         if policy.is_paused_since_restore and not state.staging:
             severity, summary = _ERROR, f"Policy {name} is paused since the restore, so it makes no backups."
             remedy = "If this cluster replaces the old one, resume the policy. Otherwise delete the policy."
-        yield Condition(Kind.POLICY_PAUSED, name, severity, summary, remedy, f"quiesce policies resume {name}")
+        yield Condition(Kind.POLICY_PAUSED, name, severity, summary, remedy, f"quiesce policies update {name} --resume")
 
 
 def _check_database_coverage(state: HealthState) -> Iterator[Condition]:

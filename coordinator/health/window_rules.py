@@ -19,7 +19,7 @@ _MAX_COPY_LAG_MS = 300_000
 
 def format_run_command(policy: BackupPolicy) -> str:
     """Return the command that makes a backup of a policy now."""
-    resume = f"quiesce policies resume {policy.spec.name} && " if policy.paused else ""
+    resume = f"quiesce policies update {policy.spec.name} --resume && " if policy.paused else ""
     return f"{resume}quiesce policies run {policy.spec.name} --wait"
 
 

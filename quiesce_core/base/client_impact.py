@@ -1,4 +1,4 @@
-"""The JSON form of what a backup cost clients. Manifests and the output of commands have it."""
+"""What a backup cost clients, in the form that manifests store."""
 
 from __future__ import annotations
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import getpass
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 from quiesce.text import (
@@ -18,12 +17,12 @@ from quiesce.text import (
     format_time_of_day,
 )
 from quiesce.v1.database_pb2 import IndexDefinition
-from quiesce.v1.job_pb2 import Job, JobEvent, JobProgress
+from quiesce.v1.job_pb2 import Job, JobEvent
 from quiesce.v1.node_pb2 import RestoreProgress, RestoreStep
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_core.base.client_impact import impact_to_json
-from quiesce_tools.cli.output import Output, StagedProgress
-from quiesce_tools.json_forms import fields_to_json, format_job_state
+from quiesce_tools.cli.output import StagedProgress
+from quiesce_tools.json_forms import format_enum
 
 if TYPE_CHECKING:
     from quiesce.v1.health_pb2 import ArchivePeriod
@@ -128,23 +127,20 @@ def format_job_problems(job: Job) -> str:
 
 def format_job(job: Job) -> str:
     """Return a job as text: its properties, its problems and its steps."""
+    backup = job.backup
     lines = {
-        "Backup": f"{job.id}, {format_job_state(job)}",
+        "Backup": f"{job.id}, {format_enum(job, 'state')}",
         "Policy": job.policy,
-        "Node": job.backup.node_id,
-        "Drained": format_drain_decision(job.backup.drained, job.backup.drain_reason)
-        if job.backup.drain_reason
-        else "",
-        "Confirmed by": f"{len(job.backup.confirmed_nodes)} of {job.backup.replicas} replicas"
-        if job.backup.confirmed_nodes
-        else "",
-        "Read again": job.backup.reread_reason,
+        "Node": backup.node_id,
+        "Drained": backup.drain_reason and format_drain_decision(backup.drained, backup.drain_reason),
+        "Confirmed by": backup.confirmed_nodes and f"{len(backup.confirmed_nodes)} of {backup.replicas} replicas",
+        "Read again": backup.reread_reason,
         "Snapshot": job.snapshot_id,
         "Repository": job.repository,
         "Started": format_time(job.started_ms),
         "Ended": format_time(job.ended_ms) if job.ended_ms else "",
         "Error": format_job_problems(job),
-        **(build_impact_properties(impact_to_json(job.backup.clients)) if job.backup.HasField("clients") else {}),
+        **build_impact_properties(impact_to_json(backup.clients)),
     }
     return "\n".join([format_properties(lines), "", *map(format_job_event, job.events)])
 
@@ -176,40 +172,6 @@ def show_restore_progress(bars: StagedProgress, progress: RestoreProgress, node_
             bars.show_stage("Copy", progress.node_id, node_count, "nodes")
         case _:
             bars.show_stage("Restore", progress.pages_done, progress.pages_total, "pages")
-
-
-class ProgressPrinter:
-    """Shows a progress bar while pages are written. `detailed`: also each event, and progress without a terminal."""
-
-    def __init__(self, output: Output, stack: ExitStack, *, detailed: bool) -> None:
-        self._detailed = detailed
-        self.job = Job()
-        self._output = output
-        self._printed_events = 0
-        self._progress = StagedProgress(output, stack)
-
-    def print_progress(self, response: JobProgress) -> None:
-        """Show one answer of the coordinator."""
-        if not self.job.id:
-            self._output.print_message(f"Backup {response.job.id}", job_id=response.job.id)
-        self.job = response.job
-        for event in response.job.events[self._printed_events :] if self._detailed else ():
-            details = {
-                "job_id": response.job.id,
-                **fields_to_json(event, "at_ms", "step"),
-                "node_id": response.job.backup.node_id,
-            }
-            self._output.print_message(format_job_event(event), **details)
-        self._printed_events = max(self._printed_events, len(response.job.events))
-        if (
-            response.HasField("snapshot")
-            and response.snapshot.pages_total
-            and (self._detailed or self._output.animated)
-        ):
-            pages = response.snapshot
-            uploaded = pages.bytes_uploaded if self._output.json else format_size(pages.bytes_uploaded)
-            details = {"reused": pages.pages_reused, "records": pages.records, "uploaded": uploaded}
-            self._progress.show_stage("Snapshot", pages.pages_done, pages.pages_total, "pages", **details)
 
 
 def format_periods(periods: Iterable[ArchivePeriod | Period], label: str) -> Iterator[str]:

@@ -52,7 +52,7 @@ _COMMANDS = {
     "logout": ("commands.access.users:logout", "Log in to a cluster with users, or log out."),
     "users": ("commands.access.users:users_group", "Manage users, their roles and tokens."),
     "tokens": ("commands.access.tokens:tokens_group", "Manage users, their roles and tokens."),
-    "audit": ("commands.access.audit:audit_group", "Show who did what, and verify the audit log."),
+    "audit": ("commands.access.audit:show_audit_log", "Show who did what, and verify the audit log."),
     "certs": ("commands.access.certs:certs_group", "Create certificates for the daemons of a cluster."),
     "health": ("commands.cluster.health:check_health", "Check whether a node or a coordinator serves."),
     "status": ("doctor.status:show_status", "Show what is wrong, and say what to do."),

@@ -169,13 +169,15 @@ class Output:
         ]
         self.print_rows(rows, declared, json_form)
 
-    def print_rows(self, items: Iterable[Item], columns: Sequence[Column[Item]], result: object) -> None:
-        """Print a table with a row for each item, or `result` as JSON or YAML.
+    def print_rows(
+        self, items: Iterable[Item], columns: Sequence[Column[Item]], result: object, /, **extra: object
+    ) -> None:
+        """Print a table with a row for each item, or `result` with the `extra` fields as JSON or YAML.
 
         Put long texts last: on a terminal, the last column is cut to its width, except with `--output wide`.
         """
         if self.structured:
-            self.print_result(result, "")
+            self.print_result(result, "", **extra)
             return
         columns = [column for column in columns if self.output_format == "wide" or not column.wide]
         lines = [[column.label.upper() for column in columns]]

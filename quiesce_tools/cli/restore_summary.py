@@ -101,7 +101,8 @@ class RestoreSummary:
         if self.options.dry_run:
             return f"Policies to be restored, and paused: {names}."
         resume_commands = (
-            f"quiesce policies resume {escape_to_single_line(shlex.quote(name))}" for name in self._list_policy_names()
+            f"quiesce policies update {escape_to_single_line(shlex.quote(name))} --resume"
+            for name in self._list_policy_names()
         )
         return (
             f"Policies restored, and paused: {names}.\n"

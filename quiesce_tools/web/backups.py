@@ -22,7 +22,10 @@ from quiesce.v1.snapshot_pb2 import RepositoryStatus, SnapshotSummary
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.snapshot import decode_manifest
 from quiesce_core.snapshot.lineage import Lineage
-from quiesce_tools.json_forms import archive_to_json, fields_to_json, job_to_json, protection_to_json, summary_to_json
+from quiesce_tools.json_forms import (
+    format_enum,
+    to_json,
+)
 from quiesce_tools.web.headlines import (
     CALENDAR_DAYS,
     build_calendar,
@@ -95,12 +98,12 @@ class SnapshotInventory:
                     return window, shlex.join(["quiesce", "restore", *source, *options])
         return None, ""
 
-    def snapshot_to_json(self, snapshot: SnapshotSummary) -> dict[str, Any]:
+    def describe_snapshot(self, snapshot: SnapshotSummary) -> dict[str, Any]:
         """Return a snapshot as JSON, with the repository to read it from, and all that have it."""
         repository, copies = self._choose_repository(snapshot.id), self.list_intact_copies(snapshot.id)
-        return {**summary_to_json(snapshot), "repository": repository, "copies": copies}
+        return {**to_json(snapshot), "repository": repository, "copies": copies}
 
-    def repository_to_json(self, name: str, policies: Sequence[Policy], lineage: Lineage | None) -> dict[str, Any]:
+    def describe_repository(self, name: str, policies: Sequence[Policy], lineage: Lineage | None) -> dict[str, Any]:
         """Return a repository as JSON, with the policies that write to it, and how complete their copies are."""
         status, snapshots = self.repositories[name], self.select_by_lineage(lineage)
         stored = [snapshot for snapshot in snapshots if name in self.list_intact_copies(snapshot.id)]
@@ -119,7 +122,7 @@ class SnapshotInventory:
             "address": status.address_with_profile,
             "readable": name in self.snapshots,
             "stored_bytes": status.stored_bytes if status.HasField("stored_bytes") else None,
-            **(protection_to_json(status.actual) if status.HasField("actual") else {}),
+            **(to_json(status.actual) if status.HasField("actual") else {}),
             "snapshots": len(stored),
             "newest_ms": stored[0].log_position.time_ms if stored else 0,
             "policies": [policy.spec.name for policy in policies if _list_repository_names(policy)[0] == name],
@@ -178,7 +181,7 @@ class BackupReader:
 
         return {
             "answer": build_restore_headline(snapshots, inventory.repository_errors, window, report),
-            "archive": _timeline_to_json(report.archive) | {"restore_command": end_command} if report else None,
+            "archive": to_json(report.archive) | {"restore_command": end_command} if report else None,
             "newest": newest and newest.id,
             "restore_commands": {snapshot.id: inventory.format_restore_command(snapshot) for snapshot in offered},
             "list_commands": [
@@ -188,15 +191,16 @@ class BackupReader:
             ],
             "policies": [
                 *(
-                    _policy_to_json(policy) | build_calendar_row(policy.spec.name, runs)
+                    {"paused": policy.paused, "next_ms": policy.next_ms, "drill": policy.drill}
+                    | build_calendar_row(policy.spec.name, runs)
                     for policy, runs in zip(visible_policies, due, strict=True)
                 ),
                 build_calendar_row("", ()),
             ],
             "hidden": len(policies) - len(visible_policies),
-            "snapshots": list(map(inventory.snapshot_to_json, snapshots[:STATUS_SNAPSHOTS])),
+            "snapshots": list(map(inventory.describe_snapshot, snapshots[:STATUS_SNAPSHOTS])),
             "older": max(len(snapshots) - STATUS_SNAPSHOTS, 0),
-            "jobs": [fields_to_json(job, "id", "state") for job in jobs[:_JOBS_IN_MENU]],
+            "jobs": [{"id": job.id, "state": format_enum(job, "state")} for job in jobs[:_JOBS_IN_MENU]],
         }
 
     async def read_repositories(self, lineage: Lineage | None) -> dict[str, Any]:
@@ -206,7 +210,7 @@ class BackupReader:
         newest = find_newest_snapshot(inventory.select_by_lineage(lineage))
         return {
             "answer": build_repositories_headline(inventory.list_intact_copies(newest.id) if newest else []),
-            "repositories": [inventory.repository_to_json(name, policies, lineage) for name in inventory.repositories],
+            "repositories": [inventory.describe_repository(name, policies, lineage) for name in inventory.repositories],
         }
 
     async def read_job(self, job_id: str) -> dict[str, Any]:
@@ -217,16 +221,13 @@ class BackupReader:
                 return {"answer": build_impact_headline(None), "job": None}
             job_id = latest[0].id
         job = await self._backups.get(job_id)
-        timeline = [[point.at_ms, point.reads_p99_us, point.writes_p99_us] for point in job.backup.clients.timeline]
-        return {"answer": build_impact_headline(job), "job": job_to_json(job) | {"timeline": timeline}}
+        return {"answer": build_impact_headline(job), "job": job}
 
     async def read_retention_plans(self) -> dict[str, Any]:
         """Return what will happen to each snapshot after the next backup of its policy."""
         names = [policy.spec.name for policy in await self._policies.list()][:STATUS_POLICIES]
         plans = await asyncio.gather(*(self._retention.plan(name, after_next_run=True) for name in names))
-        decisions = {
-            decision.snapshot_id: fields_to_json(decision, "keep", "reasons") for plan in plans for decision in plan
-        }
+        decisions = {decision.snapshot_id: decision for plan in plans for decision in plan}
         return {"answer": build_retention_headline(dict(zip(names, plans, strict=True))), "decisions": decisions}
 
     async def read_snapshot_details(self, snapshot_id: str, repository: str) -> dict[str, Any]:
@@ -293,15 +294,3 @@ class BackupReader:
 def _list_repository_names(policy: Policy) -> list[str]:
     """Return the repository of a policy, and then those of its copies."""
     return [name or DEFAULT_REPOSITORY for name in (policy.spec.repository, *policy.spec.copy_to)]
-
-
-def _timeline_to_json(archive: ArchiveStatus) -> dict[str, Any]:
-    return archive_to_json(archive) | {
-        "earlier": list(map(_timeline_to_json, archive.earlier)),
-        "snapshots_ms": list(archive.snapshots_ms),
-        "histograms": [fields_to_json(histogram, "start_ms", "step_ms", "counts") for histogram in archive.histograms],
-    }
-
-
-def _policy_to_json(policy: Policy) -> dict[str, Any]:
-    return {**fields_to_json(policy, "paused", "next_ms"), "drill_next_ms": policy.drill.next_ms}

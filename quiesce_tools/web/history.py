@@ -12,7 +12,7 @@ from quiesce.errors import ChangeLogOff, InvalidRequest, NoArchive, RepositoryMi
 from quiesce.records.changes import format_statement_id
 from quiesce.v1.history_pb2 import GetHistoryResponse, StatementSummary
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
-from quiesce_tools.json_forms import fields_to_json
+from quiesce_tools.json_forms import to_json
 from quiesce_tools.web.headlines import Headline, Urgency
 
 
@@ -26,18 +26,17 @@ async def fetch_history(records: AsyncSnapshotRecords, database: str, options: M
     for name in [options["repository"]] if options.get("repository") else await records.list_repositories():
         with contextlib.suppress(ChangeLogOff, NoArchive, RepositoryMissing):
             history = await records.get_history(database, user=options.get("user", ""), repository=name, **filters)
-            return _history_to_json(history, name)
+            return _describe_history(history, name)
     remedy = "It needs a policy with `--continuous`: see `quiesce policies update --help`."
     return {"answer": Headline(Urgency.NOTE, ("There is no history without continuous backup.",), ((remedy,),))}
 
 
-def _history_to_json(history: GetHistoryResponse, repository: str) -> dict[str, Any]:
+def _describe_history(history: GetHistoryResponse, repository: str) -> dict[str, Any]:
     parts: tuple[str | int, ...] = ("The archive has no such statement.",)
     if history.statements:
         parts = ("The newest statement in this list is from ", history.statements[0].first_ms, ".")
     statements = [
-        fields_to_json(statement, "user", "first_ms", "description") | {"command": _format_undo(statement, repository)}
-        for statement in history.statements
+        to_json(statement) | {"command": _format_undo(statement, repository)} for statement in history.statements
     ]
     notes = tuple((warning,) for warning in history.warnings)
     answer = Headline(Urgency.WARN if notes else Urgency.NOTE, parts, notes)

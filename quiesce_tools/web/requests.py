@@ -47,6 +47,7 @@ from quiesce.limits import (
     MEBIBYTE,
 )
 from quiesce_core.server.shares import SOLE_USER, CallerClass, Principal, Slot
+from quiesce_tools.json_forms import convert_protobuf
 from quiesce_tools.web.capacity import WebCapacity
 
 Result = TypeVar("Result")
@@ -57,7 +58,7 @@ TEXT = "text/plain; charset=utf-8"
 SMALL_BODY_BYTES = 64 << 10
 # Bytes of memory for each byte of a body: a list of small values needs that much after it is decoded.
 _DECODED_SIZE_FACTOR = 32
-_encode = msgspec.json.Encoder(decimal_format="number").encode
+_encode = msgspec.json.Encoder(decimal_format="number", enc_hook=convert_protobuf).encode
 
 
 class HttpError(Exception):

@@ -27,14 +27,12 @@ from coordinator.health.state import NODE_STATUS_TIMEOUT_S
 from quiesce.client import AsyncClient, AsyncServedDatabase, AsyncSnapshotRecords
 from quiesce.errors import InvalidDocument, InvalidRequest, NotAllowed, QuiesceError, RequestTooLarge
 from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
-from quiesce.records.recovery_target import point_to_json
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.rows import RecordRow
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.health_pb2 import HealthReport
-from quiesce.v1.node_pb2 import Member, NodeStatus
 from quiesce_core.snapshot.lineage import Lineage
-from quiesce_tools.json_forms import fields_to_json, health_to_json
+from quiesce_tools.node_report import build_node_reports
 from quiesce_tools.web.backups import BackupReader
 from quiesce_tools.web.databases import describe_database
 from quiesce_tools.web.headlines import Headline, Urgency, build_database_headline, build_nodes_headline
@@ -116,7 +114,7 @@ class StatusPage:
         self._snapshot_clients: WeakKeyDictionary[AsyncClient, AsyncSnapshotRecords] = WeakKeyDictionary()
         self._lineage: Lineage | None = None
         self.routes: dict[tuple[str, str], Callable[[WebRequest], Awaitable[Any]]] = {
-            ("GET", "health"): self._read_health,
+            ("GET", "health"): self._fetch_report,
             ("GET", "nodes"): self._read_nodes,
             ("GET", "backups"): self._read_backups,
             ("GET", "repositories"): self._read_repositories,
@@ -159,18 +157,9 @@ class StatusPage:
             report.conditions.extend(conditions)
         return report
 
-    async def _read_health(self, request: WebRequest) -> dict[str, Any]:
-        return health_to_json(await self._fetch_report(request))
-
     async def _read_nodes(self, request: WebRequest) -> dict[str, Any]:
-        client = request.session.client
-        statuses = await client.admin.statuses(timeout_s=NODE_STATUS_TIMEOUT_S)
-        commit_index = max((status.commit_index for _, status in statuses if isinstance(status, NodeStatus)), default=0)
-        return {
-            "cluster_id": client.cluster_id,
-            "answer": build_nodes_headline(statuses),
-            "nodes": [_node_to_json(member, status, commit_index) for member, status in statuses],
-        }
+        statuses = await request.session.client.admin.statuses(timeout_s=NODE_STATUS_TIMEOUT_S)
+        return {"answer": build_nodes_headline(statuses), "nodes": build_node_reports(statuses)}
 
     async def _read_backups(self, request: WebRequest) -> dict[str, Any]:
         """`zone` is the time zone of the calendar."""
@@ -225,9 +214,7 @@ class StatusPage:
         if path is None:
             return _database_to_json(await session.client.database(name), session.user)
         opened = await self._open_snapshot(request, path)
-        return _database_to_json(opened.definition, session.user) | {
-            "point": opened.point and point_to_json(opened.point)
-        }
+        return _database_to_json(opened.definition, session.user) | {"point": opened.point}
 
     async def _run_query(self, request: WebRequest) -> Response:
         """Run a statement that only reads, and return at most STATUS_ROWS rows."""
@@ -306,20 +293,6 @@ def parse_login_body(body: bytes) -> tuple[str, str]:
     except (InvalidDocument, KeyError):
         # Without the cause, which may quote the password.
         raise InvalidRequest(detail="a log-in needs `user` and `password`") from None
-
-
-def _node_to_json(member: Member, status: NodeStatus | QuiesceError, commit_index: int) -> dict[str, Any]:
-    identity = {"id": member.node_id, "address": member.address, "learner": member.learner}
-    if isinstance(status, QuiesceError):
-        return identity | {"role": "?", "serving": "unreachable", "error": status.message()}
-    return identity | {
-        **fields_to_json(status, "role", "serving", "version", "log_bytes"),
-        "lag": max(commit_index - status.applied_index, 0),
-        "disk": fields_to_json(status.disk, "free_bytes", "reserve_bytes", "full"),
-        "state_changes": [
-            fields_to_json(change, "state", "at_ms", "reason") for change in reversed(status.state_changes)
-        ],
-    }
 
 
 _EDGE_PREFIXES = ("out_", "in_")

@@ -17,7 +17,6 @@ from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport
 from quiesce_tools.cli.formatting import format_periods
 from quiesce_tools.cli.options import cluster_option, coordinator_option, find_credentials
 from quiesce_tools.cli.output import Output, pass_output
-from quiesce_tools.json_forms import health_to_json
 
 # The JSON form has more.
 _MAX_PERIODS = 7
@@ -48,7 +47,7 @@ def show_status(output: Output, cluster: str, coordinator: str) -> int:
             lines.append(f"{'':11} {condition.command}")
     if not conditions:
         lines.append("Healthy.")
-    output.print_result(health_to_json(report), "\n".join(lines))
+    output.print_result(report, "\n".join(lines))
     has_errors = any(condition.severity is Severity.ERROR for condition in conditions)
     return ExitCode.ATTENTION if has_errors else ExitCode.SUCCESS
 

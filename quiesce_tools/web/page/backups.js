@@ -20,8 +20,9 @@ const STATE_LABELS = {
 const describeDay = (day) => `${formatDate(day.date)}: ${STATE_LABELS[day.state]}`;
 
 /** The encryption and the locks of a snapshot's repository. */
-const describeProtection = ({ encrypted, lock_days }) => encrypted === undefined ? "unknown"
-  : `${encrypted ? "encrypted" : "not encrypted"}, ${lock_days ? `locked for ${lock_days} d` : "not locked"}`;
+const describeProtection = ({ protection }) => !protection ? "unknown"
+  : [protection.encrypted ? "encrypted" : "not encrypted",
+    protection.lock_days ? `locked for ${protection.lock_days} d` : "not locked"].join(", ");
 
 const BackupRun = ({ run, commands }) => html`<li>
   <p><${StatusIcon} status=${run.state} /> <${Time} unixMs=${run.at_ms} />, ${STATE_LABELS[run.state]}
@@ -37,7 +38,7 @@ function PolicyRow({ policy, commands }) {
   return html`<section class="policy">
     <h2>${name}${policy.name && html`<small>
       ${policy.paused ? "paused" : html`next run <${Time} unixMs=${policy.next_ms} />`}
-      ${policy.drill_next_ms > 0 && html`, next test restore <${Time} unixMs=${policy.drill_next_ms} />`}</small>`}</h2>
+      ${policy.drill.next_ms > 0 && html`, next test restore <${Time} unixMs=${policy.drill.next_ms} />`}</small>`}</h2>
     <fieldset class="days"><legend class="visually-hidden">${name}: choose a day</legend>
       ${policy.days.map((day, index) => html`<label data-status=${day.state} title=${describeDay(day)}>
         ${(index === 0 || day.date.endsWith("-01")) && html`<b aria-hidden="true">${formatMonth(day.date)}</b>`}
@@ -61,7 +62,7 @@ export function RestoreView({ backups }) {
     <${Headline} question="Can I restore, and to when?" resource=${backups}>
       ${data?.newest && html`<div class="next">
         <${CopyableCommand} text=${data.archive?.restore_command || commands[data.newest]} />
-        ${data.snapshots.some(({ encrypted }) => encrypted) &&
+        ${data.snapshots.some(({ protection }) => protection?.encrypted) &&
           html`<small>The shell needs the key: set <code>QUIESCE_KEY_FILE</code> to your recovery kit.</small>`}</div>`}
     <//>
     ${backups.error && html`<p class="hint">A repository can be read without the cluster:</p>

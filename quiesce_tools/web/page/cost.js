@@ -32,6 +32,7 @@ function StepTimeline({ steps, startMs, endMs }) {
 
 /** The latencies on the same axis. The numbers in the tables below say the same as text. */
 function LatencyChart({ job, startMs, endMs }) {
+  const { timeline } = job.backup.clients;
   const container = useRef();
   const [schemeChanges, setSchemeChanges] = useState(0);
   useEffect(() => {
@@ -45,8 +46,8 @@ function LatencyChart({ job, startMs, endMs }) {
     let cancelled = false;
     const getColour = (name) => getComputedStyle(document.documentElement).getPropertyValue(name);
     const buildSeries = (label, name) => ({ label, stroke: getColour(name), width: 2, points: { show: true, size: 5 } });
-    const times = [startMs, ...job.timeline.map(([unixMs]) => unixMs), endMs].map((ms) => ms / 1000);
-    const getLatencies = (column) => [null, ...job.timeline.map((point) => point[column] / 1000 || null), null];
+    const times = [startMs, ...timeline.map(({ at_ms }) => at_ms), endMs].map((ms) => ms / 1000);
+    const getLatencies = (field) => [null, ...timeline.map((point) => point[field] / 1000 || null), null];
     const axis =
       { stroke: getColour("--soft"), grid: { stroke: getColour("--line"), width: 1 }, ticks: { show: false } };
     const getWidth = () => container.current.clientWidth;
@@ -65,7 +66,7 @@ function LatencyChart({ job, startMs, endMs }) {
         ],
         series: [{ value: "{HH}:{mm}:{ss}" },
           buildSeries("p99 of writes, ms", "--accent"), buildSeries("p99 of reads, ms", "--warn")],
-      }, [times, getLatencies(2), getLatencies(1)], container.current);
+      }, [times, getLatencies("writes_p99_us"), getLatencies("reads_p99_us")], container.current);
       addEventListener("resize", resizeChart);
     });
     return () => {
@@ -73,14 +74,14 @@ function LatencyChart({ job, startMs, endMs }) {
       removeEventListener("resize", resizeChart);
       chart?.destroy();
     };
-  }, [job.id, job.timeline.at(-1)[0], job.ended_ms, schemeChanges]);
+  }, [job.id, timeline.at(-1).at_ms, job.ended_ms, schemeChanges]);
   return html`<div class="chart" ref=${container} role="img"
     aria-label="Latencies of clients during the backup"></div>`;
 }
 
 function LatencyTable({ clients }) {
   const formatLatency = (period, kind, quantile) =>
-    clients[period]?.[kind].calls ? formatDuration(clients[period][kind][quantile] / 1000) : "–";
+    clients[period]?.[kind] ? formatDuration(clients[period][`${kind}_${quantile}`] / 1000) : "–";
   const columns = ["p99_us", "p50_us"].flatMap((quantile) => [["before", quantile], ["during", quantile]]);
   return html`<div class="scroll"><table>
     <${TableHead} names=${[
@@ -88,7 +89,7 @@ function LatencyTable({ clients }) {
     ]} />
     <tbody>${["writes", "reads"].map((kind) => html`<tr><th scope="row">${kind}</th>
       ${["before", "during"].map((period) =>
-        html`<td class="number">${clients[period] ? formatNumber(clients[period][kind].calls) : "–"}</td>`)}
+        html`<td class="number">${clients[period] ? formatNumber(clients[period][kind]) : "–"}</td>`)}
       ${columns.map(([period, quantile]) =>
         html`<td class="number">${formatLatency(period, kind, quantile)}</td>`)}</tr>`)}
     </tbody></table></div>`;
@@ -104,7 +105,8 @@ export function CostView({ route, backups }) {
   const startMs = job?.started_ms;
   const endMs = job && (job.ended_ms || getServerTime());
   const steps = job ? buildSteps(job, endMs) : [];
-  const hasCalls = ["reads", "writes"].some((kind) => job?.clients?.during?.[kind].calls > 0);
+  const { clients, node_id, drained } = job?.backup ?? {};
+  const hasCalls = ["reads", "writes"].some((kind) => clients?.during?.[kind] > 0);
   return html`
     <${Headline} question="What did the last backup cost my clients?" resource=${resource} />
     ${job && html`
@@ -117,11 +119,11 @@ export function CostView({ route, backups }) {
       <p class="facts"><${StatusIcon} status=${ICON_BY_STATE[job.state]} /> ${job.state}, began <${Time}
         unixMs=${job.started_ms} withSeconds />,
         ${job.ended_ms ? " took" : " runs for"} ${formatDuration(endMs - startMs)}.
-        ${job.node_id > 0 && html` Node ${job.node_id} ${job.drained ? "was drained" : "kept serving"}.`}</p>
+        ${node_id > 0 && html` Node ${node_id} ${drained ? "was drained" : "kept serving"}.`}</p>
       <${StepTimeline} steps=${steps} startMs=${startMs} endMs=${endMs} />
-      ${hasCalls && job.timeline.length > 0 &&
+      ${hasCalls && clients.timeline.length > 0 &&
         html`<${LatencyChart} job=${job} startMs=${startMs} endMs=${endMs} />`}
-      ${hasCalls && html`<${LatencyTable} clients=${job.clients} />`}
+      ${hasCalls && html`<${LatencyTable} clients=${clients} />`}
       <h2>Steps</h2>
       <div class="scroll"><table class="stack"><tbody>${job.events.map((event) => html`<tr>
         <td class="nowrap"><${Time} unixMs=${event.at_ms} withSeconds withoutAge /></td>

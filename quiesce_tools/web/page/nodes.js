@@ -21,10 +21,11 @@ export function NodesView({ nodes, health }) {
   const members = nodes.data?.nodes ?? [];
   // A node that is down cannot report its last change, but the coordinator has seen it.
   const listOutages = (node) => (health.data?.conditions ?? [])
-    .filter(({ kind, subject, since_ms }) => kind === "node-down" && subject === String(node.id) && since_ms > 0)
+    .filter(({ kind, subject, since_ms }) => kind === "node-down" && subject === String(node.node_id) && since_ms > 0)
     .map(({ since_ms }) => ({ at_ms: since_ms, state: "unreachable" }));
   const changes = members
-    .flatMap((node) => (node.state_changes ?? listOutages(node)).map((change) => ({ ...change, node: node.id })))
+    .flatMap((node) => (node.status?.state_changes.slice().reverse() ?? listOutages(node))
+      .map((change) => ({ ...change, node: node.node_id })))
     .sort((left, right) => right.at_ms - left.at_ms)
     .slice(0, MAX_CHANGES);
   return html`
@@ -33,15 +34,15 @@ export function NodesView({ nodes, health }) {
       <div class="scroll"><table class="wide">
         <${TableHead} names=${["Node", "State", "Role", ">Lag", ">Free disk", "Version"]} />
         <tbody>${members.map((node) => html`<tr>
-          <th scope="row">${node.id} <small>${node.address}</small></th>
+          <th scope="row">${node.node_id} <small>${node.address}</small></th>
           <td><span class="nowrap"><${StatusIcon} status=${getNodeStatus(node)} /> ${node.serving}</span>
             ${node.error && listOutages(node).map(({ at_ms }) =>
               html`<small class="reason">since <${Time} unixMs=${at_ms} /></small>`)}</td>
           <td>${node.role}</td>
           <td class="number">${node.error ? "–" : `${formatNumber(node.lag)} entries`}</td>
-          <td class="number">${node.disk ? formatSize(node.disk.free_bytes) : "–"}
-            ${node.disk?.full && " – full"}</td>
-          <td>${node.version ?? "–"}</td>
+          <td class="number">${node.status?.disk ? formatSize(node.status.disk.free_bytes) : "–"}
+            ${node.status?.disk?.full && " – full"}</td>
+          <td>${node.status?.version ?? "–"}</td>
         </tr>`)}</tbody>
       </table></div>
       <${Coordinators} coordinators=${health.data?.coordinators ?? []} />

@@ -32,14 +32,16 @@ function findRestorable(ranges, unixMs) {
   return candidates.reduce((best, time) => (Math.abs(time - unixMs) < Math.abs(best - unixMs) ? time : best));
 }
 
+const listRanges = (timeline) => timeline.periods.filter(({ gap }) => !gap);
+
 const WindowRow = ({ name, timeline, lag }) => html`<tr><th scope="row">${name}</th>
-  <td>${timeline.window.length === 0 ? "none" : timeline.window.map(({ start_ms, end_ms }) =>
+  <td>${listRanges(timeline).length === 0 ? "none" : listRanges(timeline).map(({ start_ms, end_ms }) =>
     html`<div><${RestorablePeriod} endsMs=${[start_ms, end_ms]} /></div>`)}</td>
   <td class="number">${lag}</td></tr>`;
 
 export function ArchiveTimeline({ archive }) {
   // A restored cluster has no window of its own until its policy is resumed.
-  const drawn = [archive, ...archive.earlier].find((timeline) => timeline.window.length > 0);
+  const drawn = [archive, ...archive.earlier].find((timeline) => listRanges(timeline).length > 0);
   return html`<section class="timeline" aria-label="Time line">
     <h2>Continuous backup<small>policy ${archive.policy}${drawn && drawn !== archive && ", earlier timeline"}</small></h2>
     ${drawn && html`<${WindowChart} timeline=${drawn} repository=${archive.repository} />`}
@@ -53,10 +55,11 @@ export function ArchiveTimeline({ archive }) {
 }
 
 function WindowChart({ timeline, repository }) {
-  const { window: ranges, gaps, histograms } = timeline;
+  const { periods, histograms } = timeline;
+  const ranges = listRanges(timeline);
+  const gaps = periods.filter(({ gap }) => gap);
   const [chosenScale, setChosenScale] = useState();
   const [cursorMs, setCursorMs] = useState();
-  const periods = [...ranges, ...gaps];
   const firstMs = Math.min(...periods.map((period) => period.start_ms));
   const endMs = Math.max(...periods.map((period) => period.end_ms));
   // At first, the finest scale that shows everything.
@@ -104,7 +107,7 @@ function WindowChart({ timeline, repository }) {
       ${ranges.filter(isVisible).map((range) =>
         html`<span class="range" style=${toStyle(range.start_ms, range.end_ms)}></span>`)}
       ${gaps.filter(isVisible).map((gap) =>
-        html`<span class="gap" style=${toStyle(gap.start_ms, gap.end_ms)} title=${`Gap: ${gap.reason}`}></span>`)}
+        html`<span class="gap" style=${toStyle(gap.start_ms, gap.end_ms)} title=${`Gap: ${gap.gap}`}></span>`)}
       ${bars.map(({ count, fromMs }) => html`<span class="bar"
         style=${{ ...toStyle(fromMs, fromMs + step_ms), height: `${(75 * count) / highest}%` }}></span>`)}
       ${timeline.snapshots_ms.filter((unixMs) => unixMs >= startMs).map((unixMs) => html`<span class="snapshot"
@@ -123,5 +126,5 @@ function WindowChart({ timeline, repository }) {
       ${Object.entries({ range: "can be restored", bar: "changes", snapshot: "snapshot", gap: "gap" }).map(
         ([name, text]) => html`<li><span class=${name}></span> ${text}</li>`)}</ul>
     ${gaps.filter(isVisible).map((gap) => html`<p class="facts">Gap from <${Time} unixMs=${gap.start_ms} withSeconds
-      withoutAge /> to <${Time} unixMs=${gap.end_ms} withSeconds withoutAge />: ${gap.reason}.</p>`)}`;
+      withoutAge /> to <${Time} unixMs=${gap.end_ms} withSeconds withoutAge />: ${gap.gap}.</p>`)}`;
 }

@@ -74,7 +74,7 @@ def test_commands_and_page_read_a_time_between_snapshots(site: Production, page:
         first, second = site.run_json("snapshots", "show", "latest")["id"], site.back_up()
         client.command(DATABASE, "DELETE FROM Person WHERE number = 0")
     wait_for_site_archive(site)
-    drill = site.run_json("drills", "run", second)
+    drill = site.run_json("drills", "run", second)["drill"]
     assert drill["proven_from_snapshot_id"] == first
     assert drill["restored_end"]["snapshot_id"] == second
 
@@ -129,7 +129,7 @@ def test_loss_of_all_machines_under_load_costs_only_seconds(site: Production) ->
         assert not [write for write in missing if write.confirmed_s < lost_s - MAX_LOSS_S]
 
         # The new cluster continues the time line, and both of its parts can be read.
-        site.run("policies", "resume", POLICY)
+        site.run("policies", "update", POLICY, "--resume")
         wait_for_site_archive(site)
         client.write(DATABASE, [create(person(999), class_name="Person")])
     wait_for_site_archive(site)

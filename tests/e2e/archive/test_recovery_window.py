@@ -24,6 +24,7 @@ from scripts.harness.cli import refused
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import Daemon
 from scripts.harness.waiting import until
+from tests.support.e2e.production import has_window
 from tests.support.e2e.shop import Shop, open_shop
 
 pytestmark = pytest.mark.timeout(400)
@@ -110,11 +111,11 @@ def test_trial_restore_is_named_and_never_chosen_silently(tmp_path: Path) -> Non
         ) as cluster:
             (trial := Shop(cluster)).run("restore", "--at", "end", "--member", f"1={cluster.members[1]}")
             paused = trial.wait_for_status(lambda status: status["archive"] and status["archive"]["earlier"])
-            assert paused["archive"]["earlier"][0]["window"], "the old window is shown while the policy is paused"
+            assert has_window(paused["archive"]["earlier"][0]), "the old window is shown while the policy is paused"
             # Production's last write comes before the trial cluster has stored anything.
             shop.insert("b")
-            trial.run("policies", "resume", CONTINUOUS_POLICY)
-            trial.wait_for_status(lambda status: status["archive"]["window"])
+            trial.run("policies", "update", CONTINUOUS_POLICY, "--resume")
+            trial.wait_for_status(lambda status: has_window(status["archive"]))
             status = shop.wait_for_conditions("warning other-lineage")
             assert paused["cluster_id"] in str(status["conditions"])
             shop.run("snapshots", "new-lineage", "--yes")
@@ -150,8 +151,8 @@ def test_lost_file_of_a_summarized_group_raises_an_alarm_and_starts_a_snapshot(
         # As a lifecycle rule of a bucket would.
         shutil.rmtree(min(lost.parent.parent.iterdir()))
         shop.back_up()
-        status = shop.wait_for_status(lambda status: "change files 0 to" in str(status["archive"]["gaps"]))
-        assert all(gap["start"] < gap["end"] for gap in status["archive"]["gaps"])
+        status = shop.wait_for_status(lambda status: "change files 0 to" in str(status["archive"]["periods"]))
+        assert all(period["start"] < period["end"] for period in status["archive"]["periods"] if period["gap"])
         shop.wait_for_conditions("warning archive-gap")
         shop.run("snapshots", "new-lineage", "--yes")
         shop.wait_for_conditions()
@@ -166,7 +167,7 @@ def test_copy_fills_its_holes_and_damage_costs_only_what_depends_on_it(tmp_path:
         shop.back_up()
         for tag in "bc":
             shop.insert(tag)
-        shop.wait_for_status(lambda status: (copy := status["archive"]["copies"][0])["window"] and not copy["lag_ms"])
+        shop.wait_for_status(lambda status: has_window(copy := status["archive"]["copies"][0]) and not copy["lag_ms"])
         missing = [find_change_file(offsite, "b"), min(offsite.glob("tables/*/*"))]
         flipped = [find_change_file(offsite, "c"), min(offsite.glob("packs/*/*")), max(offsite.glob("snapshots/*"))]
         contents = {path: path.read_bytes() for path in missing + flipped}
@@ -245,7 +246,7 @@ def test_disks_that_were_set_back_stop_backups_until_a_new_history_begins(
         shop.wait_for_conditions("error archive-diverged")
         assert shop.read_tags("--at", "end", "--repository", shop.address) == "ab"
         shop.run("snapshots", "new-lineage", "--yes")
-        status = shop.wait_for_status(lambda status: status["archive"]["earlier"] and status["archive"]["window"])
+        status = shop.wait_for_status(lambda status: status["archive"]["earlier"] and has_window(status["archive"]))
         shop.insert("y")
         shop.wait_for_conditions()
         assert (shop.read_tags("--at", "end"), shop.read_tags("--at", lost_time)) == ("xy", "a")

@@ -62,8 +62,8 @@ def test_backup_is_correct_despite_bug_in_stamps_or_base(tmp_path: Path, bug: Ca
         add_people(client, 10_000, 1_000)
         answer, job = backup(cluster)
         assert answer.code == 0, answer.error
-        assert job["confirmed_nodes"] == [1, 2, 3]
-        assert f"database `{DATABASE}`" in job["reread_reason"]
+        assert job["backup"]["confirmed_nodes"] == [1, 2, 3]
+        assert f"database `{DATABASE}`" in job["backup"]["reread_reason"]
         assert sum("read all records again" in event["text"] for event in job["events"]) == 1
         assert restored_contents(cluster, job["snapshot_id"]) == contents(client)
 
@@ -108,5 +108,5 @@ def test_rolled_back_directory_gives_correct_snapshot(tmp_path: Path) -> None:
                 assert confirmed.code == 0, confirmed.error
                 answer, job = backup(cluster)
             assert answer.code == 0, answer.error
-            assert job["reread_reason"]
+            assert job["backup"]["reread_reason"]
             assert restored_contents(cluster, job["snapshot_id"]) == contents(client)

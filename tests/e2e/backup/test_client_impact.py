@@ -77,7 +77,7 @@ def test_backup_reports_client_latency(cluster: Cluster) -> None:
     shown = quiesce("snapshots", "show", "latest", "--repository", str(cluster.repository))
     assert f"in {during.writes:,} calls" in shown.output
     shown = quiesce("jobs", "show", job.id, "--coordinator", cluster.coordinator_address, "--output", "json")
-    assert json.loads(shown.output)["clients"]["during"]["writes"]["calls"] == during.writes
+    assert json.loads(shown.output)["backup"]["clients"]["during"]["writes"] == during.writes
 
 
 @pytest.mark.long

@@ -86,7 +86,7 @@ def outcome_of(cluster: Cluster, drill_id: str) -> str:
     answer = drills(cluster, "list", "--output", "json")
     assert answer.code in (0, Unavailable.exit_code), answer.error
     found = json.loads(answer.output)["drills"] if answer.code == 0 else []
-    return next((str(one["outcome"]) for one in found if one["id"] == drill_id), "")
+    return next((str(one["state"]) for one in found if one["id"] == drill_id), "")
 
 
 @pytest.mark.promise("P8")
@@ -97,11 +97,12 @@ def test_good_snapshot_is_verified_and_drill_cleans_up(cluster: Cluster) -> None
     assert answer.code == 0, answer.error
     said = [json.loads(line) for line in answer.output.splitlines()]
     found = said[-1]
-    assert (found["outcome"], found["snapshot_id"]) == ("verified", snapshot_id)
-    assert found["records"] == PEOPLE + 2
-    assert found["index_entries"] == PEOPLE + 2
-    assert (found["links"], found["dangling_links"]) == (1, 1)
-    assert list(found["parts_ms"]) == ["choose", "start", "restore", "count", "stop", "check", "record", "clean"]
+    assert (found["state"], found["snapshot_id"]) == ("succeeded", snapshot_id)
+    assert found["drill"]["records"] == PEOPLE + 2
+    assert found["drill"]["index_entries"] == PEOPLE + 2
+    assert (found["drill"]["links"], found["drill"]["dangling_links"]) == (1, 1)
+    steps = [part["step"] for part in found["drill"]["parts"]]
+    assert steps == ["choose", "start", "restore", "count", "stop", "check", "record", "clean"]
     assert [one["step"] for one in said if "step" in one][:3] == ["choose", "start", "restore"]
     assert left_on_disk(cluster) == []
     assert processes_of(cluster.directory / "drills") == []
@@ -150,12 +151,12 @@ def test_policy_reports_verification_age_and_raises_alarm(cluster: Cluster) -> N
             return dict(json.loads(policies(cluster, "show", "nightly", "--output", "json").output))
 
         until(lambda: shown()["last_success_ms"], 60, "the policy has a snapshot", every_s=0.5)
-        assert shown()["verified_age_s"] is None
+        assert shown()["verified_age_ms"] is None
         done = drills(cluster, "run", "--policy", "nightly", "--output", "json")
         assert done.code == 0, done.error
         until(lambda: shown()["last_verified_ms"], 20, "the policy knows", every_s=0.2)
         found = shown()
-        assert isinstance(found["verified_age_s"], float)
+        assert isinstance(found["verified_age_ms"], int)
         assert not found["alarm"]
         assert "Verified:     20" in policies(cluster, "show", "nightly").output
 
@@ -189,7 +190,7 @@ def test_coordinator_killed_during_drill_leaves_no_files(cluster: Cluster, tmp_p
     until(lambda: not processes_of(cluster.directory / "drills"), 10, "the node has gone with its coordinator")
     assert left_on_disk(cluster), "the drill had ended before: the test shows nothing"
     cluster.coordinator.start()
-    until(lambda: outcome_of(cluster, drill_id) == "verified", 60, "the drill is repeated", every_s=0.5)
+    until(lambda: outcome_of(cluster, drill_id) == "succeeded", 60, "the drill is repeated", every_s=0.5)
     assert left_on_disk(cluster) == []
     assert verified_ms(cluster, snapshot_id)
 
@@ -201,4 +202,4 @@ def test_coordinator_stopped_during_drill_cleans_up(cluster: Cluster) -> None:
     assert left_on_disk(cluster) == []
     assert processes_of(cluster.directory / "drills") == []
     cluster.coordinator.start()
-    until(lambda: outcome_of(cluster, drill_id) == "verified", 60, "the drill is repeated", every_s=0.5)
+    until(lambda: outcome_of(cluster, drill_id) == "succeeded", 60, "the drill is repeated", every_s=0.5)

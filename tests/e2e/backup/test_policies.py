@@ -63,7 +63,7 @@ def test_policy_lifecycle(cluster: Cluster) -> None:
     assert policies(cluster, "create", "other", "--cron", "at noon").failure is InvalidRequest
     assert policies(cluster, "create", "other", "--cron", "0 2 * * *", "--every", "1h").code == 2
     assert policies(cluster, "show", "nobody").failure is UnknownPolicy
-    runs = json.loads(policies(cluster, "next", "nightly", "--count", "3", "--output", "json").output)["runs"]
+    runs = json.loads(policies(cluster, "show", "nightly", "--output", "json").output)["next_runs"]
     assert len(runs) == 3
     assert all(later["at_ms"] > earlier["at_ms"] for earlier, later in itertools.pairwise(runs))
     assert "30 2 29 2 *  Europe/Berlin" in policies(cluster, "list", "--output", "wide").output
@@ -79,10 +79,10 @@ def test_policy_lifecycle(cluster: Cluster) -> None:
     with cluster.snapshots() as snapshots:
         assert snapshots.get(job.snapshot_id).summary.records >= PEOPLE
 
-    assert policies(cluster, "pause", "nightly").code == 0
+    assert policies(cluster, "update", "nightly", "--pause").code == 0
     assert shown(cluster, "nightly")["next_ms"] == 0
-    assert json.loads(policies(cluster, "next", "--output", "json").output)["runs"] == []
-    assert policies(cluster, "resume", "nightly").code == 0
+    assert shown(cluster, "nightly")["next_runs"] == []
+    assert policies(cluster, "update", "nightly", "--resume").code == 0
     refused = policies(cluster, "delete", "nightly")
     assert refused.code == ConfirmationRequired.exit_code
     assert "30 2 29 2 * Europe/Berlin" in refused.error

@@ -115,7 +115,7 @@ def back_up_diverged_replica(cluster: Cluster) -> tuple[int, list[RID]]:
     assert "Confirmed by: node 1, 2, 3" in shown.output
 
     # The one that the next backup would choose, because the first did not.
-    chosen = next(node for node in cluster.followers() if node != first["node_id"])
+    chosen = next(node for node in cluster.followers() if node != first["backup"]["node_id"])
     flip_silently(cluster, chosen, database_id, people[7])
     cluster.wait_until_serving()
     wait_until_drainable(cluster)
@@ -125,9 +125,9 @@ def back_up_diverged_replica(cluster: Cluster) -> tuple[int, list[RID]]:
     answer, second = backup(cluster)
     assert answer.failure is NodesDiverged, answer.error
     assert f"node {chosen} had different data" in answer.error
-    assert second["diverged_nodes"] == [chosen]
-    assert second["node_id"] not in (0, chosen)
-    assert any("quiesce check" in event["text"] for event in second["events"])  # type: ignore[attr-defined]
+    assert second["backup"]["diverged_nodes"] == [chosen]
+    assert second["backup"]["node_id"] not in (0, chosen)
+    assert any("quiesce check" in event["text"] for event in second["events"])
     manifest = repository.read_manifest(str(second["snapshot_id"]))
     assert manifest.replica_content_ids == {str(n): manifest.content_id for n in cluster.members if n != chosen}
     until(lambda: refuses_reads(cluster, chosen), 30, "the diverged node is out of service")
@@ -160,7 +160,7 @@ def test_diverged_replica_stays_out_of_service_until_it_agrees(cluster: Cluster,
     reconnect_coordinator(cluster)
     answer, third = backup(cluster)
     assert answer.failure is NodesDiverged
-    assert (third["diverged_nodes"], third["drained"]) == ([chosen], False)
+    assert (third["backup"]["diverged_nodes"], third["backup"]["drained"]) == ([chosen], False)
     listed = ask_coordinator(cluster, "jobs", "list")
     assert f"diverged: node {chosen}" in listed.output
     until(lambda: shown_as_diverged(cluster, chosen) == 1, 30, "the metric that names it")

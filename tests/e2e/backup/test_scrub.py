@@ -56,7 +56,7 @@ def test_damage_that_a_state_transfer_spreads_reaches_no_snapshot(tmp_path: Path
         wait_until_drainable(cluster)
         workers = count_workers(cluster)
         answer, job = backup(cluster, "--node", "3")
-        assert (answer.code, job["confirmed_nodes"]) == (0, [1, 2, 3]), answer.error
+        assert (answer.code, job["backup"]["confirmed_nodes"]) == (0, [1, 2, 3]), answer.error
         assert count_workers(cluster) == workers + 1
         restored = restored_contents(cluster, str(job["snapshot_id"]))
         assert (len(restored), b"Person" in restored[people[7]][1]) == (2_100, True)
@@ -66,7 +66,7 @@ def test_damage_that_a_state_transfer_spreads_reaches_no_snapshot(tmp_path: Path
         client.write(DATABASE, [update(people[7], {"@class": "Person", **person(7, seen=1)})])
         wait_until_drainable(cluster)
         answer, job = backup(cluster, "--node", "2")
-        assert (answer.failure, job["diverged_nodes"]) == (NodesDiverged, [1, 3]), answer.error
+        assert (answer.failure, job["backup"]["diverged_nodes"]) == (NodesDiverged, [1, 3]), answer.error
         assert restored_contents(cluster, str(job["snapshot_id"])) == contents(client)
 
 
@@ -105,7 +105,7 @@ def test_scrub_names_the_damaged_replica_and_no_other(tmp_path: Path) -> None:
         assert (shown.code, "Qerson" in shown.output, "seen" in shown.output) == (0, False, True), shown.error
         assert backup(cluster, "--node", "2")[0].code == 8
         answer, job = backup(cluster)
-        assert (answer.failure, job["node_id"]) == (NodesDiverged, 1), answer.error
+        assert (answer.failure, job["backup"]["node_id"]) == (NodesDiverged, 1), answer.error
         assert restored_contents(cluster, str(job["snapshot_id"])) == contents(client)
 
         # After a repair, the scrub and then a backup return the nodes to service.

@@ -62,8 +62,8 @@ def test_cluster_is_limited_to_nine_nodes(cluster: Cluster) -> None:
             client.admin.remove_node(node)
     refused(nodes(cluster, "add", "11=127.0.0.1:11"), errors.NodeIdTaken, "removed")
     shown = json.loads(nodes(cluster, "list", "--output", "json").output)
-    assert ([node["id"] for node in shown["nodes"]], shown["removed"]) == ([1, 2, 3], list(more))
-    assert not any(node["learner"] for node in shown["nodes"])
+    assert ([node["node_id"] for node in shown["nodes"]], shown["removed_node_ids"]) == ([1, 2, 3], list(more))
+    assert not any(node["learner"] for node in shown["members"])
 
 
 def test_join_with_wrong_address_or_removed_id_is_refused(cluster: Cluster) -> None:

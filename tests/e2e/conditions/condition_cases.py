@@ -570,7 +570,7 @@ def select_one_database(site: Production) -> Case:
 
 @provokes(ConditionKind.POLICY_PAUSED, POLICY)
 def pause_policy(site: Production) -> Case:
-    site.run("policies", "pause", POLICY)
+    site.run("policies", "update", POLICY, "--pause")
     run_command(site, (yield))
 
 
@@ -666,7 +666,7 @@ def overflow_change_log(site: Production) -> Case:
     site.start(host.daemons["node"])
     create_continuous_policy(site)
     first_id = site.read_status()["archive"]["snapshot_id"]
-    site.run("policies", "pause", _EXTRA_POLICY)
+    site.run("policies", "update", _EXTRA_POLICY, "--pause")
     with site.connect_application() as client:
         until(lambda: not any(map(find_archiver, list_daemons(site, "coordinator"))), 30, "the archiver ends")
         create_blob_database(client, "junk")
@@ -675,7 +675,7 @@ def overflow_change_log(site: Production) -> Case:
         client.drop_database("junk")
         address = f"{site.subnet}.1:7101"
         until(lambda: client.admin.status(address).change_log.complete_after.index > index, 30, "a trim")
-    site.run("policies", "resume", _EXTRA_POLICY)
+    site.run("policies", "update", _EXTRA_POLICY, "--resume")
     until(lambda: site.read_status()["archive"]["snapshot_id"] != first_id, 60, "a snapshot follows the gap")
     condition = yield
     assert "limit" in condition.detail

@@ -31,9 +31,9 @@ SERVES_WITHIN_S = 120
 _RPO_S = 5
 # Commands that change nothing.
 _LOOKS = re.compile(
-    r"quiesce jobs watch .*|"
+    r"quiesce jobs show --watch .*|"
     r"quiesce (--context \S+ )?(audit|databases|doctor|drills|jobs|nodes|policies|snapshots)"
-    r"( (list|next|show|why)\b[^;|]*| -[^;|]*)?"
+    r"( (list|show|why)\b[^;|]*| -[^;|]*)?"
     r"|quiesce (status|doctor)( \| grep \w+)?"
 )
 _STAY = ("quiesce up", "quiesce node ", "quiesce coordinator ", "quiesce web")

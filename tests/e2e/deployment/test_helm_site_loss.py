@@ -73,7 +73,7 @@ def recover_site(site: HelmSite, expected: dict[str, object], *options: str) -> 
     assert "Restored log position" in run_job(site)
     for pod in site.nodes:
         until(partial(answers_probe, pod, "readinessProbe"), 30, f"{pod.name} is ready")
-    site.run("policies", "resume", POLICY)
+    site.run("policies", "update", POLICY, "--resume")
     with site.connect_application() as client:
         assert read_databases(client) == expected
 

@@ -53,7 +53,7 @@ def test_page_offers_the_archive_of_the_lost_cluster(tmp_path: Path) -> None:
             shop.read_tags("--at", text, "--repository", lost.address)
 
         shop.run("policies", "update", CONTINUOUS_POLICY, "--copy-to", "offsite")
-        shop.run("policies", "resume", CONTINUOUS_POLICY)
+        shop.run("policies", "update", CONTINUOUS_POLICY, "--resume")
         expect(headline).to_have_attribute("data-level", "good")
         for name in ("offsite", "default, earlier timeline"):
             expect(page.get_by_role("row", name=name).locator("time")).to_have_count(2)

@@ -333,7 +333,7 @@ def use_restore_and_cost_views(page: Page, site: Production, offsite_job_id: str
 
 
 def use_conditions(page: Page, site: Production) -> None:
-    site.run("policies", "pause", SECOND_POLICY)
+    site.run("policies", "update", SECOND_POLICY, "--pause")
     condition = page.locator(".conditions details", has_text="is paused")
     condition.locator("summary").click()
     take_screenshot(page, site, "paused")

@@ -167,9 +167,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WatchedSite]:
 
 @contextmanager
 def pause_policy(site: WatchedSite) -> Iterator[None]:
-    site.production.run("policies", "pause", "paused")
+    site.production.run("policies", "update", "paused", "--pause")
     yield
-    site.production.run("policies", "resume", "paused")
+    site.production.run("policies", "update", "paused", "--resume")
 
 
 @contextmanager

@@ -69,7 +69,7 @@ def test_status_says_that_the_nodes_await_a_restore(production: Production) -> N
     for command in ("policies", "jobs", "backup", "databases"):
         refused(production.try_run(command), ClusterAwaitsRestore)
     production.run("restore", "latest")
-    production.run("policies", "resume", POLICY)
+    production.run("policies", "update", POLICY, "--resume")
 
 
 def test_status_waits_for_a_slow_node(tmp_path: Path) -> None:

@@ -30,7 +30,7 @@ def test_bucket_and_kit_bring_back_a_new_cluster(production: Production) -> None
     # The application has the token and the authority of the lost site.
     with production.connect_application() as client:
         assert read_databases(client) == expected
-    production.run("policies", "resume", POLICY)
+    production.run("policies", "update", POLICY, "--resume")
     write_and_back_up(production, 103)
 
 

@@ -127,7 +127,7 @@ def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Pa
             daemon.kill()
         cluster.start()
         restart_refusing_coordinator(cluster, 2)
-        run(cluster, "policies", "resume", "nightly")
+        run(cluster, "policies", "update", "nightly", "--resume")
         run_policy("published")
         second = find_snapshot(repository, "latest")
         assert (second.cluster_name, second.ancestors[0].cluster_id) == (first.cluster_name, first.cluster_id)

@@ -160,7 +160,7 @@ def check_dropped_class_with_takeover(site: Production, client: Client) -> None:
     assert 0 < len(read_documents(client, "Item")) < ITEMS
     site.start(second)
     site.wait_for_coordinator()
-    job = site.run_json("jobs", "watch", json.loads(answer.output.splitlines()[-1])["id"])
+    job = site.run_json("jobs", "show", "--watch", json.loads(answer.output.splitlines()[-1])["id"])
     assert job["state"] == "succeeded"
     # Each loss of the coordinator's lease adds an attempt, also if its cause is an election of the nodes.
     assert job["attempts"] >= 2
@@ -177,7 +177,7 @@ def test_drills_check_the_assertions_of_their_policy(production: Production) -> 
     site.run("policies", "update", POLICY, has_people)
     site.run("policies", "update", POLICY, "--keep-last", "4", **operator)
     site.back_up()
-    assert "assert" in site.run_json("drills", "run", "--policy", POLICY)["parts_ms"]
+    assert "assert" in [part["step"] for part in site.run_json("drills", "run", "--policy", POLICY)["drill"]["parts"]]
 
     with site.connect_application() as client:
         client.command(DATABASE, "DELETE FROM Person")

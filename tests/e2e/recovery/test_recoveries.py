@@ -89,7 +89,7 @@ def test_whole_database_comes_back_while_others_serve(production: Production) ->
         site.run("drills", "run")
         assert first["id"] in site.run("jobs")
         assert "succeeded" in site.run("jobs", "show", first["id"])
-        assert "Recovered 20 records" in site.run("jobs", "watch", first["id"])
+        assert "Recovered 20 records" in site.run("jobs", "show", "--watch", first["id"])
         assert "succeeded" in site.run("jobs", "cancel", first["id"])
 
 

@@ -34,7 +34,7 @@ def recover_site(production: Production, expected: dict[str, object], *host_numb
     restore = production.run_json("init", "--from-kit", str(production.kit), *hosts, *options.split())["next_command"]
     production.deploy(NAME)
     production.run(*shlex.split(restore)[1:])
-    production.run("policies", "resume", POLICY)
+    production.run("policies", "update", POLICY, "--resume")
     with production.connect_application(*host_numbers) as client:
         assert read_databases(client) == expected
     return str(restore)
@@ -156,9 +156,9 @@ def test_staging_shares_data_but_no_credentials(production: Production) -> None:
             read_databases(client)
 
     # Its policy cannot reach the repositories of production.
-    refused(production.try_run("policies", "resume", POLICY), UnknownRepository, "offsite")
+    refused(production.try_run("policies", "update", POLICY, "--resume"), UnknownRepository, "offsite")
     production.run("policies", "update", POLICY, "--no-copies")
-    production.run("policies", "resume", POLICY)
+    production.run("policies", "update", POLICY, "--resume")
     production.run("policies", "run", POLICY, "--wait")
     assert len(production.run_json("snapshots", "--context", NAME)["snapshots"]) == 1
 

@@ -132,7 +132,7 @@ def check_takeover(site: Production, client: Client) -> None:
     assert 0 < len(read_documents(client, "Person")) < PEOPLE
     site.start(second)
     site.wait_for_coordinator()
-    job = site.run_json("jobs", "watch", job["id"])
+    job = site.run_json("jobs", "show", "--watch", job["id"])
     assert job["state"] == "succeeded"
     assert job["attempts"] >= 2
     assert read_documents(client, "Person") == old

@@ -230,13 +230,18 @@ def turn_on_in_production(site: Production) -> None:
     wait_for_site_archive(site)
 
 
+def has_window(archive: dict[str, Any]) -> bool:
+    """Return whether an archive in the JSON of `quiesce status` has times that can be restored."""
+    return any(not period["gap"] for period in archive["periods"])
+
+
 def wait_for_site_archive(site: Production) -> None:
     """Wait until the recovery window of a site has all changes. No client may write meanwhile."""
 
     def is_complete() -> bool:
         archive = site.read_status()["archive"]
         return (
-            bool(archive and archive["restorable"] == archive["archived"] and archive["window"])
+            bool(archive and archive["restorable"] == archive["archived"] and has_window(archive))
             and not archive["lag_ms"]
         )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from typing import Any
 
 from nodes.store import keys
 from nodes.store.engine import RECORDS, Engine
@@ -30,7 +31,7 @@ def ask_coordinator(cluster: Cluster, *arguments: str) -> Answer:
     return quiesce(*arguments, "--coordinator", cluster.coordinator_address)
 
 
-def backup(cluster: Cluster, *options: str) -> tuple[Answer, dict[str, object]]:
+def backup(cluster: Cluster, *options: str) -> tuple[Answer, dict[str, Any]]:
     answer = ask_coordinator(cluster, "--output", "json", "backup", *options)
     lines = [json.loads(line) for line in answer.output.splitlines()]
     return answer, lines[-1] if lines else {}

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from operator import itemgetter
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -14,7 +16,7 @@ from quiesce.contexts import (
     write_contexts,
 )
 from quiesce_tools.cli.options import DIRECTORY, complete_contexts, fetch_cluster_id, find_credentials
-from quiesce_tools.cli.output import Output, pass_output
+from quiesce_tools.cli.output import Column, Output, pass_output
 
 
 @click.group(name="context", invoke_without_command=True)
@@ -39,6 +41,7 @@ def list_contexts(output: Output) -> None:
     $ quiesce context list
     """
     contexts = read_contexts()
+    # The result is not the context itself, because that has a token.
     entries = [
         {
             "name": name,
@@ -48,12 +51,9 @@ def list_contexts(output: Output) -> None:
         }
         for name, context in sorted(contexts.get_all().items())
     ]
-    rows = [
-        ["*" if entry["current"] else "", entry["name"], entry["coordinator"], entry["cluster"]] for entry in entries
-    ]
-    output.print_table(
-        ("current", "name", "coordinator", "cluster"), rows, {"contexts": entries, "file": str(get_contexts_path())}
-    )
+    columns: list[Column[Any]] = [Column("current", lambda entry: "*" if entry["current"] else " ")]
+    columns += [Column(name, itemgetter(name)) for name in ("name", "coordinator", "cluster")]
+    output.print_rows(entries, columns, {"contexts": entries, "file": str(get_contexts_path())})
 
 
 @context_group.command("add")

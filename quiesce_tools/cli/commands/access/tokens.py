@@ -6,11 +6,11 @@ import click
 
 from quiesce.client import Client
 from quiesce.errors import NotAllowed, UnknownTokenId, UnknownUser
-from quiesce.text import clock_ms, escape_to_single_line, format_time
+from quiesce.text import clock_ms, format_time
 from quiesce.v1.access_pb2 import TokenInfo, User
 from quiesce_tools.cli.options import TIMEOUT_S, MutatingCommand, cluster_option, find_credentials
-from quiesce_tools.cli.output import Output, pass_output
-from quiesce_tools.json_forms import fields_to_json
+from quiesce_tools.cli.output import Column, Output, pass_output
+from quiesce_tools.json_forms import to_json
 
 _SHOWN_ID_CHARACTERS = 12
 # A shorter id is probably a mistake, and could match a token by chance.
@@ -44,22 +44,17 @@ def list_tokens(output: Output, user_name: str, cluster: str) -> None:
     $ quiesce tokens list --user shop
     """
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        tokens = [(user.name, token) for user in _fetch_users(client, user_name) for token in user.tokens]
-    rows = [
-        [
-            token.id[:_SHOWN_ID_CHARACTERS],
-            name,
-            format_time(token.created_ms),
-            _format_expiry(token),
-            escape_to_single_line(token.description),
-        ]
-        for name, token in tokens
+        users = _fetch_users(client, user_name)
+    tokens = [token for user in users for token in user.tokens]
+    owners = {token.id: user.name for user in users for token in user.tokens}
+    columns: list[Column[TokenInfo]] = [
+        Column("id", lambda token: token.id[:_SHOWN_ID_CHARACTERS]),
+        Column("user", lambda token: owners[token.id]),
+        Column("created", "created_ms", format_time),
+        Column("expires", _format_expiry),
+        Column("description"),
     ]
-    tokens_json = [
-        {"user": name, **fields_to_json(token, "id", "description", "created_ms", "expires_ms")}
-        for name, token in tokens
-    ]
-    output.print_table(("id", "user", "created", "expires", "description"), rows, {"tokens": tokens_json})
+    output.print_rows(tokens, columns, {"tokens": [to_json(token) | {"user": owners[token.id]} for token in tokens]})
 
 
 @tokens_group.command("revoke", cls=MutatingCommand)

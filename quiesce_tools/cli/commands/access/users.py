@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from typing import Any, TextIO, cast
+from typing import TextIO, cast
 
 import click
 import msgspec
@@ -11,8 +11,8 @@ import msgspec
 from quiesce.client import Client
 from quiesce.contexts import ClusterContext, find_context_by_address, read_contexts, write_contexts
 from quiesce.errors import NotAuthenticated, UnknownToken, UnknownUser
-from quiesce.text import escape_to_single_line, format_time
-from quiesce.v1.access_pb2 import Role, User
+from quiesce.text import format_time
+from quiesce.v1.access_pb2 import Role, TokenInfo, User
 from quiesce_tools.cli.options import (
     DURATION,
     TIMEOUT_S,
@@ -23,8 +23,8 @@ from quiesce_tools.cli.options import (
     find_credentials,
     get_selected_context,
 )
-from quiesce_tools.cli.output import Output, pass_output
-from quiesce_tools.json_forms import fields_to_json, parse_enum_value
+from quiesce_tools.cli.output import Column, Output, pass_output
+from quiesce_tools.json_forms import parse_enum_value, to_json
 
 _ROLES = [name.removeprefix("ROLE_").lower() for name, _ in Role.items() if name != "ROLE_UNSPECIFIED"]
 
@@ -71,37 +71,19 @@ def list_users(output: Output, cluster: str) -> None:
     """
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         users = client.users.list()
-    rows = [
-        [
-            user.name,
-            ", ".join(_list_role_names(user)),
-            ", ".join(user.databases) or "all",
-            "yes" if user.locked else "",
-            "\n".join(_format_tokens(user)),
-        ]
-        for user in users
+    columns: list[Column[User]] = [
+        Column("name"),
+        Column("roles", lambda user: ", ".join(to_json(user)["roles"])),
+        Column("databases", lambda user: ", ".join(user.databases) or "all"),
+        Column("locked", lambda user: "yes" if user.locked else ""),
+        Column("tokens", lambda user: ", ".join(map(_format_token, user.tokens)), wide=True),
     ]
-    output.print_table(
-        ("name", "roles", "databases", "locked", "tokens"), rows, {"users": [_user_to_json(user) for user in users]},
-        wide=("tokens",),
-    )  # fmt: skip
+    output.print_rows(users, columns, {"users": users})
 
 
-def _list_role_names(user: User) -> list[str]:
-    return [Role.Name(role).removeprefix("ROLE_").lower() for role in user.roles]
-
-
-def _format_tokens(user: User) -> list[str]:
-    return [
-        f"{token.id[:8]} {escape_to_single_line(token.description)}"
-        + (f" until {format_time(token.expires_ms)}" if token.expires_ms else "")
-        for token in user.tokens
-    ]
-
-
-def _user_to_json(user: User) -> dict[str, Any]:
-    tokens = [fields_to_json(token, "id", "description", "created_ms", "expires_ms") for token in user.tokens]
-    return {**fields_to_json(user, "name", "databases", "locked"), "roles": _list_role_names(user), "tokens": tokens}
+def _format_token(token: TokenInfo) -> str:
+    expiry = f" until {format_time(token.expires_ms)}" if token.expires_ms else ""
+    return f"{token.id[:8]} {token.description}{expiry}"
 
 
 def _add_grant_options(function: Decorated) -> Decorated:
@@ -148,7 +130,7 @@ def create_user(
     with Client(cluster, timeout_s=_PASSWORD_TIMEOUT_S, **find_credentials(cluster)) as client:
         user = client.users.create(name, password=password, roles=_parse_roles(roles), databases=databases)
     hint = "" if roles else f" The user has no rights yet. To let it read: quiesce users update {name} --role reader"
-    output.print_result(_user_to_json(user), f"User `{name}` created.{hint}")
+    output.print_result(user, f"User `{name}` created.{hint}")
 
 
 @users_group.command("update", cls=MutatingCommand)
@@ -184,7 +166,7 @@ def update_user(
             databases=databases if databases or all_databases else None,
             locked=locked,
         )
-    output.print_result(_user_to_json(user), f"User `{name}` changed.")
+    output.print_result(user, f"User `{name}` changed.")
 
 
 @users_group.command("password", cls=MutatingCommand)
@@ -243,7 +225,7 @@ def create_token(output: Output, name: str, description: str, ttl_ms: int, clust
     """
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         created = client.users.create_token(name, description=description, ttl_ms=ttl_ms)
-    output.print_result({"token": created.token, **fields_to_json(created.info, "id", "expires_ms")}, created.token)
+    output.print_result(created, created.token)
 
 
 @users_group.command("revoke", cls=MutatingCommand)
@@ -281,7 +263,7 @@ def login(output: Output, user: str | None, password_file: TextIO | None, cluste
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster) | {"token": token.token}) as client:
         _store_token(name, token.token, client.admin.members().cluster_id)
     output.print_result(
-        {"user": user, "context": name, **fields_to_json(token.info, "id", "expires_ms")},
+        {"user": user, "context": name, "info": token.info},
         f"Logged in as `{user}` until {format_time(token.info.expires_ms)}. Context `{name}` has the token.",
     )
 

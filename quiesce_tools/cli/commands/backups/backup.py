@@ -10,21 +10,20 @@ import click
 from quiesce.client import Backups, Recoveries, Snapshots
 from quiesce.client.recoveries import RECOVERY_ID_PREFIX
 from quiesce.errors import NodesDiverged, Unavailable
+from quiesce.text import format_size
 from quiesce.v1.backup_pb2 import BackupCandidate, Drain
 from quiesce.v1.job_pb2 import Job, JobProgress, JobState
 from quiesce_tools.cli.commands.backups.recover import (
     follow_recovery,
     format_recovery,
-    format_recovery_state,
-    recovery_to_json,
 )
 from quiesce_tools.cli.completion import complete_databases, complete_jobs, complete_nodes
 from quiesce_tools.cli.formatting import (
-    ProgressPrinter,
     build_snapshot_properties,
     format_diverged_nodes,
     format_drain_decision,
     format_job,
+    format_job_event,
     format_job_problems,
     format_properties,
 )
@@ -40,8 +39,8 @@ from quiesce_tools.cli.options import (
     coordinator_option,
     find_credentials,
 )
-from quiesce_tools.cli.output import Output, pass_output
-from quiesce_tools.json_forms import format_job_state, job_to_json, summary_to_json
+from quiesce_tools.cli.output import Column, Output, StagedProgress, pass_output
+from quiesce_tools.json_forms import format_enum
 
 # With the lines before them and a warning, they are ten lines.
 _BRIEF_PROPERTIES = ("Snapshot", "Content id", "Databases", "Records", "Size", "Protection")
@@ -82,7 +81,7 @@ _BRIEF_PROPERTIES = ("Snapshot", "Content id", "Databases", "Records", "Size", "
 @click.option("--full", is_flag=True, help="Upload all records again, and share no data with older snapshots.")
 @click.option("--create-repository", is_flag=True, help="Create a lost plain repository again, with its locks.")
 @click.option("--dry-run", is_flag=True, help="Only show which replica would be used, and why.")
-@click.option("--detach", is_flag=True, help="Do not wait for the end. Use `quiesce jobs watch` to follow the backup.")
+@click.option("--detach", is_flag=True, help="Do not wait for the end. `quiesce jobs show --watch` follows the backup.")
 @coordinator_option
 @pass_output
 def run_backup(
@@ -124,9 +123,7 @@ def run_backup(
         )
         if detach:
             job = next(responses).job
-            output.print_result(
-                job_to_json(job), f"Backup {job.id} is running. Follow it with: quiesce jobs watch {job.id}"
-            )
+            output.print_result(job, f"Backup {job.id} is running. Follow it with: quiesce jobs show --watch {job.id}")
             return
         follow_backup(output, coordinator, responses)
 
@@ -136,28 +133,15 @@ def preview_backup(
 ) -> None:
     """Show which replica a backup would read now, whether it would drain that replica, and why."""
     candidates = backups.preview(databases=databases, node_id=node_id, drain=drain)
-    rows = [
-        (str(candidate.node_id), "used" if rank == 0 else _format_eligibility(candidate), candidate.reason)
-        for rank, candidate in enumerate(candidates)
-    ]
-    candidates_json = [
-        {
-            "node_id": candidate.node_id,
-            "eligible": candidate.eligible,
-            "leads": candidate.leads,
-            "reason": candidate.reason,
-        }
-        for candidate in candidates
-    ]
     selected = candidates[0]
-    summary = {"node_id": selected.node_id, "drained": selected.drained, "drain_reason": selected.drain_reason}
-    output.print_table(["node", "choice", "reason"], rows, {**summary, "candidates": candidates_json})
+
+    def format_choice(candidate: BackupCandidate) -> str:
+        return "used" if candidate == selected else "next" if candidate.eligible else "not eligible"
+
+    columns = [Column("node", "node_id", str), Column("choice", format_choice), Column("reason")]
+    output.print_rows(candidates, columns, selected, candidates=candidates)
     if not output.json:
         output.print_message(f"Drained: {format_drain_decision(selected.drained, selected.drain_reason)}")
-
-
-def _format_eligibility(candidate: BackupCandidate) -> str:
-    return "next" if candidate.eligible else "not eligible"
 
 
 def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgress], *, detailed: bool = False) -> str:
@@ -168,24 +152,8 @@ def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgr
     Raises:
         NodesDiverged: the snapshot is published, but a node had other records than the snapshot at its log position.
     """
-    stack, detailed = ExitStack(), detailed or output.output_format != "text"
-    printer = ProgressPrinter(output, stack, detailed=detailed)
-    try:
-        with stack:
-            for response in responses:
-                printer.print_progress(response)
-    except KeyboardInterrupt:
-        if printer.job.id:
-            output.print_message(f"The backup continues. Follow it with: quiesce jobs watch {printer.job.id}")
-        raise
-    except Unavailable:
-        if printer.job.id:
-            output.print_message(
-                "The coordinator does not answer. When it is back, follow the backup with: "
-                f"quiesce jobs watch {printer.job.id}"
-            )
-        raise
-    job = printer.job
+    detailed = detailed or output.output_format != "text"
+    job = _show_backup_progress(output, responses, detailed=detailed)
     if job.backup.reread_reason:
         output.print_message(
             f"Warning: the base or a page stamp was wrong, so all records were read again: {job.backup.reread_reason}. "
@@ -194,13 +162,37 @@ def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgr
     with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
         details = snapshots.get(job.snapshot_id, repository=job.repository)
     properties = build_snapshot_properties(details.summary)
-    output.print_result(
-        {**job_to_json(job), "snapshot": summary_to_json(details.summary)},
-        format_properties(properties if detailed else {name: properties[name] for name in _BRIEF_PROPERTIES}),
-    )
+    if not detailed:
+        properties = {name: properties[name] for name in _BRIEF_PROPERTIES}
+    output.print_result(job, format_properties(properties), snapshot=details.summary)
     if job.backup.diverged_nodes:
         raise NodesDiverged(snapshot_id=job.snapshot_id, nodes=format_diverged_nodes(job))
     return job.snapshot_id
+
+
+def _show_backup_progress(output: Output, responses: Iterator[JobProgress], *, detailed: bool) -> Job:
+    """Show a bar, and return the ended job. `detailed`: also show each event, and progress without a terminal."""
+    job, printed_events = Job(), 0
+    try:
+        with ExitStack() as stack:
+            bars = StagedProgress(output, stack)
+            for response in responses:
+                is_first, job, pages = not job.id, response.job, response.snapshot
+                if is_first:
+                    output.print_message(f"Backup {job.id}", job_id=job.id)
+                for event in job.events[printed_events:] if detailed else ():
+                    output.print_message(format_job_event(event), job_id=job.id, event=event)
+                    printed_events += 1
+                if pages.pages_total and (detailed or output.animated):
+                    uploaded = pages.bytes_uploaded if output.json else format_size(pages.bytes_uploaded)
+                    details = {"reused": pages.pages_reused, "records": pages.records, "uploaded": uploaded}
+                    bars.show_stage("Snapshot", pages.pages_done, pages.pages_total, "pages", **details)
+    except (KeyboardInterrupt, Unavailable) as error:
+        if job.id:
+            when = " when the coordinator answers again" if isinstance(error, Unavailable) else ""
+            output.print_message(f"The backup continues{when}. Follow it with: quiesce jobs show --watch {job.id}")
+        raise
+    return job
 
 
 @click.group(name="jobs", invoke_without_command=True)
@@ -235,30 +227,16 @@ def list_jobs(output: Output, limit: int, coordinator: str) -> None:
         jobs = backups.list(limit=limit)
     with _connect_to_recoveries(coordinator) as client:
         recoveries = client.list(limit=limit)
-    rows = [
-        (
-            job.started_ms,
-            job.id,
-            _format_job_state(job),
-            job.step,
-            str(job.backup.node_id or "-"),
-            format_job_problems(job),
-        )
-        for job in jobs
+    columns: list[Column[Job]] = [
+        Column("id"),
+        Column("state", _describe_state),
+        Column("started", "started_ms", output.format_past_time),
+        Column("step", _get_step, wide=True),
+        Column("node", lambda job: job.backup.node_id or None, str, wide=True),
+        Column("error", format_job_problems),
     ]
-    rows += [
-        (job.started_ms, job.id, format_recovery_state(job), job.recovery.progress.step or "-", "-", job.error.message)
-        for job in recoveries
-    ]
-    output.print_table(
-        ("id", "state", "started", "step", "node", "error"),
-        [
-            (job_id, state, output.format_past_time(started_ms), step, node, error or "-")
-            for started_ms, job_id, state, step, node, error in sorted(rows, key=lambda row: row[0], reverse=True)
-        ],
-        {"jobs": list(map(job_to_json, jobs)), "recoveries": list(map(recovery_to_json, recoveries))},
-        wide=["step", "node"],
-    )
+    jobs = sorted([*jobs, *recoveries], key=lambda job: job.started_ms, reverse=True)
+    output.print_rows(jobs, columns, {"jobs": jobs})
 
 
 def _connect_to_recoveries(coordinator: str) -> Recoveries:
@@ -269,8 +247,12 @@ def _is_recovery_id(job_id: str) -> bool:
     return job_id.startswith(RECOVERY_ID_PREFIX)
 
 
-def _format_job_state(job: Job) -> str:
-    return f"running: {job.step}" if job.state == JobState.JOB_STATE_RUNNING else format_job_state(job)
+def _get_step(job: Job) -> str:
+    return job.recovery.progress.step or job.step
+
+
+def _describe_state(job: Job) -> str:
+    return f"running: {_get_step(job)}" if job.state == JobState.JOB_STATE_RUNNING else format_enum(job, "state")
 
 
 def _resolve_job_id(backups: Backups, job_id: str) -> str:
@@ -280,38 +262,29 @@ def _resolve_job_id(backups: Backups, job_id: str) -> str:
 
 @jobs_group.command("show")
 @click.argument("job_id", shell_complete=complete_jobs)
+@click.option("--watch", is_flag=True, help="Follow the job to its end, and fail if it fails.")
 @coordinator_option
 @pass_output
-def show_job(output: Output, job_id: str, coordinator: str) -> None:
-    """Show a job, or the `latest` backup.
+def show_job(output: Output, job_id: str, watch: bool, coordinator: str) -> None:
+    """Show or watch a job, or the `latest` backup.
 
     $ quiesce jobs show job-20261218T183000Z-3fa9c1
     """
     if _is_recovery_id(job_id):
         with _connect_to_recoveries(coordinator) as recoveries:
+            if watch:
+                follow_recovery(output, recoveries.watch(job_id))
+                return
             recovery = recoveries.get(job_id)
-        output.print_result(recovery_to_json(recovery), format_recovery(recovery))
+        output.print_result(recovery, format_recovery(recovery))
         return
     with Backups(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as backups:
-        job = backups.get(_resolve_job_id(backups, job_id))
-    output.print_result(job_to_json(job), format_job(job))
-
-
-@jobs_group.command("watch")
-@click.argument("job_id", shell_complete=complete_jobs)
-@coordinator_option
-@pass_output
-def watch_job(output: Output, job_id: str, coordinator: str) -> None:
-    """Follow a job, or the `latest` backup, to its end.
-
-    $ quiesce jobs watch job-20261218T183000Z-3fa9c1
-    """
-    if _is_recovery_id(job_id):
-        with _connect_to_recoveries(coordinator) as recoveries:
-            follow_recovery(output, recoveries.watch(job_id))
-        return
-    with Backups(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as backups:
-        follow_backup(output, coordinator, backups.watch(_resolve_job_id(backups, job_id)), detailed=True)
+        job_id = _resolve_job_id(backups, job_id)
+        if watch:
+            follow_backup(output, coordinator, backups.watch(job_id), detailed=True)
+            return
+        job = backups.get(job_id)
+    output.print_result(job, format_job(job))
 
 
 @jobs_group.command("cancel", cls=MutatingCommand)
@@ -327,8 +300,8 @@ def cancel_job(output: Output, job_id: str, coordinator: str) -> None:
         with _connect_to_recoveries(coordinator) as recoveries:
             recovery = recoveries.cancel(job_id)
         text = recovery.error.message or f"Recovery {recovery.id} had succeeded already."
-        output.print_result(recovery_to_json(recovery), text)
+        output.print_result(recovery, text)
         return
     with Backups(coordinator, **find_credentials(coordinator)) as backups:
         job = backups.cancel(job_id)
-    output.print_result(job_to_json(job), f"Backup {job.id}: {format_job_state(job)}.")
+    output.print_result(job, f"Backup {job.id}: {format_enum(job, 'state')}.")

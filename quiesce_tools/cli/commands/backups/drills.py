@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import ExitStack
-from typing import Any
 
 import click
 
 from quiesce.client import Drills
-from quiesce.records.recovery_target import format_point, point_to_json
+from quiesce.records.recovery_target import format_point
 from quiesce.text import format_duration, format_size, format_time
 from quiesce.v1.drill_pb2 import Assertion
 from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_SUCCEEDED, Job, JobProgress
@@ -25,8 +25,8 @@ from quiesce_tools.cli.options import (
     coordinator_option,
     find_credentials,
 )
-from quiesce_tools.cli.output import Output, StagedProgress, pass_output
-from quiesce_tools.json_forms import fields_to_json, format_job_state
+from quiesce_tools.cli.output import Column, Output, StagedProgress, pass_output
+from quiesce_tools.json_forms import format_enum
 
 
 @click.group(name="drills", invoke_without_command=True)
@@ -83,19 +83,34 @@ def run_drill(
     resolved_id = snapshot_id
     if source_cluster:
         resolved_id = resolve_snapshot_id(coordinator, snapshot_id or LATEST, source_cluster, repository or "")
-    report = Job()
-    with Drills(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as drills, ExitStack() as stack:
-        printer = _DrillProgressPrinter(output, stack)
+    with Drills(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as drills:
         responses = drills.run(resolved_id, repository=repository or "", policy=policy, assertions=assertions)
-        try:
+        job = _show_drill_progress(output, responses)
+    output.print_result(job, _format_drill_report(job))
+
+
+def _show_drill_progress(output: Output, responses: Iterator[JobProgress]) -> Job:
+    """Print each step of a drill once, with a progress bar if the step counts its work. Return the ended job."""
+    job = Job()
+    try:
+        with ExitStack() as stack:
+            bars = StagedProgress(output, stack)
             for response in responses:
-                report = response.job
-                printer.print_progress(response)
-        except KeyboardInterrupt:
-            if report.id:
-                output.print_message(f"Drill {report.id} continues. See its result with: quiesce drills")
-            raise
-    output.print_result(drill_to_json(report), _format_drill_report(report))
+                previous, job = job, response.job
+                if not previous.id:
+                    output.print_message(f"Drill {job.id}", job_id=job.id)
+                if job.step != previous.step:
+                    bars.close()
+                    output.print_message(f"  {job.step}", job_id=job.id, step=job.step, snapshot_id=job.snapshot_id)
+                if response.HasField("restore"):
+                    show_restore_progress(bars, response.restore)
+                elif response.done:
+                    bars.show_stage("Check", response.done, response.total or None, "entries")
+    except KeyboardInterrupt:
+        if job.id:
+            output.print_message(f"Drill {job.id} continues. See its result with: quiesce drills")
+        raise
+    return job
 
 
 @drills_group.command(name="list")
@@ -116,46 +131,28 @@ def list_drills(output: Output, limit: int, coordinator: str) -> None:
     """
     with Drills(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as drills:
         reports = drills.list(limit=limit)
-    rows = [
-        [report.snapshot_id, format_outcome(report), output.format_past_time(report.started_ms),
-            _format_drill_duration(report), report.drill.records, report.id,
-         report.error.message or "-"]
-        for report in reports
-    ]  # fmt: skip
-    columns = ("snapshot", "outcome", "started", ">duration", ">records", "id", "error")
-    output.print_table(
-        columns, rows, {"drills": [drill_to_json(report) for report in reports]}, wide=["duration", "records", "id"]
-    )
+    columns: list[Column[Job]] = [
+        Column("snapshot", "snapshot_id"),
+        Column("outcome", format_outcome),
+        Column("started", "started_ms", output.format_past_time),
+        Column("duration", _format_drill_duration, right=True, wide=True),
+        Column("records", "drill.records", right=True, wide=True),
+        Column("id", wide=True),
+        Column("error", "error.message"),
+    ]
+    output.print_rows(reports, columns, {"drills": reports})
 
 
 def get_outcome_name(job: Job) -> str:
     """Return `running`, `verified`, `failed` or `interrupted`."""
-    return {JOB_STATE_SUCCEEDED: "verified", JOB_STATE_CANCELLED: "interrupted"}.get(job.state, format_job_state(job))
+    names = {JOB_STATE_SUCCEEDED: "verified", JOB_STATE_CANCELLED: "interrupted"}
+    return names.get(job.state, format_enum(job, "state"))
 
 
 def format_outcome(job: Job) -> str:
     """Return the outcome of a drill, or its current step."""
     name = get_outcome_name(job)
     return f"{name}: {job.step}" if name == "running" else name
-
-
-def drill_to_json(job: Job) -> dict[str, Any]:
-    """Return a drill in its JSON form."""
-    json_form = {
-        "id": job.id,
-        "outcome": get_outcome_name(job),
-        **fields_to_json(job, "step", "repository", "snapshot_id", "policy", "started_ms", "ended_ms"),
-        **fields_to_json(job.drill, "records", "bytes_raw", "index_entries", "links", "dangling_links"),
-    }
-    json_form["parts_ms"] = {part.step: part.took_ms for part in job.drill.parts}
-    if job.drill.HasField("restored_end"):
-        json_form |= {
-            "proven_from_snapshot_id": job.drill.proven_from_snapshot_id,
-            "restored_end": point_to_json(job.drill.restored_end),
-        }
-    if job.error.reason:
-        json_form["error"] = {"reason": job.error.reason, "message": job.error.message}
-    return json_form
 
 
 def _format_drill_duration(job: Job) -> str:
@@ -180,25 +177,3 @@ def _format_drill_report(job: Job) -> str:
         )
         lines["End of archive"] = f"restored, at {format_point(job.drill.restored_end)}"
     return format_properties(lines)
-
-
-class _DrillProgressPrinter:
-    """Prints each step of a drill once, and shows a progress bar if the step counts its work."""
-
-    def __init__(self, output: Output, stack: ExitStack) -> None:
-        self._output = output
-        self._step = ""
-        self._progress = StagedProgress(output, stack)
-
-    def print_progress(self, response: JobProgress) -> None:
-        job = response.job
-        if job.step != self._step:
-            self._progress.close()
-            if not self._step:
-                self._output.print_message(f"Drill {job.id}", drill_id=job.id)
-            self._step = job.step
-            self._output.print_message(f"  {job.step}", drill_id=job.id, **fields_to_json(job, "step", "snapshot_id"))
-        if response.HasField("restore"):
-            show_restore_progress(self._progress, response.restore)
-        elif response.done:
-            self._progress.show_stage("Check", response.done, response.total or None, "entries")

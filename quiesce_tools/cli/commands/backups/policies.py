@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import tzinfo
+from functools import partial, reduce
 from typing import Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -47,10 +48,11 @@ from quiesce_tools.cli.options import (
     coordinator_option,
     find_credentials,
 )
-from quiesce_tools.cli.output import Output, pass_output
+from quiesce_tools.cli.output import Column, Output, pass_output
 from quiesce_tools.json_forms import fields_to_json, parse_enum_value
 
 _POLL_INTERVAL_S = 0.2
+_SHOWN_RUNS = 3
 _CONTINUOUS_NOTE = (
     "\nContinuous backup is on. The recovery window begins with a snapshot, which is taken now if it is missing. "
     "`quiesce status` shows the window."
@@ -82,28 +84,6 @@ def _parse_keep_within_ms(text: str) -> int:
     return parse_duration_ms(text)
 
 
-def add_keep_options(function: Decorated) -> Decorated:
-    """Add `--keep-last`, `--keep-daily` and so on, passed as `keep_last: int | None`, ..."""
-    # Only one of the periods is listed, because the help must fit a screen.
-    daily_help = "Keep the last snapshot of each of this many days. Also --keep-hourly, -weekly, -monthly and -yearly."
-    within_type = ParsedValue("duration", _parse_keep_within_ms)
-    options = [
-        click.option("--keep-last", type=COUNT, help="Keep this many of the newest snapshots."),
-        click.option("--keep-daily", type=COUNT, help=daily_help),
-        *(
-            click.option(f"--keep-{period}ly", type=COUNT, cls=AdvancedOption, help=f"The same for {period}s.")
-            for period in ("hour", "week", "month", "year")
-        ),
-        click.option("--keep-within", type=within_type, help="Keep all younger snapshots, for example 48h or 30d."),
-        click.option(
-            "--keep-at-least", type=COUNT, cls=AdvancedOption, help="Keep at least this many snapshots.  [default: 1]"
-        ),
-    ]
-    for option in reversed(options):
-        function = option(function)
-    return function
-
-
 def check_retention_rules(rules: RetentionRules) -> None:
     """Refuse `--keep-at-least` without another rule, because nothing would ever be removed."""
     if rules.minimum and not any(value for field, value in rules.ListFields() if field.name != "minimum"):
@@ -119,11 +99,6 @@ def format_retention_rules(rules: RetentionRules) -> str:
     if parts and rules.minimum > 1:
         parts.append(f"at least {rules.minimum}")
     return ", ".join(parts) or "everything"
-
-
-def retention_rules_to_json(rules: RetentionRules) -> dict[str, int]:
-    """Return the rules in their JSON form."""
-    return {**fields_to_json(rules, *PERIODS, "within_ms"), "last": rules.keep_last, "at_least": rules.minimum}
 
 
 def retention_decision_to_json(decision: RetentionDecision) -> dict[str, Any]:
@@ -157,113 +132,106 @@ assert_option = click.option(
 )
 
 
-def _add_policy_options(function: Callable[..., None]) -> Any:
-    """Add the options that `create` and `update` share. They have no defaults here: the coordinator sets them."""
-    decorated: Any = add_keep_options(coordinator_option(pass_output(function)))
-    options = [
-        click.option("--cron", metavar="EXPRESSION", help="Schedule, such as '30 2 * * *' or @daily."),
-        click.option("--every", type=DURATION, help="Interval between runs, instead of --cron."),
-        click.option("--zone", metavar="ZONE", help="Time zone, such as Europe/Berlin.  [default: UTC]"),
-        click.option(
-            "--jitter", type=DURATION, cls=AdvancedOption,
-            help="Spread policies with the same schedule over this time.",
-        ),
-        click.option(
-            "--overlap", type=click.Choice(["skip", "wait", "cancel"]), cls=AdvancedOption,
-            help="If the previous run has not ended: skip the new run, wait, or cancel the previous run.  "
-            "[default: skip]",
-        ),
-        click.option(
-            "--missed", type=click.Choice(["run-once", "skip"]), cls=AdvancedOption,
-            help="If no coordinator was running: start one run for all missed ones, or none.  [default: run-once]",
-        ),
-        click.option("--retries", type=COUNT, cls=AdvancedOption, help="Maximum retries of a run.  [default: 3]"),
-        click.option(
-            "--retry-pause", type=DURATION, cls=AdvancedOption,
-            help="Pause before the first retry. It doubles each time.  [default: 1m]",
-        ),
-        click.option(
-            "--database", "databases", shell_complete=complete_databases, multiple=True, metavar="NAME",
-            help="Back up only this database. Repeatable.",
-        ),
-        click.option(
-            "--repository", type=NAMED_REPOSITORY, metavar="NAME",
-            help="Repository, if not the default one.",
-        ),
-        click.option(
-            "--copy-to", type=NAMED_REPOSITORY, multiple=True, metavar="NAME",
-            help="Copy the snapshots to this one, too. Repeatable.",
-        ),
-        click.option("--continuous", type=DURATION, help="Keep each second of this period restorable."),
-        click.option("--rate-limit", type=SIZE, help="Maximum bytes read per second, for example 50M."),
-        click.option("--lease", type=DURATION, cls=AdvancedOption, help=LEASE_HELP),
-        click.option("--drain", type=click.Choice(DRAIN_MODES), cls=AdvancedOption,
-            help=f"{DRAIN_HELP}  [default: auto]"),
-        click.option("--drill-cron", metavar="EXPRESSION", help="Schedule of test restores (`quiesce drills`)."),
-        click.option("--drill-every", type=DURATION, help="Their interval, instead of --drill-cron."),
-        assert_option,
-    ]  # fmt: skip
-    for option in reversed(options):
-        decorated = option(decorated)
-    return decorated
+def _spec_option(flag: str, path: str, value_type: Any, help_text: str, **settings: Any) -> Callable[[Any], Any]:
+    """Return an option that sets the field of `PolicySpec` with this path. The coordinator knows its default."""
+    # Click needs an identifier as the name of a parameter.
+    return click.option(flag, path.replace(".", "__"), type=value_type, help=help_text, **settings)
 
 
-# By option: the path of its field in PolicySpec.
-_FIELD_PATHS = {
-    "cron": "schedule.cron",
-    "every": "schedule.every_ms",
-    "zone": "schedule.zone",
-    "jitter": "schedule.jitter_ms",
-    "overlap": "schedule.overlap",
-    "missed": "schedule.missed",
-    "retries": "schedule.retries",
-    "retry_pause": "schedule.retry_pause_ms",
-    "databases": "databases",
-    "repository": "repository",
-    "copy_to": "copy_to",
-    "continuous": "continuous_ms",
-    "rate_limit": "rate_limit",
-    "lease": "lease_ms",
-    "drain": "drain",
-    "drill_cron": "drill.schedule.cron",
-    "drill_every": "drill.schedule.every_ms",
-    "assertions": "assertions",
-    "keep_last": "retention.keep_last",
-    "keep_within": "retention.within_ms",
-    "keep_at_least": "retention.minimum",
-    **{f"keep_{period}": f"retention.{period}" for period in PERIODS},
-}
+_advanced_option = partial(_spec_option, cls=AdvancedOption)
+_names_option = partial(_spec_option, multiple=True, metavar="NAME")
+_cron_option = partial(_spec_option, metavar="EXPRESSION")
+
+_SPEC_OPTIONS = (
+    _cron_option("--cron", "schedule.cron", str, "Schedule, such as '30 2 * * *' or @daily."),
+    _spec_option("--every", "schedule.every_ms", DURATION, "Interval between runs, instead of --cron."),
+    _spec_option("--zone", "schedule.zone", str, "Time zone, such as Europe/Berlin.  [default: UTC]", metavar="ZONE"),
+    _advanced_option(
+        "--jitter", "schedule.jitter_ms", DURATION, "Spread policies with the same schedule over this time."
+    ),
+    _advanced_option(
+        "--overlap",
+        "schedule.overlap",
+        click.Choice(["skip", "wait", "cancel"]),
+        "If the previous run has not ended: skip the new run, wait, or cancel the previous run.  [default: skip]",
+    ),
+    _advanced_option(
+        "--missed",
+        "schedule.missed",
+        click.Choice(["run-once", "skip"]),
+        "If no coordinator was running: start one run for all missed ones, or none.  [default: run-once]",
+    ),
+    _advanced_option("--retries", "schedule.retries", COUNT, "Maximum retries of a run.  [default: 3]"),
+    _advanced_option(
+        "--retry-pause",
+        "schedule.retry_pause_ms",
+        DURATION,
+        "Pause before the first retry. It doubles each time.  [default: 1m]",
+    ),
+    _names_option(
+        "--database", "databases", str, "Back up only this database. Repeatable.", shell_complete=complete_databases
+    ),
+    _spec_option("--repository", "repository", NAMED_REPOSITORY, "Repository, if not the default one.", metavar="NAME"),
+    _names_option("--copy-to", "copy_to", NAMED_REPOSITORY, "Copy the snapshots to this one, too. Repeatable."),
+    _spec_option("--continuous", "continuous_ms", DURATION, "Keep each second of this period restorable."),
+    _spec_option("--rate-limit", "rate_limit", SIZE, "Maximum bytes read per second, for example 50M."),
+    _advanced_option("--lease", "lease_ms", DURATION, LEASE_HELP),
+    _advanced_option("--drain", "drain", click.Choice(DRAIN_MODES), f"{DRAIN_HELP}  [default: auto]"),
+    _cron_option("--drill-cron", "drill.schedule.cron", str, "Schedule of test restores (`quiesce drills`)."),
+    _spec_option("--drill-every", "drill.schedule.every_ms", DURATION, "Their interval, instead of --drill-cron."),
+    assert_option,
+    _spec_option("--keep-last", "retention.keep_last", COUNT, "Keep this many of the newest snapshots."),
+    # Only one of the periods is listed, because the help must fit a screen.
+    _spec_option(
+        "--keep-daily",
+        "retention.daily",
+        COUNT,
+        "Keep the last snapshot of each of this many days. Also --keep-hourly, -weekly, -monthly and -yearly.",
+    ),
+    _advanced_option("--keep-hourly", "retention.hourly", COUNT, "The same for hours."),
+    _advanced_option("--keep-weekly", "retention.weekly", COUNT, "The same for weeks."),
+    _advanced_option("--keep-monthly", "retention.monthly", COUNT, "The same for months."),
+    _advanced_option("--keep-yearly", "retention.yearly", COUNT, "The same for years."),
+    _spec_option(
+        "--keep-within",
+        "retention.within_ms",
+        ParsedValue("duration", _parse_keep_within_ms),
+        "Keep all younger snapshots, for example 48h or 30d.",
+    ),
+    _advanced_option("--keep-at-least", "retention.minimum", COUNT, "Keep at least this many snapshots.  [default: 1]"),
+)
+
+
+def _add_spec_options(function: Decorated) -> Decorated:
+    """Add the options that `create` and `update` share. `_build_policy_spec` reads their values."""
+    for option in reversed(_SPEC_OPTIONS):
+        function = option(function)
+    return function
 
 
 def _build_policy_spec(option_values: dict[str, Any]) -> tuple[policy_pb2.PolicySpec, list[str]]:
     """Return the values of the given options, and the paths of their fields."""
-    for cron_option, interval_option in (("cron", "every"), ("drill_cron", "drill_every")):
-        if option_values[cron_option] is not None and option_values[interval_option] is not None:
-            raise click.UsageError(
-                f"Give --{cron_option.replace('_', '-')} or --{interval_option.replace('_', '-')}, not both."
-            )
-    spec, paths = policy_pb2.PolicySpec(), []
-    for option, path in _FIELD_PATHS.items():
-        value = option_values[option]
-        if value is None or value == ():
-            continue
+    values = {name.replace("__", "."): value for name, value in option_values.items() if value not in (None, ())}
+    for schedule, prefix in (("schedule", "--"), ("drill.schedule", "--drill-")):
+        if f"{schedule}.cron" in values and f"{schedule}.every_ms" in values:
+            raise click.UsageError(f"Give {prefix}cron or {prefix}every, not both.")
+    spec = policy_pb2.PolicySpec()
+    for path, value in values.items():
         *parents, name = path.split(".")
-        message: Any = spec
-        for parent in parents:
-            message = getattr(message, parent)
-        if (enum := message.DESCRIPTOR.fields_by_name[name].enum_type) is not None:
-            value = parse_enum_value(enum, value)
-        if isinstance(value, tuple):
-            getattr(message, name).extend(item if isinstance(item, Assertion) else str(item) for item in value)
+        message: Any = reduce(getattr, parents, spec)
+        field = message.DESCRIPTOR.fields_by_name[name]
+        if field.is_repeated:
+            getattr(message, name).extend(value)
         else:
-            setattr(message, name, value)
-        paths.append(path)
-    return spec, paths
+            setattr(message, name, parse_enum_value(field.enum_type, value) if field.enum_type else value)
+    return spec, list(values)
 
 
 @policies_group.command("create", cls=MutatingCommand)
 @click.argument("name")
-@_add_policy_options
+@_add_spec_options
+@coordinator_option
+@pass_output
 def create_policy(output: Output, /, name: str, coordinator: str, **option_values: Any) -> None:
     """Create a policy, which is a scheduled backup. It needs --cron or --every.
 
@@ -276,29 +244,36 @@ def create_policy(output: Output, /, name: str, coordinator: str, **option_value
     spec.name = name
     with Policies(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as policies:
         policy = policies.create(spec)
-    _print_policy_warnings(output, policy)
-    text = f'Policy "{name}" created. Next run: {_format_time_in_policy_zone(policy, policy.next_ms)}.'
-    output.print_result(policy_to_json(policy), text + (_CONTINUOUS_NOTE if spec.continuous_ms else ""))
+    _print_changed_policy(output, policy, "created", spec)
 
 
-def _print_policy_warnings(output: Output, policy: Policy) -> None:
+def _print_changed_policy(output: Output, policy: Policy, verb: str, changes: policy_pb2.PolicySpec) -> None:
     for warning in policy.warnings:
         output.print_message(f"Warning: {warning}.")
+    if policy.paused:
+        outlook = f"It starts no runs until you resume it: quiesce policies update {policy.spec.name} --resume"
+    else:
+        outlook = f"Next run: {_format_next_run(policy)}.{_CONTINUOUS_NOTE if changes.continuous_ms else ''}"
+    output.print_result(policy, f'Policy "{policy.spec.name}" {verb}. {outlook}')
 
 
 @policies_group.command("update", cls=MutatingCommand)
 @click.argument("name", shell_complete=complete_policies)
+@click.option("--pause/--resume", default=None, help="Start no further runs, or start runs again.")
 @click.option("--all-databases", is_flag=True, help="Back up all databases, also future ones.")
 @click.option("--no-copies", is_flag=True, help="Copy no more snapshots to other repositories.")
 @click.option("--no-continuous", is_flag=True, help="Turn continuous backup off.")
 @click.option("--no-drill", is_flag=True, help="Schedule no more test restores.")
 @click.option("--no-assertions", is_flag=True, help="Remove all assertions.")
-@_add_policy_options
+@_add_spec_options
+@coordinator_option
+@pass_output
 def update_policy(
     output: Output,
     /,
     name: str,
     coordinator: str,
+    pause: bool | None,
     all_databases: bool,
     no_copies: bool,
     no_continuous: bool,
@@ -306,7 +281,7 @@ def update_policy(
     no_assertions: bool,
     **option_values: Any,
 ) -> None:
-    """Change settings of a policy. Other settings and the event log do not change.
+    """Change some settings of a policy, or pause or resume it.
 
     $ quiesce policies update nightly --zone Europe/Berlin
 
@@ -323,17 +298,18 @@ def update_policy(
         if flag and any(changed_path.split(".")[0] == path for changed_path in paths):
             raise click.UsageError(f"Two options contradict each other about {path}.")
         paths += [path] if flag else []
-    if not paths:
+    if not paths and pause is None:
         raise click.UsageError("Nothing to change. See --help for the options.")
+    if paths and pause is not None:
+        # They are two calls, so a failure could leave the command half done.
+        raise click.UsageError("Give --pause or --resume in a command of its own, without other changes.")
     with Policies(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as policies:
-        policy = policies.update(name, spec, paths)
-    _print_policy_warnings(output, policy)
-    if policy.paused:
-        text = f'Policy "{name}" changed. It is paused: quiesce policies resume {name}'
-    else:
-        text = f'Policy "{name}" changed. Next run: {_format_time_in_policy_zone(policy, policy.next_ms)}.'
-        text += _CONTINUOUS_NOTE if spec.continuous_ms else ""
-    output.print_result(policy_to_json(policy), text)
+        if paths:
+            _print_changed_policy(output, policies.update(name, spec, paths), "changed", spec)
+        elif pause:
+            _print_changed_policy(output, policies.pause(name), "paused", spec)
+        else:
+            _print_changed_policy(output, policies.resume(name), "resumed", spec)
 
 
 @policies_group.command(name="list")
@@ -346,27 +322,17 @@ def list_policies(output: Output, coordinator: str) -> None:
     """
     with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
         policy_list = policies.list()
-    rows = [
-        [
-            policy.spec.name,
-            format_schedule(policy.spec.schedule, with_zone=False),
-            policy.spec.schedule.zone,
-            format_policy_state(policy),
-            _format_time_in_policy_zone(policy, policy.next_ms),
-            output.format_past_time(policy.last_success_ms, _get_policy_time_zone(policy))
-            if policy.last_success_ms
-            else "never",
-            output.format_past_time(policy.last_verified_ms, _get_policy_time_zone(policy))
-            if policy.last_verified_ms
-            else "never",
-            format_retention_rules(policy.spec.retention),
-        ]
-        for policy in policy_list
+    columns: list[Column[Policy]] = [
+        Column("name", "spec.name"),
+        Column("when", "spec.schedule", partial(format_schedule, with_zone=False)),
+        Column("zone", "spec.schedule.zone", wide=True),
+        Column("state", format_policy_state),
+        Column("next run", _format_next_run),
+        Column("success", lambda policy: output.format_past_time(policy.last_success_ms, _get_zone(policy))),
+        Column("verified", lambda policy: output.format_past_time(policy.last_verified_ms, _get_zone(policy))),
+        Column("keeps", "spec.retention", format_retention_rules, wide=True),
     ]
-    columns = ("name", "when", "zone", "state", "next run", "success", "verified", "keeps")
-    output.print_table(
-        columns, rows, {"policies": [policy_to_json(policy) for policy in policy_list]}, wide=["zone", "keeps"]
-    )
+    output.print_rows(policy_list, columns, {"policies": policy_list})
 
 
 @policies_group.command("show")
@@ -374,72 +340,39 @@ def list_policies(output: Output, coordinator: str) -> None:
 @coordinator_option
 @pass_output
 def show_policy(output: Output, name: str, coordinator: str) -> None:
-    """Show one policy with its event log.
+    """Show one policy with its next runs and its event log.
 
     $ quiesce policies show nightly
     """
     with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
         policy = policies.get(name)
-    spec = policy.spec
-    lines = {
-        "Policy": f"{name}, {format_policy_state(policy)}",
+        next_runs = policies.list_next_runs(name, count=_SHOWN_RUNS)
+    output.print_result(policy, _format_policy(policy, next_runs), next_runs=next_runs)
+
+
+def _format_policy(policy: Policy, next_runs: Sequence[policy_pb2.NextRun]) -> str:
+    spec, zone = policy.spec, _get_zone(policy)
+    properties = {
+        "Policy": f"{spec.name}, {format_policy_state(policy)}",
         "Schedule": format_schedule(spec.schedule),
-        "Next run": _format_time_in_policy_zone(policy, policy.next_ms),
+        "Next run": _format_next_run(policy),
+        "Later runs": ", ".join(format_time(run.at_ms, zone) for run in next_runs if run.at_ms > policy.next_ms),
         "Databases": ", ".join(spec.databases) or "all",
         "Repository": spec.repository or "default of the coordinator",
         "Copies": "; ".join(map(format_copy_status, policy.copies)),
-        "Continuous": f"{format_exact_duration(spec.continuous_ms)}; see `quiesce status`"
-        if spec.continuous_ms
-        else "",
+        "Continuous": spec.continuous_ms and f"{format_exact_duration(spec.continuous_ms)}; see `quiesce status`",
         "Keeps": format_retention_rules(spec.retention),
-        "Last success": _format_time_in_policy_zone(policy, policy.last_success_ms)
-        if policy.last_success_ms
-        else "never",
+        "Last success": format_time(policy.last_success_ms, zone) if policy.last_success_ms else "never",
         "Last job": policy.job_id,
         "Last error": policy.last_error,
         "Verified": format_last_verified(policy),
         "Drills": format_drill_schedule(policy),
-        **{
-            f"Assertion {number}": escape_to_single_line(f"{assertion.database}: {assertion.query}")
-            for number, assertion in enumerate(spec.assertions, 1)
-        },
         "Drill error": policy.drill.last_error,
     }
-    events = (
-        f"{_format_time_in_policy_zone(policy, event.at_ms)}  {escape_to_single_line(event.text)}"
-        for event in policy.events
-    )
-    output.print_result(policy_to_json(policy), "\n".join([format_properties(lines), "", *events]))
-
-
-@policies_group.command("pause", cls=MutatingCommand)
-@click.argument("name", shell_complete=complete_policies)
-@coordinator_option
-@pass_output
-def pause_policy(output: Output, name: str, coordinator: str) -> None:
-    """Start no further runs. A running backup continues.
-
-    $ quiesce policies pause nightly
-    """
-    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
-        output.print_result(policy_to_json(policies.pause(name)), f'Policy "{name}" paused.')
-
-
-@policies_group.command("resume", cls=MutatingCommand)
-@click.argument("name", shell_complete=complete_policies)
-@coordinator_option
-@pass_output
-def resume_policy(output: Output, name: str, coordinator: str) -> None:
-    """Start runs again. Runs that were due during the pause are skipped.
-
-    $ quiesce policies resume nightly
-    """
-    with Policies(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as policies:
-        policy = policies.resume(name)
-    output.print_result(
-        policy_to_json(policy),
-        f'Policy "{name}" resumed. Next run: {_format_time_in_policy_zone(policy, policy.next_ms)}.',
-    )
+    for number, assertion in enumerate(spec.assertions, 1):
+        properties[f"Assertion {number}"] = f"{assertion.database}: {assertion.query}"
+    events = (f"{format_time(event.at_ms, zone)}  {escape_to_single_line(event.text)}" for event in policy.events)
+    return "\n".join([format_properties(properties), "", *events])
 
 
 @policies_group.command("run", cls=MutatingCommand)
@@ -464,7 +397,7 @@ def run_policy(output: Output, name: str, wait: bool, coordinator: str) -> None:
             return
         policy = policies.run(name)
     output.print_result(
-        policy_to_json(policy), f'Policy "{name}" started. Follow the backup with: quiesce jobs watch {policy.job_id}'
+        policy, f'Policy "{name}" started. Follow the backup with: quiesce jobs show --watch {policy.job_id}'
     )
 
 
@@ -511,35 +444,6 @@ def _describe_policy_loss(policy: Policy) -> str:
     )
 
 
-@policies_group.command(name="next")
-@click.argument("name", shell_complete=complete_policies, default="")
-@click.option(
-    "--count",
-    type=click.IntRange(1, 1_000),
-    metavar="COUNT",
-    default=10,
-    show_default=True,
-    help="Maximum number of runs.",
-)
-@coordinator_option
-@pass_output
-def list_next_runs(output: Output, name: str, count: int, coordinator: str) -> None:
-    """Show the times of the next runs, of one policy or of all.
-
-    $ quiesce policies next nightly --count 3
-    """
-    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
-        runs = policies.list_next_runs(name, count=count)
-        by_name = {policy.spec.name: policy for policy in policies.list()}
-    json_form = {"runs": [fields_to_json(planned_run, "policy", "at_ms") for planned_run in runs]}
-    # A policy may have been deleted in between.
-    rows = [
-        [_format_time_in_policy_zone(by_name.get(planned_run.policy, Policy()), planned_run.at_ms), planned_run.policy]
-        for planned_run in runs
-    ]
-    output.print_table(("at", "policy"), rows, json_form)
-
-
 def format_schedule(schedule: policy_pb2.Schedule, *, with_zone: bool = True) -> str:
     """Return the timing of a schedule, such as `30 2 * * * Europe/Berlin` or `every 6 h`."""
     if schedule.WhichOneof("timing") == "cron":
@@ -547,7 +451,7 @@ def format_schedule(schedule: policy_pb2.Schedule, *, with_zone: bool = True) ->
     return f"every {format_exact_duration(schedule.every_ms)}"
 
 
-def _get_policy_time_zone(policy: Policy) -> tzinfo | None:
+def _get_zone(policy: Policy) -> tzinfo | None:
     """Return the time zone of a policy; None, which is the local zone, if this machine does not know it."""
     try:
         return ZoneInfo(policy.spec.schedule.zone or "UTC")
@@ -555,15 +459,15 @@ def _get_policy_time_zone(policy: Policy) -> tzinfo | None:
         return None
 
 
-def _format_time_in_policy_zone(policy: Policy, unix_ms: int) -> str:
-    return format_time(unix_ms, _get_policy_time_zone(policy))
+def _format_next_run(policy: Policy) -> str:
+    return format_time(policy.next_ms, _get_zone(policy))
 
 
 def format_last_verified(policy: Policy) -> str:
     """Return when a drill last verified a snapshot of a policy."""
     if not policy.last_verified_ms:
         return "never"
-    return f"{_format_time_in_policy_zone(policy, policy.last_verified_ms)}, {format_age(policy.verified_age_ms)}"
+    return f"{format_time(policy.last_verified_ms, _get_zone(policy))}, {format_age(policy.verified_age_ms)}"
 
 
 def format_drill_schedule(policy: Policy) -> str:
@@ -573,7 +477,7 @@ def format_drill_schedule(policy: Policy) -> str:
     due = (
         "one is running now"
         if policy.drill.running
-        else f"next at {_format_time_in_policy_zone(policy, policy.drill.next_ms)}"
+        else f"next at {format_time(policy.drill.next_ms, _get_zone(policy))}"
     )
     return f"{format_schedule(policy.spec.drill.schedule)}, {due}"
 
@@ -595,34 +499,3 @@ def format_copy_status(copies: policy_pb2.PolicyCopies) -> str:
     if copies.failures:
         return f"{copies.repository}, {copies.failures} failed: {copies.last_error}"
     return f"{copies.repository}, {'not complete yet' if copies.behind else 'complete'}"
-
-
-def policy_to_json(policy: Policy) -> dict[str, Any]:
-    """Return a policy in its JSON form."""
-    spec, schedule = policy.spec, policy.spec.schedule
-    return {
-        "name": spec.name,
-        **_schedule_timing_to_json(schedule),
-        **fields_to_json(schedule, "jitter_ms", "overlap", "retries", "retry_pause_ms"),
-        "missed": fields_to_json(schedule, "missed")["missed"].replace(" ", "-"),
-        **fields_to_json(spec, "databases", "repository", "copy_to", "rate_limit", "lease_ms", "drain"),
-        "continuous_ms": spec.continuous_ms or None,
-        "keep": retention_rules_to_json(spec.retention),
-        **fields_to_json(policy, "paused", "running", "job_id", "next_ms", "last_success_ms", "last_verified_ms"),
-        **fields_to_json(policy, "failures", "alarm", "last_error"),
-        "verified_age_s": policy.verified_age_ms / 1000 if policy.HasField("verified_age_ms") else None,
-        "drill": {
-            **_schedule_timing_to_json(spec.drill.schedule),
-            **fields_to_json(policy.drill, "running", "drill_id", "next_ms", "failures", "last_error"),
-        },
-        "assertions": [fields_to_json(assertion, "database", "query") for assertion in spec.assertions],
-        "copies": [
-            fields_to_json(copies, "repository", "behind", "last_success_ms", "failures", "last_error")
-            for copies in policy.copies
-        ],
-        "events": [fields_to_json(event, "at_ms", "text") for event in policy.events],
-    }
-
-
-def _schedule_timing_to_json(schedule: policy_pb2.Schedule) -> dict[str, Any]:
-    return {"cron": schedule.cron or None, "zone": schedule.zone, "every_ms": schedule.every_ms or None}

@@ -156,7 +156,7 @@ def confirm_and_run(
     if detach:
         job = next(events).job
         output.print_result(
-            recovery_to_json(job), f"Recovery {job.id} is running. Follow it with: quiesce jobs watch {job.id}"
+            recovery_to_json(job), f"Recovery {job.id} is running. Follow it with: quiesce jobs show --watch {job.id}"
         )
         return
     follow_recovery(output, events)
@@ -226,7 +226,7 @@ def _follow_events(
     except (KeyboardInterrupt, Unavailable):
         if job.id and job.state == JOB_STATE_RUNNING:
             output.print_message(
-                f"The recovery continues. Follow it with `quiesce jobs watch {job.id}`, or end it with "
+                f"The recovery continues. Follow it with `quiesce jobs show --watch {job.id}`, or end it with "
                 f"`quiesce jobs cancel {job.id}`."
             )
         raise

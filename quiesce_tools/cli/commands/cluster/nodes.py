@@ -5,8 +5,7 @@ from __future__ import annotations
 import shlex
 import socket
 import time
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Iterator, Sequence
 
 import click
 
@@ -28,8 +27,8 @@ from quiesce_tools.cli.options import (
     cluster_option,
     find_credentials,
 )
-from quiesce_tools.cli.output import Output, pass_output
-from quiesce_tools.json_forms import fields_to_json
+from quiesce_tools.cli.output import Column, Output, pass_output
+from quiesce_tools.node_report import NodeReport, build_node_reports
 
 _node_id_argument = click.argument("node_id", shell_complete=complete_nodes, type=click.IntRange(min=1))
 
@@ -59,40 +58,44 @@ def list_nodes(output: Output, cluster: str) -> None:
     """
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         statuses, member_list = client.admin.statuses(), client.admin.members()
-    reachable_statuses = [status for _, status in statuses if isinstance(status, NodeStatus)]
-    commit_index = max((status.commit_index for status in reachable_statuses), default=0)
-    entries = [_node_to_json(member, status, commit_index) for member, status in statuses]
-    columns = ("id", "address", "role", "serving", ">lag", "version", ">log", ">free disk", "scrubbed")
-    rows = [_build_node_row(entry) for entry in entries]
-    wide = ["log", "free disk", "scrubbed"]
-    leases = {status.lease.epoch: status.lease for status in reachable_statuses if status.HasField("lease")}
-    level, supported = get_cluster_levels(statuses)
-    json_form = {
-        "cluster_id": member_list.cluster_id,
-        "cluster_name": member_list.cluster_name,
-        "ancestors": [ancestor.cluster_id for ancestor in member_list.ancestors],
-        "nodes": entries,
-        "removed": list(member_list.removed_node_ids),
-        "level": level.level,
-    }
-    output.print_table(columns, rows, json_form, wide=wide)
+    nodes = build_node_reports(statuses)
+    columns: list[Column[NodeReport]] = [
+        Column("id", "node_id", str),
+        Column("address"),
+        Column("role"),
+        Column("serving"),
+        Column("lag", right=True),
+        Column("version", "status", lambda status: status.version),
+        Column("log", "status", lambda status: format_size(status.log_bytes), right=True, wide=True),
+        Column("free disk", "status", lambda status: format_size(status.disk.free_bytes), right=True, wide=True),
+        Column("scrubbed", "status", lambda status: format_rfc3339(status.scrub.completed_ms), wide=True),
+    ]
+    output.print_rows(nodes, columns, member_list, nodes=nodes)
     if not output.json:
-        if reason := explain_blocked_level(level, supported, [member.node_id for member, _ in statuses]):
-            output.print_message(reason)
-        for lease in leases.values():
-            owner, reason = escape_to_single_line(lease.owner), escape_to_single_line(lease.reason)
-            state = "serves, and has a checkpoint for" if lease.keep_serving else "is drained for"
-            output.print_message(f"Node {lease.node_id} {state} {owner}: {reason}")
-        for member, status in statuses:
-            if isinstance(status, QuiesceError):
-                output.print_message(f"Node {member.node_id} at {member.address} does not answer: {status}")
-            elif status.scrub.damage:
-                output.print_message(f"Node {member.node_id} is damaged. Replace it: docs/guide/verification.md")
-            elif member.node_id in status.diverged_nodes:
-                output.print_message(f"Node {member.node_id} has diverged. Replace it: docs/guide/verification.md")
-            elif status.disk.full:
-                free, reserved = (format_size(size) for size in (status.disk.free_bytes, status.disk.reserve_bytes))
-                output.print_message(f"Node {member.node_id} has a full disk: {free} free, {reserved} reserved.")
+        for note in _iter_notes(statuses):
+            output.print_message(escape_to_single_line(note))
+
+
+def _iter_notes(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) -> Iterator[str]:
+    """Yield what the table of nodes cannot show: a blocked level, leases, and the problems of nodes."""
+    level, supported = get_cluster_levels(statuses)
+    if reason := explain_blocked_level(level, supported, [member.node_id for member, _ in statuses]):
+        yield reason
+    reachable_statuses = [status for _, status in statuses if isinstance(status, NodeStatus)]
+    leases = {status.lease.epoch: status.lease for status in reachable_statuses if status.HasField("lease")}
+    for lease in leases.values():
+        state = "serves, and has a checkpoint for" if lease.keep_serving else "is drained for"
+        yield f"Node {lease.node_id} {state} {lease.owner}: {lease.reason}"
+    for member, status in statuses:
+        if isinstance(status, QuiesceError):
+            yield f"Node {member.node_id} at {member.address} does not answer: {status}"
+        elif status.scrub.damage:
+            yield f"Node {member.node_id} is damaged. Replace it: docs/guide/verification.md"
+        elif member.node_id in status.diverged_nodes:
+            yield f"Node {member.node_id} has diverged. Replace it: docs/guide/verification.md"
+        elif status.disk.full:
+            free, reserved = format_size(status.disk.free_bytes), format_size(status.disk.reserve_bytes)
+            yield f"Node {member.node_id} has a full disk: {free} free, {reserved} reserved."
 
 
 @nodes_group.command(name="level", cls=MutatingCommand)
@@ -114,36 +117,8 @@ def show_or_hold_level(output: Output, hold: bool | None, cluster: str) -> None:
             client.admin.hold_level(hold)
         statuses = client.admin.statuses()
     level, supported = get_cluster_levels(statuses)
-    output.print_result(
-        {"level": level.level, "held": level.held, "supported": supported},
-        describe_level(level, supported, [member.node_id for member, _ in statuses]),
-    )
-
-
-def _build_node_row(node_json: Mapping[str, Any]) -> list[object]:
-    head = [str(node_json[name]) for name in ("id", "address", "role", "serving")]
-    if "error" in node_json:
-        return [*head, "-", "-", "-", "-", "-"]
-    sizes = [format_size(node_json[name]) for name in ("log_bytes", "disk_free_bytes")]
-    return [*head, node_json["lag"], node_json["version"], *sizes, node_json["scrubbed_at"] or "-"]
-
-
-def _node_to_json(member: Member, status: NodeStatus | QuiesceError, commit_index: int) -> dict[str, Any]:
-    json_form = {"id": member.node_id, **fields_to_json(member, "address", "learner")}
-    if isinstance(status, QuiesceError):
-        return json_form | {"role": "?", "serving": "unreachable", "error": status.reason()}
-    json_form |= fields_to_json(status, "role", "serving", "applied_index", "term", "log_bytes")
-    if member.learner:
-        json_form["role"] = "learner"
-    return json_form | {
-        # The nodes answer one after another, so a later answer may be ahead of `commit_index`.
-        "lag": max(commit_index - status.applied_index, 0),
-        "disk_free_bytes": status.disk.free_bytes,
-        "disk_full": status.disk.full,
-        "scrubbed_at": format_rfc3339(status.scrub.completed_ms),
-        "damage": status.scrub.damage or None,
-        "version": status.version or "-",
-    }
+    text = describe_level(level, supported, [member.node_id for member, _ in statuses])
+    output.print_result(level, text, supported=supported)
 
 
 @nodes_group.command("drain", cls=MutatingCommand)
@@ -166,9 +141,8 @@ def drain_node(output: Output, node_id: int, ttl_ms: int, reason: str, cluster: 
     owner = f"{get_os_user_name()}@{socket.gethostname()}"
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         lease = client.admin.acquire_lease(node_id, owner, reason, ttl_ms)
-    json_form = {"node_id": node_id, "epoch": lease.epoch, "ttl_ms": ttl_ms, "owner": owner, "reason": reason}
     output.print_result(
-        json_form,
+        lease,
         f"Node {node_id} is drained for at most {format_exact_duration(ttl_ms)} (epoch {lease.epoch}).\n"
         f"To end this earlier: quiesce nodes undrain {node_id}",
     )
@@ -219,7 +193,7 @@ def release_space(output: Output, node_id: int, cluster: str) -> None:
         response = client.admin.release_space(node_id)
     views, checkpoints = response.views, response.checkpoints
     output.print_result(
-        {"node_id": node_id, "views": views, "checkpoints": checkpoints},
+        response,
         f"Node {node_id} has ended {format_amount(views, 'views')} and {format_amount(checkpoints, 'checkpoints')}."
         if views or checkpoints
         else f"No view and no checkpoint holds space on node {node_id}.",
@@ -358,10 +332,9 @@ def remove_node(output: Output, node_id: int, force: bool, cluster: str) -> None
         member_list = client.admin.remove_node(node_id, force=force)
     remaining_ids = sorted(member.node_id for member in member_list.members)
     output.print_result(
-        {"node_id": node_id, "members": remaining_ids, "removed": list(member_list.removed_node_ids)},
+        member_list,
         f"Node {node_id} removed. Remaining nodes: {', '.join(map(str, remaining_ids))}. If the removed node runs, "
-        "it stops by "
-        "itself. Delete its data directory.",
+        "it stops by itself. Delete its data directory.",
     )
 
 

@@ -20,8 +20,6 @@ from pathlib import Path
 from typing import Any
 
 import click
-from google.protobuf.json_format import MessageToDict
-from google.protobuf.message import Message
 
 from coordinator.health.state import await_result_or_error
 from quiesce.client import AsyncBackups, AsyncPolicies
@@ -33,6 +31,7 @@ from quiesce.v1.policy_pb2 import Policy
 from quiesce_tools.cli.doctor.command import DoctorReport, config_option, format_findings, run_all_checks
 from quiesce_tools.cli.options import cluster_option, coordinator_option, find_credentials
 from quiesce_tools.cli.output import Output, pass_output
+from quiesce_tools.json_forms import to_json
 
 # The end of a longer log is kept, and the beginning of other texts.
 MAX_TEXT_BYTES = 4 << 20
@@ -163,12 +162,12 @@ def _iter_part_collectors(report: DoctorReport, logs: Sequence[Path]) -> Iterato
     yield "doctor.txt", lambda: format_findings(report.findings)
     yield "versions.json", _collect_versions
     for member, status in report.state.nodes:
-        yield f"nodes/{member.node_id}.json", lambda status=status: _format_response_json(status)  # type: ignore[misc]
+        yield f"nodes/{member.node_id}.json", lambda status=status: _format_response(status)  # type: ignore[misc]
     if report.state.cluster_error is not None:
-        yield "nodes", lambda: _format_response_json(report.state.cluster_error)
+        yield "nodes", lambda: _format_response(report.state.cluster_error)
     policies, jobs = asyncio.run(_fetch_policies_and_jobs(report.coordinator))
-    yield "policies.json", lambda: _format_responses_json(policies)
-    yield "backups.json", lambda: _format_responses_json(jobs)
+    yield "policies.json", lambda: _format_response(policies)
+    yield "backups.json", lambda: _format_response(jobs)
     yield "host.txt", _collect_host_info
     for daemon in report.daemons:
         name = daemon.name.removeprefix("the ").replace(" ", "-")
@@ -183,16 +182,10 @@ def _iter_part_collectors(report: DoctorReport, logs: Sequence[Path]) -> Iterato
             yield f"logs/{log_file.name}", lambda log_file=log_file: _read_log_tail(log_file)  # type: ignore[misc]
 
 
-def _format_response_json(response: Message | QuiesceError | None) -> str:
-    if isinstance(response, Message):
-        return _format_json(MessageToDict(response, preserving_proto_field_name=True))
-    raise response or ValueError("no answer")
-
-
-def _format_responses_json(responses: Sequence[Message] | QuiesceError) -> str:
-    if isinstance(responses, QuiesceError):
-        raise responses
-    return _format_json([MessageToDict(response, preserving_proto_field_name=True) for response in responses])
+def _format_response(response: object) -> str:
+    if isinstance(response, QuiesceError):
+        raise response
+    return _format_json(to_json(response))
 
 
 def _format_json(value: Any) -> str:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 
 from quiesce.client import Client
@@ -13,8 +11,8 @@ from quiesce.v1.database_pb2 import Database, DatabaseState, SchemaChange
 from quiesce_tools.cli.completion import complete_databases
 from quiesce_tools.cli.formatting import format_index_status
 from quiesce_tools.cli.options import TIMEOUT_S, MutatingCommand, add_yes_option, cluster_option, find_credentials
-from quiesce_tools.cli.output import Output, pass_output
-from quiesce_tools.json_forms import fields_to_json
+from quiesce_tools.cli.output import Column, Output, pass_output
+from quiesce_tools.json_forms import format_enum
 
 
 @click.group(name="databases", invoke_without_command=True)
@@ -40,23 +38,24 @@ def list_databases(output: Output, everything: bool, cluster: str) -> None:
     """
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         databases = client.list_databases(all=everything)
-    entries = [_database_to_json(database) for database in databases]
-    columns = ("name", "state", ">clusters", ">classes", ">indexes", ">records")
-    output.print_table(
-        columns, [[entry[column.lstrip(">")] for column in columns] for entry in entries], {"databases": entries}
-    )
+    columns: list[Column[Database]] = [
+        Column("name"),
+        Column("state", lambda database: format_enum(database, "state")),
+        Column("clusters", format=len, right=True),
+        Column("classes", lambda database: len(database.classes) if _is_readable(database) else None, right=True),
+        Column("indexes", lambda database: len(database.indexes) if _is_readable(database) else None, right=True),
+        Column("records", _count_records, right=True),
+    ]
+    output.print_rows(databases, columns, {"databases": databases})
 
 
-def _database_to_json(database: Database) -> dict[str, Any]:
-    # Who may not read the database gets no names of record clusters, and no definitions.
-    hidden = any(not cluster.name for cluster in database.clusters)
-    return {
-        **fields_to_json(database, "name", "id", "state"),
-        "clusters": len(database.clusters),
-        "classes": None if hidden else len(database.classes),
-        "indexes": None if hidden else len(database.indexes),
-        "records": sum(cluster.records for cluster in database.clusters),
-    }
+def _is_readable(database: Database) -> bool:
+    # A user who may not read the database gets no names of record clusters, and no definitions.
+    return all(cluster.name for cluster in database.clusters)
+
+
+def _count_records(database: Database) -> int:
+    return sum(cluster.records for cluster in database.clusters)
 
 
 @databases_group.command("create", cls=MutatingCommand)
@@ -70,20 +69,24 @@ def create_database(output: Output, name: str, cluster: str) -> None:
     """
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         database = client.create_database(name)
-    output.print_result(_database_to_json(database), f"Database `{name}` created.")
+    output.print_result(database, f"Database `{name}` created.")
 
 
 @databases_group.command("drop", cls=MutatingCommand)
 @click.argument("name", shell_complete=complete_databases)
+@click.option("--unfinished", is_flag=True, help="Delete only the remains of an interrupted import into NAME.")
 @add_yes_option
 @cluster_option
 @pass_output
-def drop_database(output: Output, name: str, cluster: str) -> None:
-    """Delete a database and all its records.
+def drop_database(output: Output, name: str, unfinished: bool, cluster: str) -> None:
+    """Delete a database with its records, or an unfinished import.
 
     $ quiesce databases drop shop
     """
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
+        if unfinished:
+            _discard_import(output, client, name)
+            return
         output.confirm_change(lambda: describe_database_loss(client.database(name)))
         client.drop_database(name)
     output.print_result({"name": name}, f"Database `{name}` dropped.")
@@ -91,42 +94,25 @@ def drop_database(output: Output, name: str, cluster: str) -> None:
 
 def describe_database_loss(database: Database) -> str:
     """Return what is lost if a database is dropped, for `Output.confirm_change`."""
-    json_form = _database_to_json(database)
-    records, classes = format_amount(json_form["records"], "records"), format_amount(json_form["classes"], "classes")
+    records = format_amount(_count_records(database), "records")
+    classes = format_amount(len(database.classes), "classes")
     return f"This deletes database `{database.name}` with {records} in {classes}."
 
 
-@databases_group.command(name="discard-import", cls=MutatingCommand)
-@click.argument("name", shell_complete=complete_databases)
-@add_yes_option
-@cluster_option
-@pass_output
-def discard_import(output: Output, name: str, cluster: str) -> None:
-    """Delete the remains of an interrupted import into NAME. Completely imported data is not affected.
-
-    $ quiesce databases discard-import shop
-    """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        database = client.database(name)
-        importing_clusters = [record_cluster.name for record_cluster in database.clusters if record_cluster.importing]
-        database_importing = database.state == DatabaseState.DATABASE_STATE_IMPORTING
-        if not database_importing and not importing_clusters:
-            raise DatabaseNotImporting(database=name)
-        records = sum(
-            record_cluster.records
-            for record_cluster in database.clusters
-            if database_importing or record_cluster.importing
-        )
-        output.confirm_change(
-            lambda: f"This deletes {format_amount(records, 'records')} of an unfinished import into `{name}`."
-        )
-        if database_importing:
-            client.drop_database(name)
-        else:
-            client.alter_schema(
-                name, [SchemaChange(discard_cluster=cluster_name) for cluster_name in importing_clusters]
-            )
-    output.print_result({"name": name, "clusters": importing_clusters}, f"Remains of the import into `{name}` deleted.")
+def _discard_import(output: Output, client: Client, name: str) -> None:
+    """Delete a database that is being imported, or the record clusters that are being merged into it."""
+    database = client.database(name)
+    is_whole = database.state == DatabaseState.DATABASE_STATE_IMPORTING
+    unfinished = [cluster for cluster in database.clusters if is_whole or cluster.importing]
+    if not is_whole and not unfinished:
+        raise DatabaseNotImporting(database=name)
+    records = format_amount(sum(cluster.records for cluster in unfinished), "records")
+    output.confirm_change(lambda: f"This deletes {records} of an unfinished import into `{name}`.")
+    if is_whole:
+        client.drop_database(name)
+    else:
+        client.alter_schema(name, [SchemaChange(discard_cluster=cluster.name) for cluster in unfinished])
+    output.print_result({"name": name, "clusters": unfinished}, f"Remains of the import into `{name}` deleted.")
 
 
 @databases_group.command("show")
@@ -140,27 +126,11 @@ def show_database(output: Output, name: str, cluster: str) -> None:
     """
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         database = client.database(name)
-    clusters = [fields_to_json(record_cluster, "id", "name", "records") for record_cluster in database.clusters]
-    classes = [
-        {
-            **fields_to_json(definition, "name", "super_classes"),
-            "properties": {prop.name: prop.type for prop in definition.properties},
-        }
-        for definition in database.classes
-    ]
-    indexes = [
-        {
-            **fields_to_json(index, "name", "type", "class_name", "maintained"),
-            "fields": [field.name for field in index.fields],
-        }
-        for index in database.indexes
-    ]
-    json_form = {**_database_to_json(database), "clusters": clusters, "classes": classes, "indexes": indexes}
-    output.print_result(json_form, _format_database(database))
+    output.print_result(database, _format_database(database))
 
 
 def _format_database(database: Database) -> str:
-    lines = [f"Database {database.name} ({_database_to_json(database)['state']})", "", "Clusters"]
+    lines = [f"Database {database.name} ({format_enum(database, 'state')})", "", "Clusters"]
     lines += [
         f"  {cluster.id:>5}  {cluster.name}  {format_amount(cluster.records, 'records')}"
         for cluster in database.clusters

@@ -60,7 +60,7 @@ def test_only_a_snapshot_ends_too_old() -> None:
     for policy in (paused, paused.resume(NOW_MS), rescheduled):
         assert find_problems(policies=[policy])[ConditionKind.SNAPSHOT_TOO_OLD].severity is Severity.ERROR
     assert find_problems(policies=[paused])[ConditionKind.SNAPSHOT_TOO_OLD].command.startswith(
-        "quiesce policies resume"
+        "quiesce policies update p --resume"
     )
     assert [*find_problems(policies=[old.reset_for_restored_cluster()])] == [ConditionKind.POLICY_PAUSED]
 

@@ -9,11 +9,15 @@ from contextlib import ExitStack
 from importlib import import_module
 
 import quiesce.v1
+from quiesce.records.changes import format_statement_id
+from quiesce.v1.access_pb2 import User
+from quiesce.v1.audit_pb2 import AuditEntry
+from quiesce.v1.history_pb2 import StatementSummary
 from quiesce.v1.job_pb2 import Job, JobEvent, JobState
 from quiesce.v1.node_pb2 import AcquireLeaseRequest, RestoreProgress, RestoreStep
 from quiesce_tools.cli.formatting import show_restore_progress
 from quiesce_tools.cli.output import Output, StagedProgress
-from quiesce_tools.json_forms import TIMESTAMP_FIELDS, fields_to_json, job_to_json
+from quiesce_tools.json_forms import TIMESTAMP_FIELDS, to_json
 
 DURATIONS = {
     "age_ms", "clock_ahead_ms", "clock_error_ms", "every_ms", "expires_after_ms", "grace_ms", "jitter_ms",
@@ -37,11 +41,24 @@ def test_every_field_in_milliseconds_is_known_as_a_time_or_a_duration() -> None:
 
 def test_a_time_has_both_forms_and_a_duration_has_one() -> None:
     events = [JobEvent(at_ms=1_797_618_600_125, step="drain", text="x")]
-    facts = job_to_json(Job(id="j", state=JobState.JOB_STATE_RUNNING, started_ms=1_797_618_600_125, events=events))
+    facts = to_json(Job(id="j", state=JobState.JOB_STATE_RUNNING, started_ms=1_797_618_600_125, events=events))
     assert (facts["started_ms"], facts["started"]) == (1_797_618_600_125, "2026-12-18T18:30:00.125Z")
     assert (facts["ended_ms"], facts["ended"]) == (0, None)
     assert facts["events"][0]["at"] == "2026-12-18T18:30:00.125Z"
-    assert fields_to_json(AcquireLeaseRequest(ttl_ms=60_000), "ttl_ms") == {"ttl_ms": 60_000}
+    assert "ttl" not in to_json(AcquireLeaseRequest(ttl_ms=60_000))
+
+
+def test_values_have_the_form_that_options_accept() -> None:
+    statement = to_json(StatementSummary(id=2**64 - 1, first={"index": 7, "number": 2}, first_ms=1, created=2**40))
+    assert (statement["id"], statement["first"]) == (format_statement_id(2**64 - 1), "7.2")
+    assert (statement["last"], statement["created"]) == (None, 2**40)
+    assert to_json(User(roles=["ROLE_READER"]))["roles"] == ["reader"]
+    [entry] = to_json([AuditEntry(previous_hash=b"\xab", subject={"name": "ada"})])
+    assert (entry["previous_hash"], entry["subject"]) == ("ab", {"name": "ada"})
+
+
+def test_enum_value_of_a_newer_server_is_shown_as_its_number() -> None:
+    assert to_json(Job(state=JobState.ValueType(99)))["state"] == "99"
 
 
 def test_restore_progress_shows_index_build_and_check() -> None:

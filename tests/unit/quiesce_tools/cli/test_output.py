@@ -6,6 +6,7 @@ import io
 import json
 import re
 from contextlib import nullcontext
+from operator import itemgetter
 from pathlib import Path
 
 import click
@@ -22,7 +23,7 @@ from quiesce_core.base.client_impact import impact_to_json
 from quiesce_core.daemon.process import configure_logs
 from quiesce_tools.cli.formatting import build_impact_properties
 from quiesce_tools.cli.main import run
-from quiesce_tools.cli.output import Output
+from quiesce_tools.cli.output import Column, Output
 from quiesce_tools.cli.progress_bar import BarProgress
 from tests.support.tools.output import Terminal
 
@@ -50,7 +51,11 @@ class CapturedOutput:
 
 def test_text_output(clock: Clock) -> None:
     said = CapturedOutput(clock)
-    said.output.print_table(("name", ">records"), [["a", 1], ["long", 1000]], {"x": 1})
+    columns: list[Column[tuple[str, int]]] = [
+        Column("name", itemgetter(0)),
+        Column("records", itemgetter(1), right=True),
+    ]
+    said.output.print_rows([("a", 1), ("long", 1000)], columns, {"x": 1})
     said.output.print_message("on the way")
     said.output.print_error(UnknownDatabase(database="d"))
     assert said.out.getvalue() == "NAME  RECORDS\na           1\nlong    1,000\n"
@@ -59,7 +64,7 @@ def test_text_output(clock: Clock) -> None:
 
 def test_empty_table_prints_header(clock: Clock) -> None:
     said = CapturedOutput(clock)
-    said.output.print_table(("name",), [], {})
+    said.output.print_rows([], [Column("name")], {})
     assert said.out.getvalue() == "NAME\n"
 
 
@@ -140,7 +145,7 @@ def test_terminal_control_characters_are_escaped(clock: Clock) -> None:
     said.output.print_result({}, HOSTILE)
     said.output.print_item("row", {}, HOSTILE)
     said.output.print_text(HOSTILE)
-    said.output.print_table(("name", "x"), [[f"{HOSTILE}\nc", "y"]], {})
+    said.output.print_rows([f"{HOSTILE}\nc"], [Column("name", str), Column("x", lambda _: "y")], {})
     assert said.out.getvalue().splitlines() == [
         *[HARMLESS] * 3,
         f"NAME{' ' * (len(HARMLESS) - 1)}  X",
@@ -322,7 +327,7 @@ def test_yaml_prints_results_to_stdout_and_messages_to_stderr(clock: Clock) -> N
     with said.output.show_progress("Copy", total=2) as progress:
         progress.update(1)
     said.output.print_item("row", {"id": "#9:1", "at": None}, "text")
-    said.output.print_table(("name",), [["a"]], {"names": ["Zoë", HARMLESS, "\x1b[2J\u202e\n"]})
+    said.output.print_rows(["a"], [Column("name", str)], {"names": ["Zoë", HARMLESS, "\x1b[2J\u202e\n"]})
     documents = list(yaml.safe_load_all(said.out.getvalue()))
     assert documents == [
         {"type": "row", "id": "#9:1", "at": None},

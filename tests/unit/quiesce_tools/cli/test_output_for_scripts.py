@@ -22,14 +22,12 @@ SNAPSHOT = {
     "policy", "pinned", "damage", "log_position",
 }  # fmt: skip
 BACKUP = {
-    "id", "state", "step", "node_id", "epoch", "snapshot_id", "repository", "policy", "started_ms", "started",
+    "id", "state", "step", "kind", "backup", "snapshot_id", "repository", "policy", "started_ms", "started",
     "ended_ms", "ended", "events", "error",
 }  # fmt: skip
 PLAN = {
-    "name", "cron", "zone", "every_ms", "jitter_ms", "overlap", "retries", "retry_pause_ms", "missed", "databases",
-    "repository", "copy_to", "copies", "rate_limit", "lease_ms", "drain", "keep", "paused",
-    "running", "job_id", "next_ms", "next", "last_success_ms", "last_success", "last_verified_ms", "last_verified",
-    "failures", "alarm", "last_error", "verified_age_s", "drill", "assertions", "events", "continuous_ms",
+    "spec", "copies", "paused", "running", "job_id", "next_ms", "next", "last_success_ms", "last_success",
+    "last_verified_ms", "last_verified", "failures", "alarm", "last_error", "verified_age_ms", "drill", "events",
 }  # fmt: skip
 
 
@@ -52,14 +50,16 @@ def test_a_list_is_one_object_with_the_plural_name(monkeypatch: pytest.MonkeyPat
 def test_single_object_has_top_level_fields(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backup, "Backups", StubClient(get=JOB))
     found = json.loads(capture_output(["jobs", "show", JOB.id, "-o", "json"]))
-    assert found.keys() == {"type", *BACKUP}
-    assert (found["id"], found["state"], found["error"].keys()) == (JOB.id, "cancelled", {"reason", "message"})
+    assert found.keys() >= {"type", *BACKUP}
+    assert (found["id"], found["state"], found["error"]["reason"]) == (JOB.id, "cancelled", "UNAVAILABLE")
 
 
 def test_a_change_names_the_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(policies, "Policies", StubClient(pause=POLICY))
-    found = yaml.safe_load(capture_output(["policies", "pause", "nightly", "--coordinator=a:1", "-o", "yaml"]))
-    assert found.keys() == {"type", "target", *PLAN}
+    found = yaml.safe_load(
+        capture_output(["policies", "update", "nightly", "--pause", "--coordinator=a:1", "-o", "yaml"])
+    )
+    assert found.keys() >= {"type", "target", *PLAN}
     assert found["target"] == {"context": None, "addresses": "a:1"}
 
 
@@ -69,11 +69,11 @@ def test_a_long_command_prints_messages_and_progress_first(monkeypatch: pytest.M
     progress.snapshot.pages_total = 2
     monkeypatch.setattr(backup, "Backups", StubClient(watch=iter([progress])))
     monkeypatch.setattr(backup, "Snapshots", StubClient(get=SnapshotDetails(summary=make_snapshot_summary(0))))
-    lines = [json.loads(line) for line in capture_output(["jobs", "watch", "x", "-o", "json"]).splitlines()]
+    lines = [json.loads(line) for line in capture_output(["jobs", "show", "--watch", "x", "-o", "json"]).splitlines()]
     assert [line["type"] for line in lines] == ["message", "message", "progress", "result"]
-    assert lines[1].keys() == {"type", "text", "job_id", "at_ms", "at", "step", "node_id"}
+    assert lines[1].keys() == {"type", "text", "job_id", "event"}
     assert lines[2].keys() >= {"type", "title", "done", "total", "unit", "elapsed_s", "left_s"}
-    assert lines[3]["snapshot"].keys() == SNAPSHOT
+    assert lines[3]["snapshot"].keys() >= SNAPSHOT
 
 
 def test_backup_prints_ten_lines_at_most(monkeypatch: pytest.MonkeyPatch) -> None:

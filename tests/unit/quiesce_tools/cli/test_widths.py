@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import re
 from collections.abc import Sequence
+from operator import itemgetter
 from typing import Any
 
 import pytest
@@ -17,7 +18,7 @@ from quiesce_tools.cli import main
 from quiesce_tools.cli.commands.backups import backup, drills, policies, snapshots
 from quiesce_tools.cli.commands.cluster import nodes
 from quiesce_tools.cli.console.display import format_table
-from quiesce_tools.cli.output import Output
+from quiesce_tools.cli.output import Column, Output
 from tests.support.tools.output import (
     HOUR_MS,
     JOB,
@@ -134,7 +135,7 @@ def test_no_color_is_respected(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_columns_align_with_wide_and_combining_characters() -> None:
     rows = [["東京都", "a"], ["Zu\u0308rich", "b"], ["Rome", "c"]]
     out = io.StringIO()
-    Output(out=out).print_table(["City", "Id"], rows, {})
+    Output(out=out).print_rows(rows, [Column("City", itemgetter(0)), Column("Id", itemgetter(1))], {})
     assert out.getvalue().splitlines() == ["CITY    ID", "東京都  a", "Zu\u0308rich  b", "Rome    c"]
     lines = format_table([">City", "Id"], rows, width=80).splitlines()
     assert lines[3:6] == ["|東京都|a   |", "|Zu\u0308rich|b   |", "|  Rome|c   |"]
