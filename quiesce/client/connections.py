@@ -173,7 +173,7 @@ class ConnectionPool:
                 except TimeoutError:
                     raise DeadlineExceeded(operation=operation, seconds=f"{timeout_s:g}") from None
                 except grpc.aio.AioRpcError as rpc_error:
-                    # A stream can break long before its limit. So the message names the time that was spent on this answer.
+                    # A stream can break long before its limit. So the message names the time spent on this answer.
                     waited_s = max(round(time.monotonic() - read_started_s, 1), 0.1)
                     raise _to_typed_error(rpc_error, address, operation, waited_s, self.credentials) from None
                 if response is grpc.aio.EOF:

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import click
 
-from quiesce.client.blocking import Backups, Recoveries
+from quiesce.client.blocking import Backups
 from quiesce.client.coordinator.recoveries import RECOVERY_ID_PREFIX
 from quiesce.errors import NodesDiverged, Unavailable
 from quiesce.text import format_size
@@ -38,7 +38,6 @@ from quiesce_tools.cli.options import (
     TIMEOUT_S,
     MutatingCommand,
     coordinator_option,
-    find_credentials,
 )
 from quiesce_tools.cli.output import Column, Output, StagedProgress, pass_output
 from quiesce_tools.json_forms import format_enum
@@ -223,9 +222,8 @@ def list_jobs(output: Output, limit: int, coordinator: str) -> None:
 
     $ quiesce jobs list --limit 5
     """
-    jobs = connect_coordinator(coordinator, TIMEOUT_S).backups.list(limit=limit)
-    with _connect_to_recoveries(coordinator) as client:
-        recoveries = client.list(limit=limit)
+    client = connect_coordinator(coordinator, TIMEOUT_S)
+    jobs = [*client.backups.list(limit=limit), *client.recoveries.list(limit=limit)]
     columns: list[Column[Job]] = [
         Column("id"),
         Column("state", _describe_state),
@@ -234,12 +232,8 @@ def list_jobs(output: Output, limit: int, coordinator: str) -> None:
         Column("node", lambda job: job.backup.node_id or None, str, wide=True),
         Column("error", format_job_problems),
     ]
-    jobs = sorted([*jobs, *recoveries], key=lambda job: job.started_ms, reverse=True)
+    jobs.sort(key=lambda job: job.started_ms, reverse=True)
     output.print_rows(jobs, columns, {"jobs": jobs})
-
-
-def _connect_to_recoveries(coordinator: str) -> Recoveries:
-    return Recoveries(coordinator, **find_credentials(coordinator))
 
 
 def _is_recovery_id(job_id: str) -> bool:
@@ -270,11 +264,11 @@ def show_job(output: Output, job_id: str, watch: bool, coordinator: str) -> None
     $ quiesce jobs show job-20261218T183000Z-3fa9c1
     """
     if _is_recovery_id(job_id):
-        with _connect_to_recoveries(coordinator) as recoveries:
-            if watch:
-                follow_recovery(output, recoveries.watch(job_id))
-                return
-            recovery = recoveries.get(job_id)
+        recoveries = connect_coordinator(coordinator).recoveries
+        if watch:
+            follow_recovery(output, recoveries.watch(job_id))
+            return
+        recovery = recoveries.get(job_id)
         output.print_result(recovery, format_recovery(recovery))
         return
     backups = connect_coordinator(coordinator, TIMEOUT_S).backups
@@ -296,8 +290,7 @@ def cancel_job(output: Output, job_id: str, coordinator: str) -> None:
     $ quiesce jobs cancel job-20261218T183000Z-3fa9c1
     """
     if _is_recovery_id(job_id):
-        with _connect_to_recoveries(coordinator) as recoveries:
-            recovery = recoveries.cancel(job_id)
+        recovery = connect_coordinator(coordinator).recoveries.cancel(job_id)
         text = recovery.error.message or f"Recovery {recovery.id} had succeeded already."
         output.print_result(recovery, text)
         return

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from quiesce.addresses import format_members, parse_members, to_client_address
-from quiesce.client import Coordinator
 from quiesce.errors import (
     ArchiveDamaged,
     ClusterAwaitsRestore,
@@ -348,9 +347,8 @@ def _wait_for_members(members: dict[int, str], coordinator: str, wait: DaemonSta
 
 def _suggest_other_repositories(output: Output, coordinator: str, repository: str) -> None:
     """Name the other repositories of the coordinator. None is chosen automatically, because a copy may be older."""
-    credentials = find_credentials(coordinator)
-    with suppress(QuiesceError), Coordinator(coordinator, timeout_s=TIMEOUT_S, **credentials) as client:
-        for name in client.snapshot_records.list_repositories():
+    with suppress(QuiesceError):
+        for name in connect_coordinator(coordinator, TIMEOUT_S).snapshot_records.list_repositories():
             if name != (repository or DEFAULT_REPOSITORY):
                 output.print_message(f"Repository {name} may have a copy. To restore from it, use --repository {name}")
 

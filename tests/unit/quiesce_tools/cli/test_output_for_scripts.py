@@ -8,10 +8,10 @@ import json
 import pytest
 import yaml
 
+from quiesce.client import blocking
 from quiesce.v1.job_pb2 import JobEvent, JobProgress
 from quiesce.v1.snapshot_pb2 import SnapshotDetails
 from quiesce_tools.cli import main
-from quiesce_tools.cli.commands.backups import backup, policies, snapshots
 from quiesce_tools.cli.output import Output
 from tests.support.tools.output import JOB, POLICY, StubClient, make_snapshot_summary
 
@@ -38,7 +38,7 @@ def capture_output(arguments: list[str]) -> str:
 
 
 def test_a_list_is_one_object_with_the_plural_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshots, "Snapshots", StubClient(list=[make_snapshot_summary(0), make_snapshot_summary(1)]))
+    monkeypatch.setattr(blocking, "Snapshots", StubClient(list=[make_snapshot_summary(0), make_snapshot_summary(1)]))
     [line] = capture_output(["snapshots", "-o", "json"]).splitlines()
     found = json.loads(line)
     assert found.keys() == {"type", "snapshots"}
@@ -48,27 +48,27 @@ def test_a_list_is_one_object_with_the_plural_name(monkeypatch: pytest.MonkeyPat
 
 
 def test_single_object_has_top_level_fields(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backup, "Backups", StubClient(get=JOB))
+    monkeypatch.setattr(blocking, "Backups", StubClient(get=JOB))
     found = json.loads(capture_output(["jobs", "show", JOB.id, "-o", "json"]))
     assert found.keys() >= {"type", *BACKUP}
     assert (found["id"], found["state"], found["error"]["reason"]) == (JOB.id, "cancelled", "UNAVAILABLE")
 
 
 def test_a_change_names_the_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(policies, "Policies", StubClient(pause=POLICY))
+    monkeypatch.setattr(blocking, "Policies", StubClient(pause=POLICY))
     found = yaml.safe_load(
-        capture_output(["policies", "update", "nightly", "--pause", "--coordinator=a:1", "-o", "yaml"])
+        capture_output(["policies", "update", "nightly", "--pause", "--coordinator=localhost:1", "-o", "yaml"])
     )
     assert found.keys() >= {"type", "target", *PLAN}
-    assert found["target"] == {"context": None, "addresses": "a:1"}
+    assert found["target"] == {"context": None, "addresses": "localhost:1"}
 
 
 def test_a_long_command_prints_messages_and_progress_first(monkeypatch: pytest.MonkeyPatch) -> None:
     progress = JobProgress(job=JOB)
     progress.job.events.append(JobEvent(at_ms=1, step="snapshot", text="x"))
     progress.snapshot.pages_total = 2
-    monkeypatch.setattr(backup, "Backups", StubClient(watch=iter([progress])))
-    monkeypatch.setattr(backup, "Snapshots", StubClient(get=SnapshotDetails(summary=make_snapshot_summary(0))))
+    monkeypatch.setattr(blocking, "Backups", StubClient(watch=iter([progress])))
+    monkeypatch.setattr(blocking, "Snapshots", StubClient(get=SnapshotDetails(summary=make_snapshot_summary(0))))
     lines = [json.loads(line) for line in capture_output(["jobs", "show", "--watch", "x", "-o", "json"]).splitlines()]
     assert [line["type"] for line in lines] == ["message", "message", "progress", "result"]
     assert lines[1].keys() == {"type", "text", "job_id", "event"}
@@ -80,11 +80,11 @@ def test_backup_prints_ten_lines_at_most(monkeypatch: pytest.MonkeyPatch) -> Non
     progress = JobProgress(job=JOB)
     progress.job.events.extend([JobEvent(at_ms=1, step="propose", text="x")] * 20)
     progress.job.backup.reread_reason, progress.snapshot.pages_total = "a wrong stamp", 2
-    monkeypatch.setattr(backup, "Backups", StubClient(create=[progress]))
-    monkeypatch.setattr(backup, "Snapshots", StubClient(get=SnapshotDetails(summary=make_snapshot_summary(0))))
+    monkeypatch.setattr(blocking, "Backups", StubClient(create=[progress]))
+    monkeypatch.setattr(blocking, "Snapshots", StubClient(get=SnapshotDetails(summary=make_snapshot_summary(0))))
     brief, wide = io.StringIO(), io.StringIO()
     for stream, options in ((brief, []), (wide, ["-o", "wide"])):
-        arguments = ["backup", "--coordinator=a:1", *options]
+        arguments = ["backup", "--coordinator=localhost:1", *options]
         main.cli.main(arguments, prog_name="quiesce", obj=Output(out=stream, err=stream), standalone_mode=False)
     # A terminal has one more line, for the bar.
     assert len(brief.getvalue().splitlines()) <= 9

@@ -10,13 +10,12 @@ from typing import Any
 
 import pytest
 
+from quiesce.client import blocking
 from quiesce.errors import Unavailable
 from quiesce.v1.job_pb2 import JOB_STATE_FAILED, Job
 from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ServingState
 from quiesce.v1.retention_pb2 import RetentionDecision
-from quiesce_tools.cli import main
-from quiesce_tools.cli.commands.backups import backup, drills, policies, snapshots
-from quiesce_tools.cli.commands.cluster import nodes
+from quiesce_tools.cli import clients, main
 from quiesce_tools.cli.console.display import format_table
 from quiesce_tools.cli.output import Column, Output
 from tests.support.tools.output import (
@@ -47,15 +46,15 @@ DECISION = RetentionDecision(snapshot_id="20261218T183051Z-3fa9c1", at_ms=NOW_MS
 
 # Command, module, class that it uses, answers, and a text that must be complete except on a narrow terminal.
 COMMANDS = [
-    (["snapshots"], snapshots, "Snapshots", {"list": [make_snapshot_summary(0), make_snapshot_summary(1)]},
+    (["snapshots"], blocking, "Snapshots", {"list": [make_snapshot_summary(0), make_snapshot_summary(1)]},
         "world, customers, orders"),
-    (["snapshots"], snapshots, "Snapshots", {"list": [make_snapshot_summary(0), make_snapshot_summary(1,
+    (["snapshots"], blocking, "Snapshots", {"list": [make_snapshot_summary(0), make_snapshot_summary(1,
         "b")]}, "bbbbbbbb"),
-    (["snapshots", "prune", "--dry-run", "--policy=x"], snapshots, "Retention", {"plan": [DECISION]}, LONG_ERROR),
-    (["jobs"], backup, "Backups", {"list": [JOB]}, LONG_ERROR),
-    (["drills"], drills, "Drills", {"list": [DRILL]}, LONG_ERROR),
-    (["policies"], policies, "Policies", {"list": [POLICY]}, "+05:30"),
-    (["nodes"], nodes, "Client", {"admin": ADMIN}, "catching up"),
+    (["snapshots", "prune", "--dry-run", "--policy=x"], blocking, "Retention", {"plan": [DECISION]}, LONG_ERROR),
+    (["jobs"], blocking, "Backups", {"list": [JOB]}, LONG_ERROR),
+    (["drills"], blocking, "Drills", {"list": [DRILL]}, LONG_ERROR),
+    (["policies"], blocking, "Policies", {"list": [POLICY]}, "+05:30"),
+    (["nodes"], clients, "Client", {"admin": ADMIN}, "catching up"),
 ]  # fmt: skip
 EVERY_COMMAND = pytest.mark.parametrize(("arguments", "module", "client", "answers", "text"), COMMANDS)
 
@@ -69,7 +68,7 @@ def failed_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
         started_ms=1,
         error={"message": LONG_ERROR},
     )
-    monkeypatch.setattr(backup, "Recoveries", StubClient(list=[recovery]))
+    monkeypatch.setattr(blocking, "Recoveries", StubClient(list=[recovery]))
 
 
 def capture_output_lines(arguments: Sequence[str], out: io.StringIO) -> list[str]:
