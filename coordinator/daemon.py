@@ -57,7 +57,6 @@ from coordinator.upkeep.repository_monitor import RepositoryMonitor
 from coordinator.upkeep.results import WorkKind
 from coordinator.upkeep.scheduler import Scheduler
 from coordinator.upkeep.supervisor import ArchiverSettings, ArchiveSupervisor
-from quiesce.client import AsyncClient
 from quiesce.text import clock_ms
 from quiesce.v1 import (
     health_pb2_grpc,
@@ -72,7 +71,7 @@ from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_KIND_RECOVERY, Job
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
 from quiesce_core.daemon.process import notify_systemd, report_ready_to_systemd, schedule_forced_exit
-from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.server import RpcServer
 
 log = structlog.get_logger()
@@ -118,7 +117,7 @@ async def serve(config: CoordinatorConfig) -> None:
     webhook = Webhook(config.webhook, coordinator=config.own_name, clock=read_clocks) if config.webhook else None
     try:
         while not stop.is_set():
-            async with AsyncClient(config.cluster, name="coordinator", **get_daemon_credentials()) as client:
+            async with DaemonClient(config.cluster, name="coordinator") as client:
                 await RunningCoordinator(config, client, heartbeats).run(stop, webhook)
         if webhook is not None:
             await webhook.report_stop()
@@ -129,7 +128,7 @@ async def serve(config: CoordinatorConfig) -> None:
 class RunningCoordinator:
     """The parts of a coordinator for one life of the cluster. They are built layer by layer, from the bottom."""
 
-    def __init__(self, config: CoordinatorConfig, client: AsyncClient, heartbeats: Heartbeats) -> None:
+    def __init__(self, config: CoordinatorConfig, client: DaemonClient, heartbeats: Heartbeats) -> None:
         self._config = config
         self._client = client
         self._stall_s = config.timeouts.stall_ms / 1000
@@ -278,7 +277,7 @@ class RunningCoordinator:
 
     async def _write_audit_log(self) -> None:
         if self._server.authorizer is not None:
-            await self._server.authorizer.audit.run(self._client.audit.append)
+            await self._server.authorizer.audit.run(self._client.admin.append_audit_entries)
 
     async def _hand_over_work(self) -> None:
         """Leave the jobs to the next coordinator, and release the leadership."""

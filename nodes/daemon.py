@@ -58,7 +58,6 @@ from nodes.store.engine import FULL_WORKSPACE_BYTES
 from nodes.store.store import StoreFileSystem
 from nodes.worker.runner import CheckpointWorkers
 from quiesce.addresses import format_members, to_client_address, to_internal_address
-from quiesce.client import AsyncClient
 from quiesce.errors import NodeRemoved, PeersUnreachable, QuiesceError, build_disk_error
 from quiesce.limits import CHANGE_LOG_BYTES
 from quiesce.text import clock_ms
@@ -74,7 +73,7 @@ from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
 from quiesce_core.daemon.process import HeapTrimmer, notify_systemd, report_ready_to_systemd, schedule_forced_exit
-from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import Pool
@@ -508,8 +507,8 @@ class RunningNode:
         if self._server.authorizer is None:
             await asyncio.Event().wait()
             return
-        async with AsyncClient(self._list_client_addresses(), **get_daemon_credentials()) as client:
-            await self._server.authorizer.audit.run(client.audit.append)
+        async with DaemonClient(self._list_client_addresses()) as client:
+            await self._server.authorizer.audit.run(client.admin.append_audit_entries)
 
     async def _become_voter(self) -> None:
         if self._config.promote:

@@ -22,7 +22,6 @@ from nodes.membership.members import build_member_message
 from nodes.serving.calls import start_rejecting_server
 from quiesce import __version__
 from quiesce.addresses import format_members, parse_node_address, to_client_address
-from quiesce.client import AsyncClient
 from quiesce.errors import (
     AwaitingRestore,
     DamagedObject,
@@ -38,7 +37,7 @@ from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce_core.base.paths import parse_repository_address, resolve_shared_repository
 from quiesce_core.server.access import Authorizer
 from quiesce_core.server.calls import Context
-from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.manifest import LATEST
 
@@ -95,7 +94,7 @@ async def _check_no_member_runs(config: NodeConfig) -> None:
     addresses = [to_client_address(address) for node_id, address in config.members.items() if node_id != config.node_id]
     if not addresses:
         return
-    async with AsyncClient(addresses, **get_daemon_credentials()) as client:
+    async with DaemonClient(addresses) as client:
         requests = (client.admin.status(address, timeout_s=_STATUS_TIMEOUT_S) for address in addresses)
         statuses = await asyncio.gather(*requests, return_exceptions=True)
     for status in statuses:

@@ -1,4 +1,4 @@
-"""Generates quiesce/v1 from proto/. With --check, only checks whether the files are up to date."""
+"""Generates quiesce/v1 and the table of methods from proto/. With --check, only checks whether the files are up to date."""
 
 import filecmp
 import subprocess
@@ -10,6 +10,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
 ROOT = Path(__file__).resolve().parent.parent
 PROTOS = sorted((ROOT / "proto" / "quiesce" / "v1").glob("*.proto"))
+METHODS = "quiesce/rpc/methods_pb2.py"
 
 
 def format_methods(descriptors: FileDescriptorSet) -> str:
@@ -50,7 +51,8 @@ def generate(destination: Path) -> None:
     )  # fmt: skip
     descriptors = FileDescriptorSet.FromString(descriptors_path.read_bytes())
     descriptors_path.unlink()
-    (destination / "quiesce" / "v1" / "services_pb2_methods.py").write_text(format_methods(descriptors))
+    (destination / METHODS).parent.mkdir(exist_ok=True)
+    (destination / METHODS).write_text(format_methods(descriptors))
     (destination / "quiesce" / "v1" / "__init__.py").write_text(
         '"""Messages and services of the package quiesce.v1, generated from proto/."""\n'
     )
@@ -62,11 +64,10 @@ def main() -> int:
         return 0
     with tempfile.TemporaryDirectory() as directory:
         generate(Path(directory))
-        fresh = Path(directory) / "quiesce" / "v1"
-        names = sorted(path.name for path in fresh.iterdir())
-        _, different, missing = filecmp.cmpfiles(fresh, ROOT / "quiesce" / "v1", names, shallow=False)
+        names = sorted(str(path.relative_to(directory)) for path in Path(directory).glob("quiesce/*/*"))
+        _, different, missing = filecmp.cmpfiles(directory, ROOT, names, shallow=False)
     if different or missing:
-        print(f"quiesce/v1 is stale: {', '.join(different + missing)}; run `make generate`", file=sys.stderr)
+        print(f"Generated files are stale: {', '.join(different + missing)}; run `make generate`", file=sys.stderr)
         return 1
     return 0
 

@@ -26,8 +26,6 @@ from coordinator.upkeep.queue import UpkeepContext, WorkPostponed, WorkQueue
 from coordinator.upkeep.repository_monitor import RepositoryMonitor
 from coordinator.upkeep.results import WorkKind
 from quiesce.addresses import to_client_address
-from quiesce.client import AsyncClient
-from quiesce.client.admin import AsyncAdmin
 from quiesce.errors import DamagedObject, InvalidRequest, LastSnapshot, QuiesceError, UnknownPolicy, UnknownSnapshot
 from quiesce.limits import RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
@@ -49,7 +47,7 @@ from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.server.access import CALLER, require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
-from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from quiesce_core.server.daemon_client import DaemonAdmin, DaemonClient
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.lineage import generate_cluster_id
 from quiesce_core.snapshot.manifest import LATEST, PolicyDocument, decode_manifest, encode_manifest
@@ -355,10 +353,10 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
 
 
 @contextlib.asynccontextmanager
-async def _connect_to_new_nodes(request: snapshot_pb2.RestoreSnapshotRequest) -> AsyncIterator[AsyncAdmin]:
+async def _connect_to_new_nodes(request: snapshot_pb2.RestoreSnapshotRequest) -> AsyncIterator[DaemonAdmin]:
     # A separate client, because the new nodes are not members of the coordinator's cluster.
     addresses = [to_client_address(member.address) for member in request.members]
-    async with AsyncClient(addresses, **get_daemon_credentials()) as client:
+    async with DaemonClient(addresses) as client:
         yield client.admin
 
 

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 
-from quiesce.client.admin import AsyncAdmin
 from quiesce.errors import InvalidRequest, NotAwaitingRestore, QuiesceError, StagingSharesAuthority, Unavailable
 from quiesce.v1.node_pb2 import (
     SERVING_STATE_AWAITING_RESTORE,
@@ -18,6 +17,7 @@ from quiesce.v1.node_pb2 import (
     RestoreProgress,
 )
 from quiesce.v1.snapshot_pb2 import RestoreSnapshotRequest
+from quiesce_core.server.daemon_client import DaemonAdmin
 from quiesce_core.snapshot.manifest import Manifest
 
 STATUS_TIMEOUT_S = 5.0
@@ -42,7 +42,7 @@ def check_members(members: Sequence[Member]) -> None:
             raise InvalidRequest(detail=f"each member needs a different {field_name}, not {values}")
 
 
-async def check_awaiting_restore(nodes: AsyncAdmin, members: Sequence[Member]) -> list[NodeStatus]:
+async def check_awaiting_restore(nodes: DaemonAdmin, members: Sequence[Member]) -> list[NodeStatus]:
     """Check that every member waits for a restore, before any of them is changed. Return their statuses.
 
     Raises:
@@ -93,7 +93,7 @@ def build_node_exclusions(request: RestoreSnapshotRequest, plan: RestorePlan) ->
 
 
 async def restore_cluster(
-    nodes: AsyncAdmin, request: RestoreNodeRequest, *, idle_s: float
+    nodes: DaemonAdmin, request: RestoreNodeRequest, *, idle_s: float
 ) -> AsyncIterator[RestoreProgress]:
     """Load the snapshot into all members, and yield the progress of each. The last item of each member is `done`.
 
@@ -133,7 +133,7 @@ async def restore_cluster(
 
 
 async def _restore_node(
-    nodes: AsyncAdmin, member: Member, request: RestoreNodeRequest, idle_s: float
+    nodes: DaemonAdmin, member: Member, request: RestoreNodeRequest, idle_s: float
 ) -> AsyncGenerator[RestoreProgress, None]:
     """Load the snapshot into one member, and yield its progress. The last item is `done`."""
     progress = RestoreProgress()
@@ -156,7 +156,7 @@ async def _restore_node(
         raise QuiesceError(detail=f"node {member.node_id} ended before the restore was complete")
 
 
-async def _fetch_restored_status(nodes: AsyncAdmin, member: Member, cluster_id: str) -> NodeStatus | None:
+async def _fetch_restored_status(nodes: DaemonAdmin, member: Member, cluster_id: str) -> NodeStatus | None:
     """Return the status of a node that runs in the new cluster. Return None if it does not, or does not answer.
 
     Only this restore has the cluster's random id, and a node stores the id after all data.

@@ -23,7 +23,6 @@ import structlog
 from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.repositories.stalls import StallDetector, TrackedStore
 from coordinator.repositories.threads import BackgroundThreads, run_detached
-from quiesce.client import AsyncClient
 from quiesce.errors import (
     DamagedObject,
     InvalidRequest,
@@ -67,6 +66,7 @@ from quiesce_core.repository.upkeep.summary import (
     summarise_snapshots,
 )
 from quiesce_core.server.daemon_certificate import get_process_certificate
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot import Manifest, decode_manifest
 from quiesce_core.snapshot.containers import MalformedObject
 from quiesce_core.snapshot.lineage import Lineage
@@ -133,7 +133,7 @@ class Repositories:
 
     def __init__(
         self,
-        client: AsyncClient,
+        client: DaemonClient,
         configured: Mapping[str, str],
         profiled_addresses: Mapping[str, str] | None = None,
         stall_s: float = 120.0,

@@ -18,7 +18,6 @@ from coordinator.repositories.access import RepositoryHandle
 from coordinator.state.change_log import fetch_change_log, has_diverged
 from coordinator.state.documents import DocumentStore, define_json_class, retry_on_conflict
 from coordinator.state.jobs import JobStore
-from quiesce.client import AsyncClient
 from quiesce.errors import (
     ArchiveDiverged,
     DamagedObject,
@@ -30,6 +29,7 @@ from quiesce.errors import (
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.lineage import (
     Lineage,
@@ -148,7 +148,7 @@ class LineageChecker:
     The methods raise the errors of the cluster and of the repository.
     """
 
-    def __init__(self, client: AsyncClient, jobs: JobStore) -> None:
+    def __init__(self, client: DaemonClient, jobs: JobStore) -> None:
         self._client = client
         self._jobs = jobs
         self._store = DocumentStore(client, _DECISIONS)

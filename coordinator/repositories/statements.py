@@ -16,7 +16,6 @@ from typing import Any, TypeVar
 from coordinator.repositories.access import Lane, RepositoryHandle
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.state.change_log import fetch_change_log
-from quiesce.client import AsyncClient
 from quiesce.errors import (
     ArchiveBehind,
     ArchiveDiverged,
@@ -41,6 +40,7 @@ from quiesce_core.recovery.undo_selection import resolve_undo
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.snapshots.targets import resolve_target
 from quiesce_core.server.access import CALLER
+from quiesce_core.server.daemon_client import DaemonClient
 
 Result = TypeVar("Result")
 _POLL_S = 0.25
@@ -54,7 +54,7 @@ _HISTORY_S = SNAPSHOT_READ_S - ARCHIVE_WAIT_S - 5
 class StatementSearch:
     """Finds statements and times in the archive of the running cluster. Searches raise ChangeLogOff and NoArchive."""
 
-    def __init__(self, client: AsyncClient, lineage_checker: LineageChecker) -> None:
+    def __init__(self, client: DaemonClient, lineage_checker: LineageChecker) -> None:
         self._client = client
         self._lineage_checker = lineage_checker
 

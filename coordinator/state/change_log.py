@@ -11,16 +11,16 @@ import hashlib
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from quiesce.client import AsyncClient
 from quiesce.errors import DamagedObject, NoLeader, QuiesceError, WrongCluster
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1.change_pb2 import ChangeLogStatus
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd, select_changes
 from quiesce_core.repository.archive.archive_format import ArchiveSpan
 from quiesce_core.repository.archive.outline import join_spans
+from quiesce_core.server.daemon_client import DaemonClient
 
 
-async def fetch_change_log(client: AsyncClient) -> ChangeLogStatus:
+async def fetch_change_log(client: DaemonClient) -> ChangeLogStatus:
     """Return the state of the change log after all writes that were confirmed so far."""
     # This read is linearizable. After it, at least one node has applied all confirmed writes.
     await client.list_databases()
@@ -31,7 +31,7 @@ async def fetch_change_log(client: AsyncClient) -> ChangeLogStatus:
     return max(statuses, key=lambda status: status.applied_index).change_log
 
 
-async def fetch_log_end(client: AsyncClient, cluster_id: str) -> ChangePosition:
+async def fetch_log_end(client: DaemonClient, cluster_id: str) -> ChangePosition:
     """Return a position that is after every write that was confirmed before. Raises WrongCluster or ChangeLogOff."""
     async with contextlib.aclosing(client.admin.watch_all(None)) as responses:
         token = WatchToken.from_message((await anext(responses)).token)
@@ -41,7 +41,7 @@ async def fetch_log_end(client: AsyncClient, cluster_id: str) -> ChangePosition:
 
 
 async def has_diverged(
-    client: AsyncClient,
+    client: DaemonClient,
     cluster_id: str,
     change_log: ChangeLogStatus,
     archive: Archive,

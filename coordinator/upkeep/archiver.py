@@ -20,7 +20,6 @@ from typing import NoReturn, TypeVar
 
 from coordinator.state.change_log import fetch_log_end, has_diverged
 from coordinator.upkeep.archive_state import ArchiveProgress, ArchiverReport, ArchiverTask
-from quiesce.client import AsyncClient
 from quiesce.errors import ArchiveDiverged, ArchiverFailed, NoLeader, QuiesceError, RepositoryStalled
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms
@@ -33,6 +32,7 @@ from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive.archive_format import FILE_BYTES, IDLE_FILE_INTERVAL_S, ChangeFileHeader, get_group
 from quiesce_core.repository.archive.outline import summarize_full_groups
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from quiesce_core.server.daemon_client import DaemonClient
 
 Result = TypeVar("Result")
 REPORT_INTERVAL_S = 5.0
@@ -74,7 +74,7 @@ class _Batch:
 class Archiver:
     """Archives the changes of one cluster in one repository. `report` must not block for long."""
 
-    def __init__(self, task: ArchiverTask, client: AsyncClient, report: Callable[[ArchiverReport], None]) -> None:
+    def __init__(self, task: ArchiverTask, client: DaemonClient, report: Callable[[ArchiverReport], None]) -> None:
         self._task = task
         self._client = client
         self._report = report
@@ -281,6 +281,5 @@ def _describe_failure(error: Exception) -> str:
 
 async def run_archiver(task: ArchiverTask, parent: Parent[ArchiverReport]) -> None:
     """The function of the child. It returns if its node has stopped, which is no fault."""
-    credentials = get_daemon_credentials()
-    async with AsyncClient(task.cluster, name="archiver", timeout_s=_CALL_TIMEOUT_S, **credentials) as client:
+    async with DaemonClient(task.cluster, name="archiver", timeout_s=_CALL_TIMEOUT_S) as client:
         await Archiver(task, client, parent.report).run()

@@ -24,9 +24,9 @@ from coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from coordinator.repositories.lineage import LineageChecker, LineageDecisions
 from coordinator.state.documents import DocumentStore
 from coordinator.upkeep.results import UPKEEP_RESULTS, UpkeepResults, WorkKey, WorkKind, WorkResult
-from quiesce.client import AsyncClient
 from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS
+from quiesce_core.server.daemon_client import DaemonClient
 
 log = structlog.get_logger("upkeep")
 
@@ -38,7 +38,7 @@ _RETRY_S = 2.0
 class UpkeepContext(NamedTuple):
     """What all upkeep works with. `clock` returns Unix milliseconds."""
 
-    client: AsyncClient
+    client: DaemonClient
     policies: PolicyStore
     repositories: Repositories
     lineage_checker: LineageChecker

@@ -17,7 +17,6 @@ from nodes.levels import check_level_supported
 from nodes.raft import initialise_log
 from nodes.state import ReplicatedState, membership
 from quiesce.addresses import format_members, parse_node_address, to_client_address
-from quiesce.client import AsyncClient
 from quiesce.client.connections import ConnectionPool
 from quiesce.errors import (
     InvalidConfiguration,
@@ -30,6 +29,7 @@ from quiesce.errors import (
 from quiesce.v1 import node_pb2
 from quiesce.v1 import services_pb2_methods as rpc
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
 
 _REQUEST_TIMEOUT_S = 2.0
@@ -179,7 +179,7 @@ async def _fetch_member_lists(
 async def become_voter(node_id: int, state: ReplicatedState, addresses: Iterable[str]) -> None:
     """Ask the leader for a vote until this node has one."""
     warned_at = time.monotonic()
-    async with AsyncClient(list(addresses), **get_daemon_credentials()) as client:
+    async with DaemonClient(list(addresses)) as client:
         while not is_voter(node_id, state):
             try:
                 await client.admin.promote_node(node_id)

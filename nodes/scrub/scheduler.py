@@ -19,13 +19,12 @@ from nodes.state import ReplicatedState
 from nodes.state.divergence import list_diverged_members
 from nodes.state.membership import list_voter_ids
 from nodes.worker.process import WorkerOrder, WorkerProgram, run_worker
-from quiesce.client import AsyncClient
 from quiesce.errors import QuiesceError, build_disk_error
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.node_pb2 import ScrubStatus
 from quiesce.v1.verify_pb2 import RecordVerificationRequest
 from quiesce_core.base.durable_files import remove_tree, write_durably
-from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot import MalformedObject
 from quiesce_core.snapshot.containers import seal_json, unseal_json_as
 
@@ -214,7 +213,7 @@ class Scrubber:
             if self._progress.damage and self._can_leave_service():
                 request = RecordVerificationRequest(diverged_nodes=[self._identity.node_id], only_first=True)
                 try:
-                    async with AsyncClient(self._list_addresses(), **get_daemon_credentials()) as client:
+                    async with DaemonClient(self._list_addresses()) as client:
                         await client.admin.record_verification(request)
                 except QuiesceError as error:
                     _log.warning("this damaged node still serves", error=error.message())

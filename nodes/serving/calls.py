@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 
 from nodes.serving.gate import GateState, ServingGate
 from nodes.state.commands import encode_rejecting_unknown_fields
+from quiesce.client.connections import CLUSTER_ID_KEY
 from quiesce.errors import (
     DamagedStore,
     DiskFailed,
@@ -28,7 +29,6 @@ from quiesce_core.server.calls import Context
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Slot
 
-CLUSTER_ID_KEY = "quiesce-cluster-id"
 NODE, RECORDS = "quiesce.v1.Node", "quiesce.v1.Records"
 # Their health says whether the node serves clients.
 CLIENT_SERVICES = (RECORDS, "quiesce.v1.Databases")

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import builtins
-import contextlib
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from google.protobuf.field_mask_pb2 import FieldMask
@@ -15,48 +14,33 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from quiesce.addresses import to_client_address
 from quiesce.audit import check_chain, check_copies
 from quiesce.client.calls import CallDispatcher, fetch_pages
-from quiesce.client.watch import build_watch_request, stream_changes
 from quiesce.errors import AuditLogChanged, NotLeader, QuiesceError, UnknownNode
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import arguments
-from quiesce.records.changes import WatchToken
 from quiesce.rpc.credentials import require_tls
 from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
 from quiesce.v1 import node_pb2
 from quiesce.v1 import services_pb2_methods as rpc
 from quiesce.v1.access_pb2 import Role, Token, User
 from quiesce.v1.audit_pb2 import (
-    AppendAuditEntriesRequest,
     AuditChain,
     AuditChainState,
     AuditEntry,
 )
-from quiesce.v1.change_pb2 import ChangeLogStatus, WatchResponse
-from quiesce.v1.database_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest
-from quiesce.v1.latency_pb2 import GetClientLatencyResponse
 from quiesce.v1.node_pb2 import (
-    CheckpointPosition,
     ClusterLevel,
     Member,
     MemberList,
     NodeStatus,
     ReplicaLease,
-    RestoreNodeRequest,
-    RestoreProgress,
-    SnapshotProgress,
-    TakeSnapshotRequest,
 )
-from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress, RecordVerificationRequest
 
 if TYPE_CHECKING:
     pass
 
-# A worker reports its progress about once a second. A worker that is silent for longer than this counts as dead.
-STREAM_IDLE_S = 60.0
-
 
 class AsyncAdmin:
-    """Calls for operators and the coordinator. Use it as `AsyncClient.admin`."""
+    """Calls for operators. Use it as `AsyncClient.admin`."""
 
     def __init__(self, calls: CallDispatcher) -> None:
         self._calls = calls
@@ -176,123 +160,9 @@ class AsyncAdmin:
         """Release a lease. This is no error if the lease has ended."""
         await self._calls.call_leader(rpc.Node.ReleaseLease(epoch=epoch))
 
-    async def checkpoint(self, epoch: int, *, verify: bool = False) -> CheckpointPosition:
-        """Choose a log position. The node with the lease creates a checkpoint of its store at exactly this position.
-
-        Args:
-            epoch: the epoch of the lease.
-            verify: the other voters keep a checkpoint as well, so that `compute_content_id` can compare them.
-
-        Raises:
-            LeaseLost: the lease of this epoch has ended.
-            OutcomeUnknown: the answer was lost, so the log position is unknown.
-        """
-        return await self._calls.call_leader(rpc.Node.Checkpoint(epoch=epoch, verify=verify))
-
-    async def check_repository(
-        self,
-        node_id: int,
-        repository: str,
-        *,
-        protection: node_pb2.RepositoryProtection | None = None,
-        timeout_s: float = 5.0,
-    ) -> None:
-        """Check that a node can write to a repository, and finds this protection there.
-
-        Raises:
-            NodeCannotWrite: it cannot. The error says why.
-        """
-        await self._call_node(
-            node_id, rpc.Node.CheckRepository(repository=repository, protection=protection), timeout_s
-        )
-
-    def take_snapshot(
-        self, node_id: int, request: TakeSnapshotRequest, *, idle_s: float = STREAM_IDLE_S
-    ) -> AsyncIterator[SnapshotProgress]:
-        """Make the node that has the lease write the objects of a snapshot. Closing the iterator stops its worker.
-
-        Args:
-            node_id: the node.
-            request: what to write, and the target repository.
-            idle_s: the maximum number of seconds between two answers.
-        """
-        return self._stream_from_node(node_id, rpc.Node.TakeSnapshot.with_request(request), idle_s)
-
-    def compute_content_id(
-        self, node_id: int, request: ComputeContentIdRequest, *, idle_s: float = STREAM_IDLE_S
-    ) -> AsyncIterator[ContentIdProgress]:
-        """Make a node compute the digest of its state at a log position, for the verification of replicas.
-
-        `checkpoint` must have been called with `verify`. Closing the iterator stops the node's worker.
-
-        Args:
-            node_id: the node.
-            request: the epoch of the checkpoint, and whether its digests suffice.
-            idle_s: the maximum number of seconds between two answers.
-        """
-        return self._stream_from_node(node_id, rpc.Node.ComputeContentId.with_request(request), idle_s)
-
-    async def record_verification(self, request: RecordVerificationRequest) -> None:
-        """Record which replicas differ from the majority. They stop serving reads.
-
-        Raises:
-            ClusterDegraded: no voter would be left to serve reads.
-        """
-        await self._calls.call_leader(rpc.Node.RecordVerification.with_request(request))
-
-    async def set_change_log(self, *, enabled: bool) -> ChangeLogStatus:
-        """For coordinators: turn the change log on or off. Turning it off deletes it. The call is idempotent."""
-        return await self._calls.call_leader(rpc.Changes.SetChangeLog(enabled=enabled))
-
-    async def report_archived(self, archived: WatchToken) -> ChangeLogStatus:
-        """For coordinators: report up to which position all archives have the changes.
-
-        Raises:
-            ChangeLogOff: the change log is off.
-        """
-        return await self._calls.call_leader(rpc.Changes.ReportArchived(archived=archived.to_message()))
-
-    def watch_all(
-        self, after: WatchToken | None = None, *, with_secrets: bool = False
-    ) -> AsyncGenerator[WatchResponse, None]:
-        """For coordinators: yield the changes of all databases, also hidden ones, and progress about each second.
-
-        Answers have whole changes and no fragments. Unlike `AsyncClient.watch`, the stream ends if its node fails.
-        Changes of users lack the hashes of passwords and tokens. Only the archiver needs them, and sets `with_secrets`.
-        """
-        request = build_watch_request("", after)
-        request.with_secrets = with_secrets
-        return stream_changes(self._calls, request)
-
-    async def set_key_owners(self, request: SetKeyOwnersRequest) -> None:
-        """Set the owners of DICTIONARY keys in a database that is being recovered. Only daemons may do this."""
-        await self._calls.call_leader(rpc.Databases.SetKeyOwners.with_request(request))
-
-    async def publish_recovered(self, request: PublishRecoveredRequest) -> None:
-        """Check a recovered database, and give it its name. Only daemons may do this.
-
-        Raises:
-            DatabaseExists, RecoveredDatabaseDiffers, ...: the database is still hidden.
-            OutcomeUnknown: the answer was lost. The database may be published some seconds later.
-        """
-        await self._calls.call_leader(rpc.Databases.PublishRecovered.with_request(request))
-
-    async def delete_checkpoint(self, node_id: int, epoch: int) -> None:
-        """Remove a checkpoint from a node."""
-        await self._call_node(node_id, rpc.Node.DeleteCheckpoint(epoch=epoch))
-
     async def release_space(self, node_id: int) -> node_pb2.ReleaseSpaceResponse:
         """End the views and remove the checkpoints that hold disk space on a node. Return their numbers."""
         return await self._call_node(node_id, rpc.Node.ReleaseSpace())
-
-    async def get_client_latency(
-        self, node_id: int, *, since: int = 0, timeout_s: float = 2.0
-    ) -> GetClientLatencyResponse:
-        """Return the latencies of client calls on a node in the last ten seconds.
-
-        `since` is `second` of an earlier answer. Only the seconds after it are included.
-        """
-        return await self._call_node(node_id, rpc.Node.GetClientLatency(since=since), timeout_s)
 
     async def transfer_leadership(self, to_node_id: int = 0) -> int:
         """Make another node the leader, and return its id. With 0 it is the most up-to-date follower."""
@@ -302,24 +172,9 @@ class AsyncAdmin:
             call.idempotency = Idempotency.IDEMPOTENT
         return (await self._calls.call_leader(call)).leader_id
 
-    def restore_node(
-        self, address: str, request: RestoreNodeRequest, *, idle_s: float = STREAM_IDLE_S
-    ) -> AsyncIterator[RestoreProgress]:
-        """Restore a snapshot into a node that was started for a restore. The node then joins the new cluster."""
-        call = rpc.Node.Restore.with_request(request)
-        return self._calls.connections.stream(to_client_address(address), call, idle_s)
-
     async def _call_node(self, node_id: int, call: RpcCall[ResponseT], timeout_s: float | None = None) -> ResponseT:
         address = await self._resolve_node_address(node_id)
         return await self._calls.connections.call(address, call, timeout_s or self._calls.timeout_s)
-
-    async def _stream_from_node(
-        self, node_id: int, call: RpcCall[ResponseT], idle_s: float
-    ) -> AsyncIterator[ResponseT]:
-        address = await self._resolve_node_address(node_id)
-        async with contextlib.aclosing(self._calls.connections.stream(address, call, idle_s)) as responses:
-            async for response in responses:
-                yield response
 
     async def _resolve_node_address(self, node_id: int) -> str:
         members = self._calls.router.members
@@ -497,10 +352,6 @@ class AsyncAuditLog:
             raise failure
         check_copies(copies)
         return max(copies.values(), key=len), unreachable_ids
-
-    async def append(self, request: AppendAuditEntriesRequest) -> None:
-        """Add entries. Only daemons may do this."""
-        await self._calls.call_leader(rpc.Audit.Append.with_request(request))
 
     async def _read_verified_entries(self, address: str) -> list[AuditEntry]:
         """Return the entries of one node, after a check of their chains."""

@@ -246,22 +246,9 @@ class Admin(Blocking[AsyncAdmin]):
     acquire_lease = make_blocking_method(AsyncAdmin.acquire_lease)
     renew_lease = make_blocking_method(AsyncAdmin.renew_lease)
     release_lease = make_blocking_method(AsyncAdmin.release_lease)
-    checkpoint = make_blocking_method(AsyncAdmin.checkpoint)
-    take_snapshot = make_blocking_iterator(AsyncAdmin.take_snapshot)
-    compute_content_id = make_blocking_iterator(AsyncAdmin.compute_content_id)
-    record_verification = make_blocking_method(AsyncAdmin.record_verification)
-    set_change_log = make_blocking_method(AsyncAdmin.set_change_log)
-    report_archived = make_blocking_method(AsyncAdmin.report_archived)
-    watch_all = make_blocking_iterator(AsyncAdmin.watch_all)
-    set_key_owners = make_blocking_method(AsyncAdmin.set_key_owners)
-    publish_recovered = make_blocking_method(AsyncAdmin.publish_recovered)
-    delete_checkpoint = make_blocking_method(AsyncAdmin.delete_checkpoint)
     release_space = make_blocking_method(AsyncAdmin.release_space)
-    get_client_latency = make_blocking_method(AsyncAdmin.get_client_latency)
     transfer_leadership = make_blocking_method(AsyncAdmin.transfer_leadership)
     hold_level = make_blocking_method(AsyncAdmin.hold_level)
-    restore_node = make_blocking_iterator(AsyncAdmin.restore_node)
-    check_repository = make_blocking_method(AsyncAdmin.check_repository)
 
 
 class Users(Blocking[AsyncUsers]):
@@ -283,7 +270,6 @@ class AuditLog(Blocking[AsyncAuditLog]):
 
     list_entries = make_blocking_method(AsyncAuditLog.list_entries)
     verify = make_blocking_method(AsyncAuditLog.verify)
-    append = make_blocking_method(AsyncAuditLog.append)
 
 
 class Client(BlockingClient[AsyncClient]):

@@ -162,17 +162,16 @@ class CallDispatcher:
 
     async def _choose_next_node(self, target: RoutingTarget, attempts: RetryState) -> str:
         """Return the next node to ask. If all nodes were asked already, pause first."""
-        is_first_read = target is RoutingTarget.SERVING and not attempts.tried
+        is_first_read = target is RoutingTarget.SERVING and not attempts.tried_in_round
         address = (
             self._choose_node_for_read_batch()
             if is_first_read
-            else self.router.choose_node(target, time.monotonic(), attempts.tried)
+            else self.router.choose_node(target, time.monotonic(), attempts.tried_in_round)
         )
         while address is None:
             await attempts.back_off()
-            attempts.tried.clear()
             address = self.router.choose_node(target, time.monotonic())
-        attempts.tried.add(address)
+        attempts.tried_in_round.add(address)
         attempts.address = address
         return address
 
@@ -285,12 +284,15 @@ class RetryState:
     operation: str
     idempotency: Idempotency
     started_s: float
+    # For all attempts together.
     timeout_s: float
+    # For the first attempt. `start_attempt` gives later ones more.
     attempt_timeout_s: float
     random: Random
     # The node that was asked last.
     address: str = ""
-    tried: set[str] = field(default_factory=set)
+    # A round asks each node once. `back_off` ends it.
+    tried_in_round: set[str] = field(default_factory=set)
     # The nodes that have answered that they wait for a restore.
     awaiting_restore: frozenset[str] = frozenset()
     timeout_count: int = 0
@@ -300,10 +302,10 @@ class RetryState:
     last_error: QuiesceError | None = None
     # The current attempt has less than its usual time, because the call ends.
     attempt_shortened: bool = False
-    # The nodes that were asked, in order.
+    # For error messages: the nodes that were asked in any round, in order.
     contacted: dict[str, None] = field(default_factory=dict)
-    # The seconds of the whole call, if these attempts are a part of it.
-    total_timeout_s: float = 0.0
+    # For error messages: the seconds of the whole call, if these attempts are a part of it.
+    reported_timeout_s: float = 0.0
 
     def derive_with_timeout(self, timeout_s: float) -> RetryState:
         """Return the attempts for a part of this call. Their errors name the time and the nodes of the whole call."""
@@ -316,7 +318,7 @@ class RetryState:
             self.random,
             last_error=self.last_error,
             contacted=self.contacted,
-            total_timeout_s=self.total_timeout_s or self.timeout_s,
+            reported_timeout_s=self.reported_timeout_s or self.timeout_s,
         )
 
     def check_remaining_s(self, now_s: float) -> float:
@@ -373,7 +375,7 @@ class RetryState:
         It names the time and the nodes of the whole call. It is NotApplied or OutcomeUnknown.
         """
         addresses = ", ".join(self.contacted) or "any node"
-        seconds = f"{round(waited_s or self.total_timeout_s or self.timeout_s, 1):g}"
+        seconds = f"{round(waited_s or self.reported_timeout_s or self.timeout_s, 1):g}"
         if self.maybe_applied and self.idempotency is not Idempotency.READ_ONLY:
             return OutcomeUnknown(
                 detail=f"no answer from {addresses} within {seconds} s: {describe_failure(self.last_error)}"
@@ -398,6 +400,7 @@ class RetryState:
             retry_after_s = float(self.last_error.fields["retry_ms"]) / 1000
             backoff_s = max(backoff_s, retry_after_s * self.random.uniform(1.0, 1.5))
         self.backoff_count += 1
+        self.tried_in_round.clear()
         # Half of the remaining time is kept for a last attempt.
         await asyncio.sleep(min(backoff_s, self.check_remaining_s(time.monotonic()) / 2))
 

@@ -1,4 +1,4 @@
-"""A method of the protocol, and a call of it, as values. `quiesce.v1.services_pb2_methods` has all methods."""
+"""A method of the protocol, and a call of it, as values. The generated `methods_pb2.py` has all methods."""
 
 from __future__ import annotations
 

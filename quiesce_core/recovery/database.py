@@ -12,7 +12,6 @@ import asyncio
 import secrets
 from collections.abc import Iterator, Sequence
 
-from quiesce.client import AsyncClient
 from quiesce.errors import (
     BatchTooLarge,
     DatabaseExists,
@@ -55,6 +54,7 @@ from quiesce_core.recovery.hidden import (
 )
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.schema.changes import check_database_name
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.pages import STORED_HEADER, KeyOwner, replace_versions
@@ -64,7 +64,7 @@ _NEW_VERSIONS = range(1 << 28, 1 << 29)
 
 
 async def recover_database(
-    client: AsyncClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
+    client: DaemonClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
 ) -> RecoveryReport:
     """Write a database of a recovery point into the cluster, or in a dry run only check that this is possible.
 
@@ -95,7 +95,7 @@ async def recover_database(
     return report
 
 
-async def _find_database(client: AsyncClient, name: str) -> Database | None:
+async def _find_database(client: DaemonClient, name: str) -> Database | None:
     try:
         return await client.database(name)
     except UnknownDatabase:
@@ -106,7 +106,7 @@ class _DatabaseCopy:
     """Copies one database from a recovery point into the cluster."""
 
     def __init__(
-        self, client: AsyncClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
+        self, client: DaemonClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
     ) -> None:
         self._client = client
         self._point = point

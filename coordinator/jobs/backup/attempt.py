@@ -40,12 +40,12 @@ from coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.state.jobs import JobStore
 from quiesce import errors
-from quiesce.client.admin import AsyncAdmin
 from quiesce.errors import ClusterDegraded, DeadlineExceeded, LeaseLost, QuiesceError
 from quiesce.text import clock_ms, format_duration
 from quiesce.v1.backup_pb2 import DRAIN_ALWAYS, PUBLICATION_DONE, PUBLICATION_IN_DOUBT, PUBLICATION_UNSPECIFIED
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import CheckpointPosition
+from quiesce_core.server.daemon_client import DaemonAdmin
 
 Result = TypeVar("Result")
 
@@ -85,7 +85,7 @@ _NOT_SETTLED = (
 class BackupContext:
     """What all backups of a coordinator use."""
 
-    nodes: AsyncAdmin
+    nodes: DaemonAdmin
     store: JobStore
     repositories: Repositories
     lineage_checker: LineageChecker

@@ -12,7 +12,6 @@ from statistics import median_low
 import structlog
 
 from coordinator.jobs.backup.replicas import ClusterSurvey, CurrentLease, ReplicaContentId, ReplicaStatus
-from quiesce.client.admin import AsyncAdmin
 from quiesce.errors import (
     ChecksumMismatch,
     DamagedStore,
@@ -36,6 +35,7 @@ from quiesce.v1.node_pb2 import (
 )
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_core.base.log_time import compute_lease_end_ms
+from quiesce_core.server.daemon_client import DaemonAdmin
 
 log = structlog.get_logger()
 
@@ -46,7 +46,7 @@ _FIRST_POLL_S = 0.005
 UNREACHABLE_GRACE_S = 3.0
 
 
-async def survey_cluster(nodes: AsyncAdmin) -> ClusterSurvey:
+async def survey_cluster(nodes: DaemonAdmin) -> ClusterSurvey:
     """Return the state of all voters, the leader and the lease.
 
     Raises:
@@ -62,7 +62,7 @@ async def survey_cluster(nodes: AsyncAdmin) -> ClusterSurvey:
     return ClusterSurvey(leader.cluster_id, leader.node_id, replicas, get_active_lease(leader))
 
 
-async def read_majority_clock_ms(nodes: AsyncAdmin) -> int:
+async def read_majority_clock_ms(nodes: DaemonAdmin) -> int:
     """Return the Unix milliseconds that the clocks of most nodes that answer have reached; 0: unknown.
 
     Raises:
@@ -73,7 +73,7 @@ async def read_majority_clock_ms(nodes: AsyncAdmin) -> int:
 
 
 async def find_nodes_without_access(
-    nodes: AsyncAdmin, repository: str, protection: RepositoryProtection, node_id: int
+    nodes: DaemonAdmin, repository: str, protection: RepositoryProtection, node_id: int
 ) -> list[tuple[int, NodeCannotWrite]]:
     """Return the nodes that cannot write to a repository, each with its error.
 
@@ -177,12 +177,12 @@ def get_active_lease(status: NodeStatus) -> CurrentLease | None:
     )
 
 
-async def fetch_active_lease(nodes: AsyncAdmin) -> CurrentLease | None:
+async def fetch_active_lease(nodes: DaemonAdmin) -> CurrentLease | None:
     """Return the lease in the leader's status, or None."""
     return get_active_lease(find_leader(await nodes.statuses()))
 
 
-async def await_drained(nodes: AsyncAdmin, node_id: int, epoch: int, is_given_up: Callable[[], bool]) -> NodeStatus:
+async def await_drained(nodes: DaemonAdmin, node_id: int, epoch: int, is_given_up: Callable[[], bool]) -> NodeStatus:
     """Wait until a node is drained under the lease of `epoch`, or until the drain is given up."""
 
     def is_drained(status: NodeStatus) -> bool:
@@ -192,7 +192,7 @@ async def await_drained(nodes: AsyncAdmin, node_id: int, epoch: int, is_given_up
 
 
 async def await_checkpoint(
-    nodes: AsyncAdmin, node_id: int, epoch: int, index: int, on_progress: Callable[[], None]
+    nodes: DaemonAdmin, node_id: int, epoch: int, index: int, on_progress: Callable[[], None]
 ) -> NodeStatus:
     """Wait until a node has the checkpoint of `epoch`, which it takes at log index `index`.
 
@@ -218,12 +218,12 @@ async def await_checkpoint(
     return await _await_status(nodes, node_id, has_checkpoint)
 
 
-async def await_serving(nodes: AsyncAdmin, node_id: int) -> NodeStatus:
+async def await_serving(nodes: DaemonAdmin, node_id: int) -> NodeStatus:
     """Wait until a node serves clients again."""
     return await _await_status(nodes, node_id, lambda status: status.serving == SERVING_STATE_SERVING)
 
 
-async def _await_status(nodes: AsyncAdmin, node_id: int, predicate: Callable[[NodeStatus], bool]) -> NodeStatus:
+async def _await_status(nodes: DaemonAdmin, node_id: int, predicate: Callable[[NodeStatus], bool]) -> NodeStatus:
     loop = asyncio.get_running_loop()
     responded_at, pause_s = loop.time(), _FIRST_POLL_S
     # There is no deadline here: the caller cancels the wait. The caller also renews the lease, so it notices when the
@@ -266,7 +266,7 @@ class ReplicaVerification:
 
     def __init__(
         self,
-        nodes: AsyncAdmin,
+        nodes: DaemonAdmin,
         node_ids: Sequence[int],
         request: ComputeContentIdRequest,
         *,

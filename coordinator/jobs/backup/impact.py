@@ -11,13 +11,13 @@ from typing import Any
 
 import structlog
 
-from quiesce.client.admin import AsyncAdmin
 from quiesce.errors import QuiesceError
 from quiesce.text import clock_ms, format_duration
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.latency_pb2 import ClientImpact, ClientWait, LatencyPoint
 from quiesce.v1.node_pb2 import NodeStatus, ServingState
 from quiesce_core.base.client_impact import impact_to_json
+from quiesce_core.server.daemon_client import DaemonAdmin
 from quiesce_core.server.measurements import Latencies
 
 log = structlog.get_logger()
@@ -94,7 +94,7 @@ class ObservedLatency:
 class LatencyMonitor:
     """Asks nodes for their latencies repeatedly, and counts each second of each node once."""
 
-    def __init__(self, nodes: AsyncAdmin, members: Sequence[int]) -> None:
+    def __init__(self, nodes: DaemonAdmin, members: Sequence[int]) -> None:
         self._nodes = nodes
         self._since = dict.fromkeys(members, 0)
 
@@ -168,7 +168,7 @@ def _describe_wait(wait: ClientWait) -> str:
     return f"waited {' and '.join(parts)} (p99)" if parts else "made no calls"
 
 
-async def build_manifest_impact(nodes: AsyncAdmin, job: Job) -> dict[str, Any]:
+async def build_manifest_impact(nodes: DaemonAdmin, job: Job) -> dict[str, Any]:
     """Return the facts for the manifest: how long each state of the replica lasted, and when each step began."""
     backup = job.backup
     states: list[dict[str, Any]] = []

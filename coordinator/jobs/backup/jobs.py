@@ -15,11 +15,11 @@ from coordinator.jobs.runner import JobRunner
 from coordinator.repositories.access import Repositories
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.state.jobs import JobStore, is_running
-from quiesce.client import AsyncClient
 from quiesce.errors import InvalidRequest, LeaseInUse, WrongCluster
 from quiesce.text import clock_ms
 from quiesce.v1.backup_pb2 import BackupReport, CreateBackupRequest, Drain, PreviewBackupRequest
 from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, Job
+from quiesce_core.server.daemon_client import DaemonClient
 
 
 def build_backup_job(request: CreateBackupRequest) -> Job:
@@ -34,7 +34,7 @@ class BackupHandler(JobHandler):
 
     def __init__(
         self,
-        client: AsyncClient,
+        client: DaemonClient,
         store: JobStore,
         repositories: Repositories,
         lineage_checker: LineageChecker,

@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from coordinator.jobs.backup.cluster import fetch_active_lease
 from coordinator.jobs.backup.replicas import CurrentLease
 from coordinator.jobs.runner import JobRunner
-from quiesce.client.admin import AsyncAdmin
 from quiesce.errors import DeadlineExceeded, LeaseInUse, LeaseLost, OutcomeUnknown, QuiesceError
 from quiesce.text import format_duration
 from quiesce.v1.job_pb2 import Job
+from quiesce_core.server.daemon_client import DaemonAdmin
 
 # Pause before the next try to release a lease, because the cluster may be electing a leader.
 _RELEASE_PAUSE_S = 0.2
@@ -32,7 +32,7 @@ def is_own_lease(lease: CurrentLease, job: Job) -> bool:
     return any(lease.owner == build_lease_owner(job.id, attempt + 1) for attempt in range(job.attempts))
 
 
-async def release_own_lease(nodes: AsyncAdmin, job: Job, epoch: int = 0) -> None:
+async def release_own_lease(nodes: DaemonAdmin, job: Job, epoch: int = 0) -> None:
     """Release the lease of a job, if it has one. Without `epoch`, look it up. The caller limits the time."""
     node_id = job.backup.node_id
     while True:
@@ -63,7 +63,7 @@ class BackupLease:
         lost: gets the error when the lease has ended.
     """
 
-    def __init__(self, nodes: AsyncAdmin, runner: JobRunner) -> None:
+    def __init__(self, nodes: DaemonAdmin, runner: JobRunner) -> None:
         self._nodes = nodes
         self._runner = runner
         self._ttl_ms = runner.job.backup.request.lease_ms

@@ -9,16 +9,16 @@ from coordinator.jobs.backup.cluster import ReplicaVerification
 from coordinator.jobs.backup.replicas import ReplicaContentId, compare_replicas
 from coordinator.jobs.runner import JobRunner
 from coordinator.repositories.access import RepositoryHandle, decode_draft
-from quiesce.client.admin import AsyncAdmin
 from quiesce.errors import QuiesceError, ReplicaDiverged, SnapshotWorkerFailed
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.text import format_node_ids, format_size
 from quiesce.v1.node_pb2 import SnapshotProgress, TakeSnapshotRequest
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, RecordVerificationRequest
+from quiesce_core.server.daemon_client import DaemonAdmin
 
 
 async def upload_pages(
-    runner: JobRunner, nodes: AsyncAdmin, repository: RepositoryHandle, stall_s: float
+    runner: JobRunner, nodes: DaemonAdmin, repository: RepositoryHandle, stall_s: float
 ) -> tuple[bytes, ReplicaContentId]:
     """Have the replica upload its checkpoint. Return the draft of the manifest, and the digests of its content."""
     backup = runner.job.backup
@@ -67,7 +67,7 @@ async def upload_pages(
 
 async def confirm_with_replicas(
     runner: JobRunner,
-    nodes: AsyncAdmin,
+    nodes: DaemonAdmin,
     snapshot: ReplicaContentId,
     voters: Sequence[int],
     *,
@@ -103,7 +103,7 @@ async def confirm_with_replicas(
     return comparison.refusal, dict(content_ids)
 
 
-async def _record_verification(nodes: AsyncAdmin, index: int, diverged: list[int], cleared: list[int]) -> list[str]:
+async def _record_verification(nodes: DaemonAdmin, index: int, diverged: list[int], cleared: list[int]) -> list[str]:
     """Take newly diverged replicas out of service, and return those that agree again. Return notes for the job."""
     try:
         await nodes.record_verification(

@@ -20,7 +20,6 @@ from coordinator.jobs.drill.assertion_process import ASSERTION_CHECK, AssertionT
 from coordinator.jobs.drill.assertions import DrillAssertion
 from coordinator.jobs.restore import check_awaiting_restore, restore_cluster
 from coordinator.state.scratch import ScratchDirectory
-from quiesce.client import AsyncClient
 from quiesce.errors import AddressInUse, DeadlineExceeded, NoSpaceForDrill, Unavailable, build_disk_error
 from quiesce.limits import ASSERTION_S
 from quiesce.text import format_size
@@ -30,7 +29,7 @@ from quiesce_core.base.paths import read_free_bytes
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
 from quiesce_core.daemon.ports import find_free_port
 from quiesce_core.schema.system import SYSTEM
-from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.lineage import generate_cluster_id
 
@@ -135,7 +134,7 @@ class TemporaryCluster:
         async def load_snapshot() -> RestoreProgress:
             progress = RestoreProgress()
             async with (
-                AsyncClient([self._address], **get_daemon_credentials()) as client,
+                DaemonClient([self._address]) as client,
                 contextlib.aclosing(restore_cluster(client.admin, request, idle_s=self._idle_s)) as progresses,  # type: ignore[type-var]
             ):
                 async for progress in progresses:
@@ -160,7 +159,7 @@ class TemporaryCluster:
 
         async def fetch_record_counts() -> dict[str, int]:
             # The node first restarts with the loaded data and elects itself. The step has its own deadline.
-            async with AsyncClient([self._address], timeout_s=self._idle_s, **get_daemon_credentials()) as client:
+            async with DaemonClient([self._address], timeout_s=self._idle_s) as client:
                 databases = await client.list_databases(all=True)
             return {
                 database.name: sum(cluster.records for cluster in database.clusters)
@@ -240,7 +239,7 @@ class TemporaryCluster:
         await self._run_while_node_alive(self._wait_until_awaiting_restore())
 
     async def _wait_until_awaiting_restore(self) -> None:
-        async with AsyncClient([self._address], **get_daemon_credentials()) as client:
+        async with DaemonClient([self._address]) as client:
             while True:
                 with contextlib.suppress(Unavailable, DeadlineExceeded):
                     await check_awaiting_restore(client.admin, [Member(node_id=_NODE_ID, address=self._address)])

@@ -12,7 +12,6 @@ from pathlib import Path
 from coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from coordinator.jobs.results import build_failure
 from coordinator.state.jobs import decode_job, is_running
-from quiesce.client import AsyncClient
 from quiesce.errors import (
     InvalidDocument,
     JobTakenOver,
@@ -40,7 +39,7 @@ from quiesce_core.repository.snapshots.snapshot_file import open_snapshot_file
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.schema.bodies import validate_and_read_class
 from quiesce_core.schema.system import SYSTEM
-from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.manifest import LATEST
 
 _POLL_S = 0.05
@@ -51,7 +50,7 @@ _CALL_TIMEOUT_S = 30.0
 class _SupervisedAttempt(RecoveryAttempt):
     """Reports to the coordinator, and asks the job's document whether it still is the current attempt."""
 
-    def __init__(self, job: Job, task: RecoveryTask, client: AsyncClient, parent: Parent[JobProgress]) -> None:
+    def __init__(self, job: Job, task: RecoveryTask, client: DaemonClient, parent: Parent[JobProgress]) -> None:
         super().__init__(job.id, job.attempts, job.recovery.version_floor, job.recovery.start_index)
         self._document = task.document
         self._client = client
@@ -125,9 +124,7 @@ def _validate_documents(point: RecoveryPoint, name: str, attempt: RecoveryAttemp
 
 async def _run_engine(task: RecoveryTask, job: Job, parent: Parent[JobProgress]) -> RecoveryReport:
     request = job.recovery.request
-    async with AsyncClient(
-        task.cluster, name="recovery", timeout_s=_CALL_TIMEOUT_S, **get_daemon_credentials()
-    ) as client:
+    async with DaemonClient(task.cluster, name="recovery", timeout_s=_CALL_TIMEOUT_S) as client:
         attempt = _SupervisedAttempt(job, task, client, parent)
         attempt.report_progress("open")
         point = await asyncio.to_thread(_open_point, task.source, request, attempt)

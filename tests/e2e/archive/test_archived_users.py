@@ -25,6 +25,7 @@ from scripts.harness.archives import read_plain_text
 from scripts.harness.cli import quiesce, user_environment
 from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
+from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.people import DATABASE, make_database, person
 from tests.support.e2e.users import is_accepted, run_json
 from tests.support.nodes.accounts import read_accounts
@@ -128,11 +129,13 @@ def test_plain_repository_has_no_hashes(tmp_path: Path, monkeypatch: pytest.Monk
 def test_watches_have_no_hashes(source: Source) -> None:
     with source.cluster.client() as client:
         assert next(client.watch(DATABASE, after=source.after_snapshot)).records
-        response = next(response for response in client.admin.watch_all(source.after_snapshot) if response.changes)
+        response = next(
+            response for response in connect_daemon_calls(client).watch_all(source.after_snapshot) if response.changes
+        )
     assert "ada" in {change.account.name for change in response.changes}
     assert not source.has_hashes(response.SerializeToString())
     with Client(source.cluster.addresses, token=source.tokens["admin"]) as admin, pytest.raises(NotAllowed):
-        next(admin.admin.watch_all(source.after_snapshot, with_secrets=True))
+        next(connect_daemon_calls(admin).watch_all(source.after_snapshot, with_secrets=True))
 
 
 def test_history_and_logs_have_no_hashes(source: Source) -> None:

@@ -17,6 +17,7 @@ from quiesce.v1.node_pb2 import NodeStatus
 from scripts.harness.cli import refused
 from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
+from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.people import DATABASE, contents, make_database, person
 from tests.support.e2e.production import open_empty_site, turn_on_in_production
 
@@ -24,7 +25,7 @@ pytestmark = pytest.mark.timeout(600)
 
 
 def turn_on_change_log(client: Client) -> None:
-    assert client.admin.set_change_log(enabled=True).enabled
+    assert connect_daemon_calls(client).set_change_log(enabled=True).enabled
 
 
 class Follower:
@@ -152,9 +153,9 @@ def test_watch_names_users_and_statements_and_needs_the_right(tmp_path: Path) ->
             assert [event.statement_id for event in seen[1:]] == [updated, updated, committed]
             assert {event.user for event in seen} == {"application"}
             with pytest.raises(NotAllowed):
-                next(client.admin.watch_all())
+                next(connect_daemon_calls(client).watch_all())
             with pytest.raises(NotAllowed):
-                client.admin.set_change_log(enabled=False)
+                connect_daemon_calls(client).set_change_log(enabled=False)
 
             site.restart()
             after = ("watch", "--database", DATABASE, "--limit", "1", "--after")

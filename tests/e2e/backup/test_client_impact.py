@@ -16,6 +16,7 @@ from quiesce.v1 import job_pb2
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.waiting import until
+from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.backup import Backup, read_until
 from tests.support.e2e.people import DATABASE, Writer, check_all, contents, make_database, person
 
@@ -84,13 +85,14 @@ def test_backup_reports_client_latency(cluster: Cluster) -> None:
 def test_node_reports_client_latency(cluster: Cluster) -> None:
     with load(cluster), cluster.client() as client:
         leader = cluster.leader()
-        since = {node: client.admin.get_client_latency(node).second for node in cluster.members}
+        daemon = connect_daemon_calls(client)
+        since = {node: daemon.get_client_latency(node).second for node in cluster.members}
         writes = dict.fromkeys(cluster.members, 0)
         reads = dict.fromkeys(cluster.members, 0)
 
         def told() -> bool:
             for node, known in since.items():
-                answer = client.admin.get_client_latency(node, since=known)
+                answer = daemon.get_client_latency(node, since=known)
                 assert answer.second >= known
                 since[node] = answer.second
                 writes[node] += sum(answer.writes.calls)
@@ -106,16 +108,17 @@ def test_node_reports_client_latency(cluster: Cluster) -> None:
 
 def test_scan_of_many_messages_counts_as_one_read(cluster: Cluster) -> None:
     with cluster.client() as client:
-        since = {node: client.admin.get_client_latency(node).second + 1 for node in cluster.members}
+        daemon = connect_daemon_calls(client)
+        since = {node: daemon.get_client_latency(node).second + 1 for node in cluster.members}
 
         def wait_for_seconds(seconds: dict[int, int]) -> None:
             until(
-                lambda: all(client.admin.get_client_latency(node).second >= seconds[node] for node in seconds),
+                lambda: all(daemon.get_client_latency(node).second >= seconds[node] for node in seconds),
                 60,
                 "the seconds are complete",
             )
 
         wait_for_seconds(since)
         assert len(list(client.scan(DATABASE))) >= RECORDS
-        wait_for_seconds({node: client.admin.get_client_latency(node).second + 1 for node in since})
-        assert sum(sum(client.admin.get_client_latency(node, since=since[node]).reads.calls) for node in since) == 1
+        wait_for_seconds({node: daemon.get_client_latency(node).second + 1 for node in since})
+        assert sum(sum(daemon.get_client_latency(node, since=since[node]).reads.calls) for node in since) == 1

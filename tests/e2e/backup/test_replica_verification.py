@@ -22,6 +22,7 @@ from quiesce_core.repository import open_repository
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.waiting import until
+from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.backup import wait_until_drainable
 from tests.support.e2e.metrics import value
 from tests.support.e2e.people import DATABASE, contents, make_database, person, write_people
@@ -65,30 +66,30 @@ def touch(cluster: Cluster, rid: RID, seen: int) -> None:
 def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster, people: Client) -> None:
     write_people(people, 200)
     open_repository(str(cluster.repository), create=True)
-    admin, out = people.admin, cluster.followers()[0]
+    admin, daemon, out = people.admin, connect_daemon_calls(people), cluster.followers()[0]
     lease = admin.acquire_lease(out, "test", "a test", 600_000)
 
     def epochs() -> list[list[int] | None]:
         found = [cluster.status(node, people) for node in cluster.members]
         return [None if status is None else list(status.checkpoints) for status in found]
 
-    admin.checkpoint(lease.epoch, verify=True)
+    daemon.checkpoint(lease.epoch, verify=True)
     until(lambda: epochs() == [[lease.epoch]] * 3, 10, "a checkpoint on every node")
     request = verify_pb2.ComputeContentIdRequest(epoch=lease.epoch)
-    held = {node: list(admin.compute_content_id(node, request))[-1].content_id for node in cluster.members}
+    held = {node: list(daemon.compute_content_id(node, request))[-1].content_id for node in cluster.members}
     assert len(set(held.values())) == 1
     assert len(held[out]) == 64
 
-    admin.delete_checkpoint(out, lease.epoch)
+    daemon.delete_checkpoint(out, lease.epoch)
     with pytest.raises(NoCheckpoint):
-        list(admin.compute_content_id(out, request))
+        list(daemon.compute_content_id(out, request))
     cluster.nodes[out].kill()
     cluster.nodes[out].start()
 
     # It would take hours: the end of the lease ends it.
     leader = cluster.leader()
     slow = verify_pb2.ComputeContentIdRequest(epoch=lease.epoch, rate_limit=10)
-    answers = admin.compute_content_id(leader, slow)
+    answers = daemon.compute_content_id(leader, slow)
     next(answers)
     admin.release_lease(lease.epoch)
     with pytest.raises(LeaseLost):
@@ -96,7 +97,7 @@ def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster,
     until(lambda: epochs() == [[]] * 3, 20, "no checkpoint any more")
     log_position = node_pb2.CheckpointPosition()
     with pytest.raises(LeaseLost):
-        log_position = admin.checkpoint(lease.epoch, verify=True)
+        log_position = daemon.checkpoint(lease.epoch, verify=True)
     assert not log_position.index
 
 

@@ -20,6 +20,7 @@ from quiesce_core.base.paths import read_free_bytes
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
+from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.small_disks import (
     BLOB_BYTES,
     create_blob_database,
@@ -131,7 +132,7 @@ def test_command_removes_checkpoint_that_holds_dropped_data(tmp_path: Path) -> N
         create_blob_database(client, "junk")
         write_blobs(client, "junk", 15 * MEBIBYTE)
         lease = client.admin.acquire_lease(2, "tests", "a backup that hangs", 600_000, keep_serving=True)
-        client.admin.checkpoint(lease.epoch)
+        connect_daemon_calls(client).checkpoint(lease.epoch)
         client.drop_database("junk")
 
         def is_held() -> bool:

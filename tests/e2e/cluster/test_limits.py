@@ -10,7 +10,7 @@ import pytest
 from google.rpc import error_details_pb2
 from grpc_status import rpc_status
 
-from nodes.serving.calls import CLUSTER_ID_KEY
+from quiesce.client.connections import CLUSTER_ID_KEY
 from quiesce.errors import DatabaseExists, DeadlineExceeded, NodeOverloaded, NotLeader, ScanStalled, WrongCluster
 from quiesce.rpc import from_rpc_error
 from quiesce.v1 import database_pb2, node_pb2, record_pb2

@@ -37,6 +37,7 @@ from scripts.harness.cli import quiesce, refused
 from scripts.harness.cluster import Cluster
 from scripts.harness.paths import ROOT
 from scripts.harness.waiting import until
+from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, person
 from tests.support.e2e.production import NAME, Production, turn_on_in_production
 
@@ -119,7 +120,7 @@ def check_rights(site: Production, client: Client, foreign_job_id: str) -> None:
         assert (job.state, job.user) == (JOB_STATE_SUCCEEDED, "olga")
         assert recoveries.list() == [job]
     with pytest.raises(NotAllowed, match="coordinate"):
-        client.admin.publish_recovered(PublishRecoveredRequest(database="copy", new_name="mine"))
+        connect_daemon_calls(client).publish_recovered(PublishRecoveredRequest(database="copy", new_name="mine"))
 
     def list_audited_results() -> set[str]:
         entries = json.loads(site.run("audit", "--output", "json"))["entries"]

@@ -15,6 +15,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce import AsyncClient
 from quiesce.client import Coordinator
 from quiesce.errors import CoordinatorNotLeader, Unavailable
@@ -99,7 +100,7 @@ class RecoveryPointCheck:
 
     async def turn_off(self) -> None:
         """Turn the change log off after the coordinator has ended. Its time would keep the log growing."""
-        async with AsyncClient(self._world.addresses, timeout_s=_ARCHIVED_WITHIN_S) as client:
+        async with DaemonClient(self._world.addresses, timeout_s=_ARCHIVED_WITHIN_S) as client:
             await client.admin.set_change_log(enabled=False)
 
     async def _wait_for_window(self, position: ChangePosition) -> None:

@@ -12,10 +12,12 @@ from typing import Any, NamedTuple, Protocol, Self, TypeVar
 from nodes.serving.proposals import raise_on_failure
 from nodes.store import StoreView, keys
 from nodes.store.engine import META, RECORDS, Engine
-from quiesce import AsyncClient, Client
+from quiesce import Client
+from quiesce.rpc.credentials import resolve_credentials
 from quiesce.v1.database_pb2 import Database, SchemaChange
 from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce.v1.record_pb2 import Record
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
 from tests.robustness.simulation.disk import SimulatedDisk
 from tests.robustness.simulation.files import SimulatedFileSystem
@@ -112,20 +114,21 @@ class InProcessCluster(Faults):
         """Return a new blocking client. Scripted faults do not apply to it."""
         return Client(self.addresses, insecure=True, timeout_s=timeout_s, attempt_timeout_s=timeout_s)
 
-    def connect(self, *, has_faults: bool = True) -> AsyncClient:
+    def connect(self, *, has_faults: bool = True) -> DaemonClient:
         """Return a new asynchronous client."""
-        client = AsyncClient(self.addresses, insecure=True, timeout_s=_TIMEOUT_S, attempt_timeout_s=_TIMEOUT_S)
+        credentials = resolve_credentials(self.addresses, insecure=True)
+        client = DaemonClient(self.addresses, credentials, timeout_s=_TIMEOUT_S, attempt_timeout_s=_TIMEOUT_S)
         if has_faults:
             self.instrument(client)
             self.instrument(client.admin)
         return client
 
     @cached_property
-    def async_client(self) -> AsyncClient:
+    def async_client(self) -> DaemonClient:
         """One client for a test that has one event loop. The end of the loop ends its tasks."""
         return self.connect()
 
-    def run_with_client(self, work: Callable[[AsyncClient], Awaitable[Result]]) -> Result:
+    def run_with_client(self, work: Callable[[DaemonClient], Awaitable[Result]]) -> Result:
         """Run asynchronous work for a synchronous test, in virtual time."""
 
         async def run() -> Result:

@@ -18,9 +18,9 @@ from coordinator.repositories.threads import MAX_THREADS, BackgroundThreads
 from coordinator.state.documents import StoredDocument
 from coordinator.state.jobs import MAX_ENDED_JOBS, JobStore, is_running
 from quiesce import errors
-from quiesce.client.admin import AsyncAdmin
 from quiesce.v1.backup_pb2 import BackupReport, CreateBackupRequest
 from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_STATE_FAILED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
+from quiesce_core.server.daemon_client import DaemonAdmin
 from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.backups import BackupCluster
@@ -56,13 +56,13 @@ async def wait_for_job_end(jobs: LeadingJobs, job_id: str) -> Job:
 
 HOLD = {
     "check": (RepositoryHandle, "check_writable"),
-    "choose": (AsyncAdmin, "statuses"),
-    "acquire": (AsyncAdmin, "acquire_lease"),
-    "propose": (AsyncAdmin, "checkpoint"),
-    "snapshot": (AsyncAdmin, "take_snapshot"),
-    "fence": (AsyncAdmin, "renew_lease"),
+    "choose": (DaemonAdmin, "statuses"),
+    "acquire": (DaemonAdmin, "acquire_lease"),
+    "propose": (DaemonAdmin, "checkpoint"),
+    "snapshot": (DaemonAdmin, "take_snapshot"),
+    "fence": (DaemonAdmin, "renew_lease"),
     "publish": (RepositoryHandle, "publish_snapshot"),
-    "release": (AsyncAdmin, "release_lease"),
+    "release": (DaemonAdmin, "release_lease"),
 }
 
 
@@ -77,7 +77,7 @@ async def test_another_coordinator_resumes_from_any_step(
         if step == "choose":
             # The check of the repository asks for the statuses too.
             held.setitem(cluster.hooks, name, lambda: cluster.calls["check_repository"] and hang())
-        elif owner is AsyncAdmin:
+        elif owner is DaemonAdmin:
             held.setitem(cluster.hooks, name, hang)
         else:
             held.setattr(owner, name, hang)

@@ -16,7 +16,7 @@ from nodes.api.views import ReadScheduler
 from nodes.raft.peers import DiskState
 from nodes.serving.calls import ClientCalls
 from nodes.serving.gate import CaughtUp, LeaseGranted, ServingGate, Stopping
-from quiesce.client import AsyncClient, WatchEvent
+from quiesce.client import WatchEvent
 from quiesce.errors import (
     ChangeLogOff,
     ChangesTrimmed,
@@ -33,6 +33,7 @@ from quiesce.v1 import change_pb2_grpc, node_pb2, node_pb2_grpc
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.change_pb2 import WatchRequest
 from quiesce.v1.peer_pb2 import Command
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import AdmissionController
 from tests.support.nodes.changes import LIMIT_BYTES, LoggingReplica, set_change_log, trim
@@ -137,8 +138,8 @@ async def nodes(
 
 
 @pytest.fixture
-async def client(nodes: list[WatchedNode]) -> AsyncIterator[AsyncClient]:
-    async with AsyncClient(nodes[0].members.members[0].address, timeout_s=60, attempt_timeout_s=20) as client:
+async def client(nodes: list[WatchedNode]) -> AsyncIterator[DaemonClient]:
+    async with DaemonClient(nodes[0].members.members[0].address, timeout_s=60, attempt_timeout_s=20) as client:
         yield client
 
 
@@ -155,7 +156,7 @@ def names_in(events: list[WatchEvent]) -> list[str]:
     return [changed.record["name"] for event in events for changed in event.records if changed.record]
 
 
-async def test_watch_has_the_transactions_of_its_database(replica: LoggingReplica, client: AsyncClient) -> None:
+async def test_watch_has_the_transactions_of_its_database(replica: LoggingReplica, client: DaemonClient) -> None:
     replica.apply_ok(write(create("Person", name="before")))
     events = client.watch("people", progress=True)
     assert (await take(events, 1))[0] == WatchEvent(token_of(replica), 0)
@@ -175,7 +176,7 @@ async def test_watch_has_the_transactions_of_its_database(replica: LoggingReplic
     assert "City" in [definition.name for definition in third.schema.definition.classes]
 
 
-async def test_resume_from_each_token_loses_nothing(replica: LoggingReplica, client: AsyncClient) -> None:
+async def test_resume_from_each_token_loses_nothing(replica: LoggingReplica, client: DaemonClient) -> None:
     """etcd#15220: progress was out of step with events."""
     events, seen = client.watch("people", after=token_of(replica), progress=True), []
     for pair in ("ab", "cd"):
@@ -189,7 +190,7 @@ async def test_resume_from_each_token_loses_nothing(replica: LoggingReplica, cli
         assert known + names_in(await take(client.watch("people", after=token), 5 - len(known))) == list("abcde")
 
 
-async def test_resume_before_at_and_after_the_trimmed_position(replica: LoggingReplica, client: AsyncClient) -> None:
+async def test_resume_before_at_and_after_the_trimmed_position(replica: LoggingReplica, client: DaemonClient) -> None:
     """etcd#18089: a compaction at a delete lost its event."""
     replica.apply_ok(write(create("Person")), write(delete(PERSON, 0)), write(create("Person", name="last")))
     created, deleted = (WatchToken(CLUSTER_ID, ChangePosition(replica.position.log_index, n)) for n in (0, 1))
@@ -202,7 +203,7 @@ async def test_resume_before_at_and_after_the_trimmed_position(replica: LoggingR
 
 
 async def test_watch_survives_a_drain_and_moves_to_a_node_that_is_behind(
-    replica: LoggingReplica, nodes: list[WatchedNode], client: AsyncClient
+    replica: LoggingReplica, nodes: list[WatchedNode], client: DaemonClient
 ) -> None:
     """etcd#15271: a watch went back in time after a partition."""
     events = client.watch("people", after=token_of(replica))
@@ -219,7 +220,7 @@ async def test_watch_survives_a_drain_and_moves_to_a_node_that_is_behind(
 
 
 async def test_node_catches_up_before_it_continues_a_watch(
-    replica: LoggingReplica, nodes: list[WatchedNode], client: AsyncClient
+    replica: LoggingReplica, nodes: list[WatchedNode], client: DaemonClient
 ) -> None:
     replica.apply_ok(write(create("Person", name="a")))
     token = token_of(replica)
@@ -229,7 +230,7 @@ async def test_node_catches_up_before_it_continues_a_watch(
 
 
 @pytest.mark.long
-async def test_largest_write_passes_in_fragments(replica: LoggingReplica, client: AsyncClient) -> None:
+async def test_largest_write_passes_in_fragments(replica: LoggingReplica, client: DaemonClient) -> None:
     """meteor#14763: an event above the size of a message caused an endless loop."""
     start, blobs = token_of(replica), [bytes([n]) * RECORD_BYTES for n in range(BATCH_BYTES // RECORD_BYTES)]
     replica.apply_ok(write(*(create_in(3, blob, BLOB) for blob in blobs)), write(create("Person", name="next")))
@@ -239,7 +240,7 @@ async def test_largest_write_passes_in_fragments(replica: LoggingReplica, client
 
 
 async def test_only_the_archiver_sees_an_import_before_its_publication(
-    replica: LoggingReplica, client: AsyncClient
+    replica: LoggingReplica, client: DaemonClient
 ) -> None:
     start = token_of(replica)
     replica.apply_ok(
@@ -267,7 +268,7 @@ async def test_only_the_archiver_sees_an_import_before_its_publication(
         assert list((await anext(responses)).changes) == replica.read_changes(start.position)
 
 
-async def test_wrong_watches_get_typed_errors(replica: LoggingReplica, client: AsyncClient) -> None:
+async def test_wrong_watches_get_typed_errors(replica: LoggingReplica, client: DaemonClient) -> None:
     cases = [
         (WrongCluster, "people", WatchToken("other", replica.position)),
         (InvalidRequest, "people", WatchToken(CLUSTER_ID, ChangePosition(1 << 40))),

@@ -12,10 +12,11 @@ from nodes.api.databases import strip_definition_if_too_large
 from nodes.api.records import SCAN_RESPONSE_BYTES, SCAN_RESPONSE_RECORDS, generate_scan_responses, stream_messages
 from nodes.config import parse_node_config
 from nodes.restore_mode import RestoringService, parse_restore_identity
-from nodes.serving.calls import CLUSTER_ID_KEY, MAX_WAIT_S, ClientCalls, get_remaining_timeout_s, start_rejecting_server
+from nodes.serving.calls import MAX_WAIT_S, ClientCalls, get_remaining_timeout_s, start_rejecting_server
 from nodes.serving.gate import CaughtUp, GateState, LeaseGranted, ServingGate
 from nodes.store.keys import RECORD, RECORD_HEADER
 from nodes.store.view import pack_record_range
+from quiesce.client.connections import CLUSTER_ID_KEY
 from quiesce.errors import (
     AwaitingRestore,
     DamagedStore,

@@ -11,7 +11,6 @@ import pytest
 from coordinator.jobs.backup.cluster import survey_cluster
 from coordinator.jobs.restore import check_awaiting_restore, check_members, restore_cluster
 from quiesce import errors
-from quiesce.client.admin import AsyncAdmin
 from quiesce.v1 import node_pb2
 from quiesce.v1.node_pb2 import (
     NODE_ROLE_FOLLOWER,
@@ -22,6 +21,7 @@ from quiesce.v1.node_pb2 import (
     RestoreNodeRequest,
     RestoreProgress,
 )
+from quiesce_core.server.daemon_client import DaemonAdmin
 
 
 class FakeAdmin:
@@ -49,7 +49,7 @@ class FakeAdmin:
 
 
 def test_survey_excludes_learners() -> None:
-    found = asyncio.run(survey_cluster(cast("AsyncAdmin", FakeAdmin())))
+    found = asyncio.run(survey_cluster(cast("DaemonAdmin", FakeAdmin())))
     assert [replica.node_id for replica in found.replicas] == [1, 2]
 
 

@@ -1,0 +1,185 @@
+"""The client with which a daemon calls the nodes. It adds the calls that applications and operators never make."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+from quiesce.addresses import to_client_address
+from quiesce.client import AsyncClient
+from quiesce.client.admin import AsyncAdmin
+from quiesce.client.watch import build_watch_request, stream_changes
+from quiesce.records.changes import WatchToken
+from quiesce.rpc.credentials import Credentials
+from quiesce.rpc.method import ResponseT, RpcCall
+from quiesce.v1 import node_pb2
+from quiesce.v1 import services_pb2_methods as rpc
+from quiesce.v1.audit_pb2 import (
+    AppendAuditEntriesRequest,
+)
+from quiesce.v1.change_pb2 import ChangeLogStatus, WatchResponse
+from quiesce.v1.database_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest
+from quiesce.v1.latency_pb2 import GetClientLatencyResponse
+from quiesce.v1.node_pb2 import (
+    CheckpointPosition,
+    RestoreNodeRequest,
+    RestoreProgress,
+    SnapshotProgress,
+    TakeSnapshotRequest,
+)
+from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress, RecordVerificationRequest
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
+
+if TYPE_CHECKING:
+    pass
+
+# A worker reports its progress about once a second. A worker that is silent for longer than this counts as dead.
+STREAM_IDLE_S = 60.0
+
+
+class DaemonClient(AsyncClient):
+    """A client that presents the certificate of this daemon, unless it gets other `credentials`."""
+
+    admin: DaemonAdmin
+
+    def __init__(self, addresses: str | Sequence[str], credentials: Credentials | None = None, **options: Any) -> None:
+        super().__init__(addresses, **(credentials or get_daemon_credentials()), **options)
+        self.admin = DaemonAdmin(self._calls)
+
+
+class DaemonAdmin(AsyncAdmin):
+    """The steps of backups, restores, archiving and recoveries. Use it as `DaemonClient.admin`."""
+
+    async def checkpoint(self, epoch: int, *, verify: bool = False) -> CheckpointPosition:
+        """Choose a log position. The node with the lease creates a checkpoint of its store at exactly this position.
+
+        Args:
+            epoch: the epoch of the lease.
+            verify: the other voters keep a checkpoint as well, so that `compute_content_id` can compare them.
+
+        Raises:
+            LeaseLost: the lease of this epoch has ended.
+            OutcomeUnknown: the answer was lost, so the log position is unknown.
+        """
+        return await self._calls.call_leader(rpc.Node.Checkpoint(epoch=epoch, verify=verify))
+
+    async def delete_checkpoint(self, node_id: int, epoch: int) -> None:
+        """Remove a checkpoint from a node."""
+        await self._call_node(node_id, rpc.Node.DeleteCheckpoint(epoch=epoch))
+
+    async def check_repository(
+        self,
+        node_id: int,
+        repository: str,
+        *,
+        protection: node_pb2.RepositoryProtection | None = None,
+        timeout_s: float = 5.0,
+    ) -> None:
+        """Check that a node can write to a repository, and finds this protection there.
+
+        Raises:
+            NodeCannotWrite: it cannot. The error says why.
+        """
+        await self._call_node(
+            node_id, rpc.Node.CheckRepository(repository=repository, protection=protection), timeout_s
+        )
+
+    def take_snapshot(
+        self, node_id: int, request: TakeSnapshotRequest, *, idle_s: float = STREAM_IDLE_S
+    ) -> AsyncIterator[SnapshotProgress]:
+        """Make the node that has the lease write the objects of a snapshot. Closing the iterator stops its worker.
+
+        Args:
+            node_id: the node.
+            request: what to write, and the target repository.
+            idle_s: the maximum number of seconds between two answers.
+        """
+        return self._stream_from_node(node_id, rpc.Node.TakeSnapshot.with_request(request), idle_s)
+
+    def compute_content_id(
+        self, node_id: int, request: ComputeContentIdRequest, *, idle_s: float = STREAM_IDLE_S
+    ) -> AsyncIterator[ContentIdProgress]:
+        """Make a node compute the digest of its state at a log position, for the verification of replicas.
+
+        `checkpoint` must have been called with `verify`. Closing the iterator stops the node's worker.
+
+        Args:
+            node_id: the node.
+            request: the epoch of the checkpoint, and whether its digests suffice.
+            idle_s: the maximum number of seconds between two answers.
+        """
+        return self._stream_from_node(node_id, rpc.Node.ComputeContentId.with_request(request), idle_s)
+
+    async def record_verification(self, request: RecordVerificationRequest) -> None:
+        """Record which replicas differ from the majority. They stop serving reads.
+
+        Raises:
+            ClusterDegraded: no voter would be left to serve reads.
+        """
+        await self._calls.call_leader(rpc.Node.RecordVerification.with_request(request))
+
+    async def get_client_latency(
+        self, node_id: int, *, since: int = 0, timeout_s: float = 2.0
+    ) -> GetClientLatencyResponse:
+        """Return the latencies of client calls on a node in the last ten seconds.
+
+        `since` is `second` of an earlier answer. Only the seconds after it are included.
+        """
+        return await self._call_node(node_id, rpc.Node.GetClientLatency(since=since), timeout_s)
+
+    def restore_node(
+        self, address: str, request: RestoreNodeRequest, *, idle_s: float = STREAM_IDLE_S
+    ) -> AsyncIterator[RestoreProgress]:
+        """Restore a snapshot into a node that was started for a restore. The node then joins the new cluster."""
+        call = rpc.Node.Restore.with_request(request)
+        return self._calls.connections.stream(to_client_address(address), call, idle_s)
+
+    async def set_change_log(self, *, enabled: bool) -> ChangeLogStatus:
+        """Turn the change log on or off. Turning it off deletes it. The call is idempotent."""
+        return await self._calls.call_leader(rpc.Changes.SetChangeLog(enabled=enabled))
+
+    async def report_archived(self, archived: WatchToken) -> ChangeLogStatus:
+        """Report up to which position all archives have the changes.
+
+        Raises:
+            ChangeLogOff: the change log is off.
+        """
+        return await self._calls.call_leader(rpc.Changes.ReportArchived(archived=archived.to_message()))
+
+    def watch_all(
+        self, after: WatchToken | None = None, *, with_secrets: bool = False
+    ) -> AsyncGenerator[WatchResponse, None]:
+        """Yield the changes of all databases, also hidden ones, and progress about each second.
+
+        Answers have whole changes and no fragments. Unlike `AsyncClient.watch`, the stream ends if its node fails.
+        Changes of users lack the hashes of passwords and tokens. Only the archiver needs them, and sets `with_secrets`.
+        """
+        request = build_watch_request("", after)
+        request.with_secrets = with_secrets
+        return stream_changes(self._calls, request)
+
+    async def set_key_owners(self, request: SetKeyOwnersRequest) -> None:
+        """Set the owners of DICTIONARY keys in a database that is being recovered."""
+        await self._calls.call_leader(rpc.Databases.SetKeyOwners.with_request(request))
+
+    async def publish_recovered(self, request: PublishRecoveredRequest) -> None:
+        """Check a recovered database, and give it its name.
+
+        Raises:
+            DatabaseExists, RecoveredDatabaseDiffers, ...: the database is still hidden.
+            OutcomeUnknown: the answer was lost. The database may be published some seconds later.
+        """
+        await self._calls.call_leader(rpc.Databases.PublishRecovered.with_request(request))
+
+    async def append_audit_entries(self, request: AppendAuditEntriesRequest) -> None:
+        """Add entries to the audit log."""
+        await self._calls.call_leader(rpc.Audit.Append.with_request(request))
+
+    async def _stream_from_node(
+        self, node_id: int, call: RpcCall[ResponseT], idle_s: float
+    ) -> AsyncIterator[ResponseT]:
+        address = await self._resolve_node_address(node_id)
+        async with contextlib.aclosing(self._calls.connections.stream(address, call, idle_s)) as responses:
+            async for response in responses:
+                yield response
