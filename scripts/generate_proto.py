@@ -1,4 +1,4 @@
-"""Generates quiesce/v1 and the table of methods from proto/. With --check, only checks whether the files are up to date."""
+"""Generates quiesce/v1 and the table of methods from proto/. With --check, only checks that they are current."""
 
 import filecmp
 import subprocess

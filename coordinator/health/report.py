@@ -14,8 +14,8 @@ from quiesce.client import AsyncClient
 from quiesce.client.connections import ConnectionPool, split_addresses
 from quiesce.errors import InvalidRequest, QuiesceError, Unavailable, WrongCluster
 from quiesce.limits import STATUS_CONDITIONS
+from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials
-from quiesce.v1 import services_pb2_methods as rpc
 from quiesce.v1.health_pb2 import GetHealthRequest, HealthReport
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.snapshot_pb2 import RepositoryStatus

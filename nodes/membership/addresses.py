@@ -22,7 +22,7 @@ from nodes.state import ReplicatedState
 from quiesce.addresses import format_members
 from quiesce.client.connections import ConnectionPool
 from quiesce.errors import DeadlineExceeded, InvalidConfiguration, NodeRemoved, OutcomeUnknown, QuiesceError
-from quiesce.v1 import services_pb2_methods as rpc
+from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1.peer_pb2 import Membership
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 

@@ -26,8 +26,8 @@ from quiesce.errors import (
     QuiesceError,
     WrongCluster,
 )
+from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1 import node_pb2
-from quiesce.v1 import services_pb2_methods as rpc
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage

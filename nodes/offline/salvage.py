@@ -28,7 +28,7 @@ from nodes.store.store import Store, find_current_directory
 from quiesce.addresses import to_client_address
 from quiesce.client.connections import ConnectionPool
 from quiesce.errors import ClusterAlive, DamagedLog, QuiesceError, build_disk_error
-from quiesce.v1 import services_pb2_methods as rpc
+from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.peer_pb2 import LogEntry, Membership
 from quiesce_core.base import durable_files

@@ -17,10 +17,10 @@ from quiesce.client.calls import CallDispatcher, fetch_pages
 from quiesce.errors import AuditLogChanged, NotLeader, QuiesceError, UnknownNode
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import arguments
+from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import require_tls
 from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
 from quiesce.v1 import node_pb2
-from quiesce.v1 import services_pb2_methods as rpc
 from quiesce.v1.access_pb2 import Role, Token, User
 from quiesce.v1.audit_pb2 import (
     AuditChain,

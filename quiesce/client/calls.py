@@ -44,10 +44,10 @@ from quiesce.errors import (
 )
 from quiesce.limits import CLIENT_REQUESTS
 from quiesce.records import arguments
+from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials
 from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
 from quiesce.v1 import node_pb2
-from quiesce.v1 import services_pb2_methods as rpc
 
 if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable

@@ -31,10 +31,10 @@ from quiesce.errors import (
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, Record, arguments, encode_key
 from quiesce.records.changes import WatchToken
+from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials, TokenSource, resolve_credentials
 from quiesce.rpc.method import Idempotency
 from quiesce.v1 import record_pb2
-from quiesce.v1 import services_pb2_methods as rpc
 from quiesce.v1.database_pb2 import Database, SchemaChange
 from quiesce.v1.record_pb2 import Operation, ScanIndexResponse
 

@@ -12,8 +12,8 @@ from quiesce.client.connections import build_selector
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Record, RecordKind, arguments
 from quiesce.records.changes import ChangePosition, WatchToken
+from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency
-from quiesce.v1 import services_pb2_methods as rpc
 from quiesce.v1.change_pb2 import Change, DefinitionChange, WatchRequest, WatchResponse
 
 # A watch fails if so many streams in a row end after their first answer.

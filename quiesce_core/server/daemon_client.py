@@ -11,10 +11,10 @@ from quiesce.client import AsyncClient
 from quiesce.client.admin import AsyncAdmin
 from quiesce.client.watch import build_watch_request, stream_changes
 from quiesce.records.changes import WatchToken
+from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials
 from quiesce.rpc.method import ResponseT, RpcCall
 from quiesce.v1 import node_pb2
-from quiesce.v1 import services_pb2_methods as rpc
 from quiesce.v1.audit_pb2 import (
     AppendAuditEntriesRequest,
 )

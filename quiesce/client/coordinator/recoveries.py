@@ -9,8 +9,8 @@ from quiesce.client.coordinator.services import AsyncJobClient
 from quiesce.records import RID, arguments
 from quiesce.records.changes import parse_statement_id
 from quiesce.records.recovery_target import to_target
+from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency, RpcCall
-from quiesce.v1 import services_pb2_methods as rpc
 from quiesce.v1.job_pb2 import JOB_KIND_RECOVERY, JobProgress
 from quiesce.v1.recovery_pb2 import (
     ON_CONFLICT_UNSPECIFIED,

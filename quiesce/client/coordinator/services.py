@@ -24,12 +24,12 @@ from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import arguments
 from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import to_target
+from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency, RpcCall
 from quiesce.v1 import (
     drill_pb2,
     snapshot_pb2,
 )
-from quiesce.v1 import services_pb2_methods as rpc
 from quiesce.v1.backup_pb2 import DRAIN_AUTO, BackupCandidate, Drain
 from quiesce.v1.job_pb2 import (
     JOB_KIND_BACKUP,

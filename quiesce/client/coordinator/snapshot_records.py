@@ -19,9 +19,9 @@ from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, arguments
 from quiesce.records.point_database import PageSummary
 from quiesce.records.recovery_target import to_target
+from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import ResponseT, RpcCall
 from quiesce.v1 import record_pb2
-from quiesce.v1 import services_pb2_methods as rpc
 from quiesce.v1 import snapshot_records_pb2 as messages
 from quiesce.v1.history_pb2 import GetHistoryResponse
 

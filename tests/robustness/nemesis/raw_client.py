@@ -7,8 +7,8 @@ from random import Random
 
 from quiesce import RID
 from quiesce.client.connections import ConnectionPool
+from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1 import node_pb2, record_pb2
-from quiesce.v1 import services_pb2_methods as rpc
 from quiesce.v1.record_pb2 import (
     GetResponse,
     LookupResponse,

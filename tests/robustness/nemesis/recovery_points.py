@@ -15,7 +15,6 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from quiesce_core.server.daemon_client import DaemonClient
 from quiesce import AsyncClient
 from quiesce.client import Coordinator
 from quiesce.errors import CoordinatorNotLeader, Unavailable
@@ -35,6 +34,7 @@ from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
 from quiesce_core.repository.upkeep.check import check_repository
 from quiesce_core.repository.upkeep.copying import copy_snapshot
 from quiesce_core.schema.system import SYSTEM
+from quiesce_core.server.daemon_client import DaemonClient
 from scripts.harness.archives import read_timeline
 from scripts.harness.daemon import Daemon
 from scripts.harness.waiting import until
