@@ -10,10 +10,9 @@ from dataclasses import dataclass, field
 from typing import Any
 from zoneinfo import ZoneInfo
 
-from quiesce.client import AsyncBackups, AsyncPolicies, AsyncRetention, AsyncSnapshots
+from quiesce.client import AsyncCoordinator
 from quiesce.errors import QuiesceError, RepositoryMissing, build_error_from_reason
-from quiesce.limits import STATUS_JOBS, STATUS_POLICIES, STATUS_REQUEST_S, STATUS_SNAPSHOTS
-from quiesce.rpc.credentials import Credentials
+from quiesce.limits import STATUS_JOBS, STATUS_POLICIES, STATUS_SNAPSHOTS
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus, HealthReport
 from quiesce.v1.job_pb2 import Job
@@ -22,7 +21,10 @@ from quiesce.v1.snapshot_pb2 import RepositoryStatus, SnapshotSummary
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.snapshot import decode_manifest
 from quiesce_core.snapshot.lineage import Lineage
-from quiesce_tools.json_forms import archive_to_json, fields_to_json, job_to_json, protection_to_json, summary_to_json
+from quiesce_tools.json_forms import (
+    format_enum,
+    to_json,
+)
 from quiesce_tools.web.headlines import (
     CALENDAR_DAYS,
     build_calendar,
@@ -95,12 +97,12 @@ class SnapshotInventory:
                     return window, shlex.join(["quiesce", "restore", *source, *options])
         return None, ""
 
-    def snapshot_to_json(self, snapshot: SnapshotSummary) -> dict[str, Any]:
+    def describe_snapshot(self, snapshot: SnapshotSummary) -> dict[str, Any]:
         """Return a snapshot as JSON, with the repository to read it from, and all that have it."""
         repository, copies = self._choose_repository(snapshot.id), self.list_intact_copies(snapshot.id)
-        return {**summary_to_json(snapshot), "repository": repository, "copies": copies}
+        return {**to_json(snapshot), "repository": repository, "copies": copies}
 
-    def repository_to_json(self, name: str, policies: Sequence[Policy], lineage: Lineage | None) -> dict[str, Any]:
+    def describe_repository(self, name: str, policies: Sequence[Policy], lineage: Lineage | None) -> dict[str, Any]:
         """Return a repository as JSON, with the policies that write to it, and how complete their copies are."""
         status, snapshots = self.repositories[name], self.select_by_lineage(lineage)
         stored = [snapshot for snapshot in snapshots if name in self.list_intact_copies(snapshot.id)]
@@ -119,7 +121,7 @@ class SnapshotInventory:
             "address": status.address_with_profile,
             "readable": name in self.snapshots,
             "stored_bytes": status.stored_bytes if status.HasField("stored_bytes") else None,
-            **(protection_to_json(status.actual) if status.HasField("actual") else {}),
+            **(to_json(status.actual) if status.HasField("actual") else {}),
             "snapshots": len(stored),
             "newest_ms": stored[0].log_position.time_ms if stored else 0,
             "policies": [policy.spec.name for policy in policies if _list_repository_names(policy)[0] == name],
@@ -130,11 +132,8 @@ class SnapshotInventory:
 class BackupReader:
     """Reads from the coordinator with the rights of one user."""
 
-    def __init__(self, addresses: str, credentials: Credentials) -> None:
-        self._backups = AsyncBackups(addresses, **credentials)
-        self._policies = AsyncPolicies(addresses, **credentials)
-        self._snapshots = AsyncSnapshots(addresses, timeout_s=STATUS_REQUEST_S, **credentials)
-        self._retention = AsyncRetention(addresses, timeout_s=STATUS_REQUEST_S, **credentials)
+    def __init__(self, coordinator: AsyncCoordinator) -> None:
+        self.coordinator = coordinator
         self._snapshot_cache: dict[str, tuple[str, float, list[SnapshotSummary]]] = {}
         self._due_times_cache: dict[str, tuple[object, float, list[int]]] = {}
 
@@ -143,7 +142,9 @@ class BackupReader:
     ) -> dict[str, Any]:
         """Return the policies with their calendars, the time line, the snapshots, and the latest backups."""
         now_ms = clock_ms()
-        policies, jobs = await asyncio.gather(self._policies.list(), self._backups.list(limit=STATUS_JOBS))
+        policies, jobs = await asyncio.gather(
+            self.coordinator.policies.list(), self.coordinator.backups.list(limit=STATUS_JOBS)
+        )
         inventory = await self._build_inventory(jobs)
         snapshots = inventory.select_by_lineage(lineage)
         newest = find_newest_snapshot(snapshots)
@@ -178,7 +179,7 @@ class BackupReader:
 
         return {
             "answer": build_restore_headline(snapshots, inventory.repository_errors, window, report),
-            "archive": _timeline_to_json(report.archive) | {"restore_command": end_command} if report else None,
+            "archive": to_json(report.archive) | {"restore_command": end_command} if report else None,
             "newest": newest and newest.id,
             "restore_commands": {snapshot.id: inventory.format_restore_command(snapshot) for snapshot in offered},
             "list_commands": [
@@ -188,50 +189,50 @@ class BackupReader:
             ],
             "policies": [
                 *(
-                    _policy_to_json(policy) | build_calendar_row(policy.spec.name, runs)
+                    {"paused": policy.paused, "next_ms": policy.next_ms, "drill": policy.drill}
+                    | build_calendar_row(policy.spec.name, runs)
                     for policy, runs in zip(visible_policies, due, strict=True)
                 ),
                 build_calendar_row("", ()),
             ],
             "hidden": len(policies) - len(visible_policies),
-            "snapshots": list(map(inventory.snapshot_to_json, snapshots[:STATUS_SNAPSHOTS])),
+            "snapshots": list(map(inventory.describe_snapshot, snapshots[:STATUS_SNAPSHOTS])),
             "older": max(len(snapshots) - STATUS_SNAPSHOTS, 0),
-            "jobs": [fields_to_json(job, "id", "state") for job in jobs[:_JOBS_IN_MENU]],
+            "jobs": [{"id": job.id, "state": format_enum(job, "state")} for job in jobs[:_JOBS_IN_MENU]],
         }
 
     async def read_repositories(self, lineage: Lineage | None) -> dict[str, Any]:
         """Return the repositories with their sizes, their protection and their copies."""
-        policies, jobs = await asyncio.gather(self._policies.list(), self._backups.list(limit=STATUS_JOBS))
+        policies, jobs = await asyncio.gather(
+            self.coordinator.policies.list(), self.coordinator.backups.list(limit=STATUS_JOBS)
+        )
         inventory = await self._build_inventory(jobs, measure=True)
         newest = find_newest_snapshot(inventory.select_by_lineage(lineage))
         return {
             "answer": build_repositories_headline(inventory.list_intact_copies(newest.id) if newest else []),
-            "repositories": [inventory.repository_to_json(name, policies, lineage) for name in inventory.repositories],
+            "repositories": [inventory.describe_repository(name, policies, lineage) for name in inventory.repositories],
         }
 
     async def read_job(self, job_id: str) -> dict[str, Any]:
         """Return one backup, or the latest one if the id is empty."""
         if not job_id:
-            latest = await self._backups.list(limit=1)
+            latest = await self.coordinator.backups.list(limit=1)
             if not latest:
                 return {"answer": build_impact_headline(None), "job": None}
             job_id = latest[0].id
-        job = await self._backups.get(job_id)
-        timeline = [[point.at_ms, point.reads_p99_us, point.writes_p99_us] for point in job.backup.clients.timeline]
-        return {"answer": build_impact_headline(job), "job": job_to_json(job) | {"timeline": timeline}}
+        job = await self.coordinator.backups.get(job_id)
+        return {"answer": build_impact_headline(job), "job": job}
 
     async def read_retention_plans(self) -> dict[str, Any]:
         """Return what will happen to each snapshot after the next backup of its policy."""
-        names = [policy.spec.name for policy in await self._policies.list()][:STATUS_POLICIES]
-        plans = await asyncio.gather(*(self._retention.plan(name, after_next_run=True) for name in names))
-        decisions = {
-            decision.snapshot_id: fields_to_json(decision, "keep", "reasons") for plan in plans for decision in plan
-        }
+        names = [policy.spec.name for policy in await self.coordinator.policies.list()][:STATUS_POLICIES]
+        plans = await asyncio.gather(*(self.coordinator.retention.plan(name, after_next_run=True) for name in names))
+        decisions = {decision.snapshot_id: decision for plan in plans for decision in plan}
         return {"answer": build_retention_headline(dict(zip(names, plans, strict=True))), "decisions": decisions}
 
     async def read_snapshot_details(self, snapshot_id: str, repository: str) -> dict[str, Any]:
         """Return the databases of a snapshot, and the nodes that had the same content."""
-        manifest = decode_manifest((await self._snapshots.get(snapshot_id, repository=repository)).manifest)
+        manifest = decode_manifest((await self.coordinator.snapshots.get(snapshot_id, repository=repository)).manifest)
         content_ids = manifest.replica_content_ids or {}
         nodes = [node for node, content_id in content_ids.items() if content_id == manifest.content_id]
         return {"databases": manifest.databases, "nodes": nodes}
@@ -245,13 +246,15 @@ class BackupReader:
         cached_schedule, cached_at_s, times_ms = self._due_times_cache.get(policy.spec.name, (None, 0.0, []))
         if cached_schedule != schedule or time.monotonic() > cached_at_s + _DUE_TIMES_CACHE_S:
             since_ms = now_ms - CALENDAR_DAYS * DAY_MS
-            runs = await self._policies.list_next_runs(policy.spec.name, count=_MAX_DUE_TIMES, since_ms=since_ms)
+            runs = await self.coordinator.policies.list_next_runs(
+                policy.spec.name, count=_MAX_DUE_TIMES, since_ms=since_ms
+            )
             times_ms = extend_due_times([run.at_ms for run in runs], now_ms, complete=len(runs) < _MAX_DUE_TIMES)
             self._due_times_cache[policy.spec.name] = schedule, time.monotonic(), times_ms
         return times_ms
 
     async def _build_inventory(self, jobs: Sequence[Job], *, measure: bool = False) -> SnapshotInventory:
-        statuses = await self._snapshots.list_repositories(measure=measure)
+        statuses = await self.coordinator.snapshots.list_repositories(measure=measure)
         statuses.sort(key=lambda status: (status.name != DEFAULT_REPOSITORY, status.name))
         inventory = SnapshotInventory({status.name: status for status in statuses})
         last_job_id = next((job.id for job in jobs if job.ended_ms), "")
@@ -285,7 +288,7 @@ class BackupReader:
         """
         cached_job_id, cached_at_s, snapshots = self._snapshot_cache.get(repository, ("", 0.0, []))
         if cached_job_id != last_job_id or time.monotonic() > cached_at_s + _SNAPSHOT_CACHE_S:
-            snapshots = await self._snapshots.list(repository=repository)
+            snapshots = await self.coordinator.snapshots.list(repository=repository)
             self._snapshot_cache[repository] = last_job_id, time.monotonic(), snapshots
         return [*snapshots]
 
@@ -293,15 +296,3 @@ class BackupReader:
 def _list_repository_names(policy: Policy) -> list[str]:
     """Return the repository of a policy, and then those of its copies."""
     return [name or DEFAULT_REPOSITORY for name in (policy.spec.repository, *policy.spec.copy_to)]
-
-
-def _timeline_to_json(archive: ArchiveStatus) -> dict[str, Any]:
-    return archive_to_json(archive) | {
-        "earlier": list(map(_timeline_to_json, archive.earlier)),
-        "snapshots_ms": list(archive.snapshots_ms),
-        "histograms": [fields_to_json(histogram, "start_ms", "step_ms", "counts") for histogram in archive.histograms],
-    }
-
-
-def _policy_to_json(policy: Policy) -> dict[str, Any]:
-    return {**fields_to_json(policy, "paused", "next_ms"), "drill_next_ms": policy.drill.next_ms}

@@ -53,15 +53,14 @@ def open_point(source: Source, database: str) -> Iterator[OpenedPoint]:
         with DirectRoute(source).open_pinned(database) as (point, resolved):
             yield open_locally(point, resolved)
     else:
-        with connect_coordinator(source.coordinator) as coordinator:
-            served = coordinator.snapshot_records.open(
-                source.snapshot,
-                database,
-                repository=source.repository,
-                source_cluster=source.source_cluster,
-                at=source.target,
-            )
-            yield OpenedPoint(source, served, served.snapshot, served.from_encrypted_repository, served.point)
+        served = connect_coordinator(source.coordinator).snapshot_records.open(
+            source.snapshot,
+            database,
+            repository=source.repository,
+            source_cluster=source.source_cluster,
+            at=source.target,
+        )
+        yield OpenedPoint(source, served, served.snapshot, served.from_encrypted_repository, served.point)
 
 
 def open_route(source: Source) -> DirectRoute | CoordinatorRoute:

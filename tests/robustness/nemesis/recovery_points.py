@@ -15,7 +15,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from quiesce import AsyncClient, Policies
+from quiesce import AsyncClient
+from quiesce.client import Coordinator
 from quiesce.errors import CoordinatorNotLeader, Unavailable
 from quiesce.records import Record
 from quiesce.records.changes import END_OF_ENTRY, ChangePosition
@@ -33,6 +34,7 @@ from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
 from quiesce_core.repository.upkeep.check import check_repository
 from quiesce_core.repository.upkeep.copying import copy_snapshot
 from quiesce_core.schema.system import SYSTEM
+from quiesce_core.server.daemon_client import DaemonClient
 from scripts.harness.archives import read_timeline
 from scripts.harness.daemon import Daemon
 from scripts.harness.waiting import until
@@ -77,10 +79,10 @@ class RecoveryPointCheck:
 
         def create_policy() -> bool:
             with (
-                Policies(COORDINATOR, timeout_s=60) as policies,
+                Coordinator(COORDINATOR, timeout_s=60) as coordinator,
                 contextlib.suppress(Unavailable, CoordinatorNotLeader),
             ):
-                return bool(policies.create(spec))
+                return bool(coordinator.policies.create(spec))
             return False
 
         await asyncio.to_thread(until, create_policy, _ARCHIVED_WITHIN_S, "the policy is created", every_s=0.5)
@@ -98,7 +100,7 @@ class RecoveryPointCheck:
 
     async def turn_off(self) -> None:
         """Turn the change log off after the coordinator has ended. Its time would keep the log growing."""
-        async with AsyncClient(self._world.addresses, timeout_s=_ARCHIVED_WITHIN_S) as client:
+        async with DaemonClient(self._world.addresses, timeout_s=_ARCHIVED_WITHIN_S) as client:
             await client.admin.set_change_log(enabled=False)
 
     async def _wait_for_window(self, position: ChangePosition) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from quiesce.client import Coordinator
 from quiesce.errors import RecordsConflict, Unavailable
 from quiesce.records.changes import format_statement_ids
 from quiesce.records.recovery_target import format_point
@@ -18,7 +19,6 @@ from quiesce.text import format_amount, format_time
 from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, Job, JobProgress
 from quiesce.v1.recovery_pb2 import PlannedRecord, RecoveryReport, UploadResponse
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
-from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.formatting import format_properties
 from quiesce_tools.cli.options import (
@@ -26,6 +26,7 @@ from quiesce_tools.cli.options import (
     add_yes_option,
     coordinator_option,
     coordinator_repository_option,
+    find_credentials,
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
 from quiesce_tools.cli.part_recovery import (
@@ -90,7 +91,8 @@ def run_recovery(
     `options` are those of `recoveries.run`.
     """
     options |= {"repository": source.repository, "source_cluster": source.source_cluster}
-    with connect_coordinator(source.coordinator) as coordinator:
+    # It has its own client, because the shared one would keep the upload until the console ends.
+    with Coordinator(source.coordinator, **find_credentials(source.coordinator)) as coordinator:
         if file is not None:
             # The coordinator keeps the file while this stream is open: until the client is closed.
             responses = coordinator.recoveries.upload(file, passphrase=_check_file(file, source.passphrase_file))
@@ -142,7 +144,7 @@ def confirm_and_run(
     events = start_job(plan)
     if detach:
         job = next(events).job
-        output.print_result(job, f"Recovery {job.id} is running. Follow it with: quiesce jobs watch {job.id}")
+        output.print_result(job, f"Recovery {job.id} is running. Follow it with: quiesce jobs show --watch {job.id}")
         return
     follow_recovery(output, events)
 
@@ -211,7 +213,7 @@ def _follow_events(
     except (KeyboardInterrupt, Unavailable):
         if job.id and job.state == JOB_STATE_RUNNING:
             output.print_message(
-                f"The recovery continues. Follow it with `quiesce jobs watch {job.id}`, or end it with "
+                f"The recovery continues. Follow it with `quiesce jobs show --watch {job.id}`, or end it with "
                 f"`quiesce jobs cancel {job.id}`."
             )
         raise

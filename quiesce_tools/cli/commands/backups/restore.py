@@ -42,7 +42,7 @@ from quiesce_core.repository import Repository
 from quiesce_core.repository.snapshots.targets import check_no_later_changes, resolve_target
 from quiesce_core.snapshot import Manifest, decode_manifest
 from quiesce_core.snapshot.manifest import LATEST
-from quiesce_tools.cli.clients import connect_coordinator
+from quiesce_tools.cli.clients import connect_cluster, connect_coordinator
 from quiesce_tools.cli.completion import complete_snapshots
 from quiesce_tools.cli.formatting import format_snapshot_protection, show_restore_progress
 from quiesce_tools.cli.options import (
@@ -310,11 +310,8 @@ def _fetch_waiting_members(cluster: str, wait: DaemonStartWait) -> dict[int, str
         NotAwaitingRestore: the node has data.
         Unavailable: it does not answer. A restore needs all nodes.
     """
-    from quiesce.client import Client
-
     address = split_addresses(cluster)[0]
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        status = wait.call(partial(client.admin.status, address))
+    status = wait.call(partial(connect_cluster(cluster).admin.status, address))
     if status.serving != SERVING_STATE_AWAITING_RESTORE:
         raise NotAwaitingRestore(node_id=status.node_id, address=address)
     if not status.members:
@@ -326,8 +323,6 @@ def _fetch_waiting_members(cluster: str, wait: DaemonStartWait) -> dict[int, str
 
 def _wait_for_members(members: dict[int, str], coordinator: str, wait: DaemonStartWait) -> None:
     """Wait until all members listen. The coordinator reports errors, because only it must be able to reach them."""
-    from quiesce.client import Client
-
     addresses = list(map(to_client_address, members.values()))
     with suppress(QuiesceError), Client(addresses, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as client:
         for address in addresses:
@@ -336,11 +331,8 @@ def _wait_for_members(members: dict[int, str], coordinator: str, wait: DaemonSta
 
 def _suggest_other_repositories(output: Output, coordinator: str, repository: str) -> None:
     """Name the other repositories of the coordinator. None is chosen automatically, because a copy may be older."""
-    from quiesce.client import SnapshotRecords
-
-    credentials = find_credentials(coordinator)
-    with suppress(QuiesceError), SnapshotRecords(coordinator, timeout_s=TIMEOUT_S, **credentials) as records:
-        for name in records.list_repositories():
+    with suppress(QuiesceError):
+        for name in connect_coordinator(coordinator, TIMEOUT_S).snapshot_records.list_repositories():
             if name != (repository or DEFAULT_REPOSITORY):
                 output.print_message(f"Repository {name} may have a copy. To restore from it, use --repository {name}")
 

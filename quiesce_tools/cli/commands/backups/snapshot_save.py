@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quiesce.client import SnapshotRecords
 from quiesce.errors import InvalidRequest
 from quiesce.text import escape_to_single_line, format_amount, format_size, format_time
 from quiesce_core.snapshot import SegmentRow, decode_manifest
@@ -19,7 +18,6 @@ from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.options import (
     add_source_cluster_option,
-    find_credentials,
 )
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.cli.source.files import add_passphrase_option, choose_passphrase
@@ -28,7 +26,7 @@ from quiesce_tools.cli.source.point import Source
 from quiesce_tools.cli.source.routes import DirectRoute
 
 if TYPE_CHECKING:
-    from quiesce.client.snapshot_records import ServedDatabase
+    from quiesce.client.coordinator.snapshot_records import ServedDatabase
     from quiesce_core.repository.snapshots.snapshot_file import DatabaseToSave
 
 
@@ -112,18 +110,18 @@ def _open_through_coordinator(source: Source, names: Sequence[str]) -> Iterator[
     """Yield the databases, and whether their repository is encrypted."""
     from quiesce_core.repository.snapshots.snapshot_file import DatabaseToSave
 
-    with SnapshotRecords(source.coordinator, **find_credentials(source.coordinator)) as records:
-        first_name = names[0] if names else _find_readable_database(source)
-        # This decides what `latest` means. A backup may end while the other databases are opened.
-        first = records.open(
-            source.snapshot, first_name, repository=source.repository, source_cluster=source.source_cluster
-        )
-        served = [
-            first if name == first_name else records.open(first.snapshot.id, name, repository=source.repository)
-            for name in dict.fromkeys(names or first.snapshot.databases)
-        ]
-        databases = [DatabaseToSave(decode_manifest(database.manifest), _read_frames(database)) for database in served]
-        yield databases, first.from_encrypted_repository
+    records = connect_coordinator(source.coordinator).snapshot_records
+    first_name = names[0] if names else _find_readable_database(source)
+    # This decides what `latest` means. A backup may end while the other databases are opened.
+    first = records.open(
+        source.snapshot, first_name, repository=source.repository, source_cluster=source.source_cluster
+    )
+    served = [
+        first if name == first_name else records.open(first.snapshot.id, name, repository=source.repository)
+        for name in dict.fromkeys(names or first.snapshot.databases)
+    ]
+    databases = [DatabaseToSave(decode_manifest(database.manifest), _read_frames(database)) for database in served]
+    yield databases, first.from_encrypted_repository
 
 
 def _find_readable_database(source: Source) -> str:

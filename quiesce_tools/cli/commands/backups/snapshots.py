@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 
 import click
 
-from quiesce.client import Snapshots
 from quiesce.errors import DamagedObject, QuiesceError, UnknownSnapshot
 from quiesce.text import (
     clock_ms,
@@ -49,7 +48,6 @@ from quiesce_tools.cli.options import (
     add_yes_option,
     coordinator_option,
     coordinator_repository_option,
-    find_credentials,
 )
 from quiesce_tools.cli.output import Column, Output, pass_output
 from quiesce_tools.cli.restore_summary import format_user_counts
@@ -422,11 +420,11 @@ def confirm_new_lineage(output: Output, repository: str, coordinator: str) -> No
 
     The command also accepts a trial cluster that has used the repository, and times that the recovery window has lost.
     """
-    with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
-        output.confirm_change(
-            lambda: _describe_new_lineage(snapshots.confirm_new_lineage(repository=repository, dry_run=True))
-        )
-        others = snapshots.confirm_new_lineage(repository=repository)
+    snapshots = connect_coordinator(coordinator).snapshots
+    output.confirm_change(
+        lambda: _describe_new_lineage(snapshots.confirm_new_lineage(repository=repository, dry_run=True))
+    )
+    others = snapshots.confirm_new_lineage(repository=repository)
     text = "Nothing to confirm: no snapshot is in conflict."
     if accepted := _describe_new_lineage(others):
         text = f"New lineage confirmed. {accepted} Nothing is deleted."
@@ -455,14 +453,14 @@ def hand_over_snapshots(output: Output, source_cluster: str, repository: str, co
     repositories. Manual snapshots, and those that the other cluster makes later, stay. If a snapshot has data that this
     cluster never had, you need the right `purge`.
     """
-    with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
+    snapshots = connect_coordinator(coordinator).snapshots
 
-        def describe_loss() -> str:
-            others = snapshots.hand_over(source_cluster, repository=repository, dry_run=True)
-            return f"The policies of this cluster may then delete {_format_other_snapshots(others)}."
+    def describe_loss() -> str:
+        others = snapshots.hand_over(source_cluster, repository=repository, dry_run=True)
+        return f"The policies of this cluster may then delete {_format_other_snapshots(others)}."
 
-        output.confirm_change(describe_loss)
-        others = snapshots.hand_over(source_cluster, repository=repository)
+    output.confirm_change(describe_loss)
+    others = snapshots.hand_over(source_cluster, repository=repository)
     plans = "".join(f"\nSee the plan: quiesce snapshots prune --policy {name} --dry-run" for name in others.policies)
     output.print_result(others, f"Handed over: {_format_other_snapshots(others)}.{plans}")
 

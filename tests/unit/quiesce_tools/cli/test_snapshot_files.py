@@ -8,8 +8,8 @@ import pytest
 
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys import keys
-from quiesce_tools.cli import snapshot_files
 from quiesce_tools.cli.output import Output
+from quiesce_tools.cli.source import files as snapshot_files
 from tests.support.nodes.entries import alter, delete, new_index
 from tests.support.nodes.restored import back_up, new_replica
 from tests.support.repository.points import fill_replica

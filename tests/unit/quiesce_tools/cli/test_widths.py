@@ -5,19 +5,19 @@ from __future__ import annotations
 import io
 import re
 from collections.abc import Sequence
+from operator import itemgetter
 from typing import Any
 
 import pytest
 
+from quiesce.client import blocking
 from quiesce.errors import Unavailable
 from quiesce.v1.job_pb2 import JOB_STATE_FAILED, Job
 from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ServingState
 from quiesce.v1.retention_pb2 import RetentionDecision
-from quiesce_tools.cli import main
-from quiesce_tools.cli.commands.backups import backup, drills, policies, snapshots
-from quiesce_tools.cli.commands.cluster import nodes
+from quiesce_tools.cli import clients, main
 from quiesce_tools.cli.console.display import format_table
-from quiesce_tools.cli.output import Output
+from quiesce_tools.cli.output import Column, Output
 from tests.support.tools.output import (
     HOUR_MS,
     JOB,
@@ -46,15 +46,15 @@ DECISION = RetentionDecision(snapshot_id="20261218T183051Z-3fa9c1", at_ms=NOW_MS
 
 # Command, module, class that it uses, answers, and a text that must be complete except on a narrow terminal.
 COMMANDS = [
-    (["snapshots"], snapshots, "Snapshots", {"list": [make_snapshot_summary(0), make_snapshot_summary(1)]},
+    (["snapshots"], blocking, "Snapshots", {"list": [make_snapshot_summary(0), make_snapshot_summary(1)]},
         "world, customers, orders"),
-    (["snapshots"], snapshots, "Snapshots", {"list": [make_snapshot_summary(0), make_snapshot_summary(1,
+    (["snapshots"], blocking, "Snapshots", {"list": [make_snapshot_summary(0), make_snapshot_summary(1,
         "b")]}, "bbbbbbbb"),
-    (["snapshots", "prune", "--dry-run", "--policy=x"], snapshots, "Retention", {"plan": [DECISION]}, LONG_ERROR),
-    (["jobs"], backup, "Backups", {"list": [JOB]}, LONG_ERROR),
-    (["drills"], drills, "Drills", {"list": [DRILL]}, LONG_ERROR),
-    (["policies"], policies, "Policies", {"list": [POLICY]}, "+05:30"),
-    (["nodes"], nodes, "Client", {"admin": ADMIN}, "catching up"),
+    (["snapshots", "prune", "--dry-run", "--policy=x"], blocking, "Retention", {"plan": [DECISION]}, LONG_ERROR),
+    (["jobs"], blocking, "Backups", {"list": [JOB]}, LONG_ERROR),
+    (["drills"], blocking, "Drills", {"list": [DRILL]}, LONG_ERROR),
+    (["policies"], blocking, "Policies", {"list": [POLICY]}, "+05:30"),
+    (["nodes"], clients, "Client", {"admin": ADMIN}, "catching up"),
 ]  # fmt: skip
 EVERY_COMMAND = pytest.mark.parametrize(("arguments", "module", "client", "answers", "text"), COMMANDS)
 
@@ -68,7 +68,7 @@ def failed_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
         started_ms=1,
         error={"message": LONG_ERROR},
     )
-    monkeypatch.setattr(backup, "Recoveries", StubClient(list=[recovery]))
+    monkeypatch.setattr(blocking, "Recoveries", StubClient(list=[recovery]))
 
 
 def capture_output_lines(arguments: Sequence[str], out: io.StringIO) -> list[str]:
@@ -134,7 +134,7 @@ def test_no_color_is_respected(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_columns_align_with_wide_and_combining_characters() -> None:
     rows = [["東京都", "a"], ["Zu\u0308rich", "b"], ["Rome", "c"]]
     out = io.StringIO()
-    Output(out=out).print_table(["City", "Id"], rows, {})
+    Output(out=out).print_rows(rows, [Column("City", itemgetter(0)), Column("Id", itemgetter(1))], {})
     assert out.getvalue().splitlines() == ["CITY    ID", "東京都  a", "Zu\u0308rich  b", "Rome    c"]
     lines = format_table([">City", "Id"], rows, width=80).splitlines()
     assert lines[3:6] == ["|東京都|a   |", "|Zu\u0308rich|b   |", "|  Rome|c   |"]
