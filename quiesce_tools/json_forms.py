@@ -14,7 +14,6 @@ from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import format_rfc3339
 from quiesce.v1 import change_pb2, record_pb2
 from quiesce.v1.node_pb2 import RepositoryProtection
-from quiesce.v1.snapshot_pb2 import SnapshotSummary
 
 # The fields that are points in time. Other fields in milliseconds are durations.
 TIMESTAMP_FIELDS = frozenset(
@@ -114,18 +113,6 @@ def parse_enum_value(enum: Any, option_value: str) -> int:
 def _get_enum_prefix(enum: Any) -> str:
     """Return the beginning of all names of an enum's values, such as `JOB_STATE_`."""
     return re.sub(r"(?<!^)(?=[A-Z])", "_", enum.name).upper() + "_"
-
-
-def summary_to_json(summary: SnapshotSummary) -> dict[str, Any]:
-    """Return a snapshot in its JSON form."""
-    json_form = fields_to_json(
-        summary, "id", "content_id", "cluster_id", "node_id", "started_ms", "ended_ms", "pages", "pages_uploaded",
-        "records", "bytes_raw", "bytes_uploaded", "databases", "complete", "verified_ms", "policy", "pinned", "damage",
-        "cluster_name", "bytes_downloaded", "delta_pages",
-    )  # fmt: skip
-    if summary.HasField("protection"):
-        json_form |= protection_to_json(summary.protection)
-    return {**json_form, "log_position": fields_to_json(summary.log_position, "term", "index", "time_ms")}
 
 
 def protection_to_json(protection: RepositoryProtection) -> dict[str, Any]:

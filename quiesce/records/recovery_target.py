@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo
 
 from quiesce.errors import InvalidRequest
 from quiesce.records.changes import ChangePosition, format_statement_id, parse_statement_id
-from quiesce.text import clock_ms, format_exact_time, format_rfc3339, format_time, parse_duration_ms
+from quiesce.text import clock_ms, format_exact_time, format_time, parse_duration_ms
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 
 END = "end"
@@ -113,14 +113,3 @@ def format_target(target: RecoveryTarget) -> str:
 def format_point(point: ResolvedTarget) -> str:
     """Return what a target means, with the local time, such as `log position 1234.5 of 2026-12-18 10:15:30+01`."""
     return f"log position {ChangePosition.from_message(point.position)} of {format_time(point.time_ms)}"
-
-
-def point_to_json(point: ResolvedTarget) -> dict[str, object]:
-    """Return what a target means, for programs."""
-    return {
-        "position": str(ChangePosition.from_message(point.position)),
-        "time": format_rfc3339(point.time_ms),
-        "snapshot_id": point.snapshot_id,
-        "cluster_id": point.cluster_id,
-        "warnings": list(point.warnings),
-    }

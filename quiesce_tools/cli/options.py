@@ -109,8 +109,8 @@ def require_repository_address(text: str) -> str:
 
     if is_repository_name(text) and not Path(text).exists():
         raise click.UsageError(
-            f"There is no directory ./{text}. This command needs the address of the repository, not its name, because "
-            f"{KEYS_STAY_IN_COORDINATOR}. To see the address: quiesce snapshots show latest --repository {text}"
+            f"This command needs the address of the repository, not its name, because {KEYS_STAY_IN_COORDINATOR}. "
+            f"For a directory, write ./{text}. To see the address: quiesce snapshots show latest --repository {text}"
         )
     return _parse_address(text)
 

@@ -26,7 +26,6 @@ from quiesce.text import (
 from quiesce.v1 import policy_pb2
 from quiesce.v1.drill_pb2 import Assertion
 from quiesce.v1.policy_pb2 import Policy, RetentionRules
-from quiesce.v1.retention_pb2 import RetentionDecision
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.commands.backups.backup import follow_backup
@@ -49,7 +48,7 @@ from quiesce_tools.cli.options import (
     coordinator_option,
 )
 from quiesce_tools.cli.output import Column, Output, pass_output
-from quiesce_tools.json_forms import fields_to_json, parse_enum_value
+from quiesce_tools.json_forms import parse_enum_value
 
 _POLL_INTERVAL_S = 0.2
 _SHOWN_RUNS = 3
@@ -99,11 +98,6 @@ def format_retention_rules(rules: RetentionRules) -> str:
     if parts and rules.minimum > 1:
         parts.append(f"at least {rules.minimum}")
     return ", ".join(parts) or "everything"
-
-
-def retention_decision_to_json(decision: RetentionDecision) -> dict[str, Any]:
-    """Return a decision in its JSON form."""
-    return {"id": decision.snapshot_id, **fields_to_json(decision, "at_ms", "keep", "reasons")}
 
 
 def _parse_assertion(text: str) -> Assertion:

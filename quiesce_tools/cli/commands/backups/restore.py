@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 import click
 
 from quiesce.addresses import format_members, parse_members, to_client_address
+from quiesce.client import Client
 from quiesce.client.connections import split_addresses
 from quiesce.errors import (
     ArchiveDamaged,

@@ -85,12 +85,12 @@ def test_an_exemption_applies_to_one_address(site: Path, monkeypatch: pytest.Mon
         open_repository("sealed")
 
 
-@pytest.mark.parametrize("command", ["repository copy sealed new", "repository init new"])
+@pytest.mark.parametrize("command", ["repository copy sealed ./new", "repository init new"])
 def test_the_remedy_creates_an_encrypted_repository(site: Path, command: str, capsys: Capture) -> None:
     assert run(command.split()) != 0
     assert not (site / "new").exists()
     run_remedy(capsys.readouterr().err)
-    assert run(["repository", "copy", "sealed", "new"]) == 0
+    assert run(["repository", "copy", "sealed", "./new"]) == 0
     verify_snapshot(open_repository("new", key=(site / "recovery.key").read_text().strip()), "s1")
 
 

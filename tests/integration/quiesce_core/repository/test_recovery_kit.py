@@ -90,7 +90,7 @@ def build_site() -> None:
         )
     Path("cluster.key").write_text(Path("main.key").read_text() + Path("copy.key").read_text())
     back_up("s1")
-    run_ok("repository copy main copy")
+    run_ok("repository copy main ./copy")
     run_ok("certs init")
     run_ok(f"kit write {KIT} --repository main --repository offsite=copy --certs certs --key-file main-recovery.key")
 

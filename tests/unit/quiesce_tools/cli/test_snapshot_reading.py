@@ -149,3 +149,21 @@ def test_export_asks_coordinator_for_a_name_that_is_also_a_folder(
     monkeypatch.setattr("quiesce.client.blocking.SnapshotRecords.open", Mock(side_effect=UnknownRepository))
     arguments = ["export", "shop", str(tmp_path / "shop.json.gz"), "--snapshot=s1", "--repository=repository"]
     assert run(arguments) == UnknownRepository.exit_code
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "repository check offsite",
+        "repository copy {} offsite",
+        "restore latest --data new --repository offsite",
+        "snapshots verify latest --locks --repository offsite",
+    ],
+)
+def test_command_that_needs_keys_refuses_a_name(
+    command: str, repository: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert run(command.format(repository).split()) == 2
+    assert "never hands out the keys" in capsys.readouterr().err
+    assert not (tmp_path / "offsite").exists()
