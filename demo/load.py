@@ -143,7 +143,7 @@ async def open_loop(load: Load, rate: float, journal: Journal, stop: asyncio.Eve
         try:
             await request()
         except QuiesceError as failure:
-            error = f"{type(failure).__name__}: {failure}"
+            error = f"{failure.name}: {failure}"
         journal.request(Request(kind, due, time.time() - due, error))
 
     while not stop.is_set():

@@ -57,9 +57,10 @@ from nodes.state import ReplicatedState
 from nodes.store.engine import FULL_WORKSPACE_BYTES
 from nodes.store.store import StoreFileSystem
 from nodes.worker.runner import CheckpointWorkers
+from quiesce import reasons
 from quiesce.addresses import format_members, to_client_address, to_internal_address
 from quiesce.client import AsyncClient
-from quiesce.errors import NodeRemoved, PeersUnreachable, QuiesceError, build_disk_error
+from quiesce.errors import QuiesceError
 from quiesce.limits import CHANGE_LOG_BYTES
 from quiesce.text import clock_ms
 from quiesce.v1 import (
@@ -118,7 +119,7 @@ async def run_daemon(config: NodeConfig) -> None:
         elif not config.await_restore:
             check_bootstrap_config(config)
     elif identity.removed:
-        raise NodeRemoved(node_id=identity.node_id, cluster_id=identity.cluster_id)
+        raise reasons.node_removed(node_id=identity.node_id, cluster_id=identity.cluster_id)
     # Open both ports before the directory is locked: if an address is in use, nothing must be written.
     server, peer_server = _open_client_server(config), PeerServer(config.node_id, to_internal_address(config.listen))
     await peer_server.start()
@@ -182,7 +183,7 @@ async def _wait_for_disk_reserve(config: NodeConfig, data: DataDirectory, stop: 
         needed_bytes = await asyncio.to_thread(free_space_for_start, data, _get_reserve_bytes(config))
         return await wait_for_free_space(data.path, needed_bytes, stop, read_free_bytes)
     except OSError as error:
-        raise build_disk_error("freeing space", data.path, error) from error
+        raise reasons.build_disk_error("freeing space", data.path, error) from error
 
 
 def _get_reserve_bytes(config: NodeConfig) -> int:
@@ -607,5 +608,5 @@ async def warn_while_leaderless(
             warned_at = now
             _log.warning("no leader: no majority of the nodes can reach each other", members=describe_members())
         if not had_leader and require_within_s and now - started_at >= require_within_s:
-            raise PeersUnreachable(members=describe_members(), seconds=f"{require_within_s:g}")
+            raise reasons.peers_unreachable(members=describe_members(), seconds=f"{require_within_s:g}")
         await asyncio.sleep(_POLL_INTERVAL_S)

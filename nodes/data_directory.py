@@ -16,16 +16,9 @@ from typing import Any
 
 import msgspec
 
+from quiesce import reasons
 from quiesce.addresses import parse_members, parse_node_id
-from quiesce.errors import (
-    DamagedStore,
-    DataDirectoryTooOld,
-    DirectoryNotEmpty,
-    DiskFailed,
-    FileUnusable,
-    InvalidConfiguration,
-    build_disk_error,
-)
+from quiesce.errors import DamagedStore, DiskFailed, FileUnusable, InvalidConfiguration
 from quiesce.v1 import node_pb2
 from quiesce_core.base.durable_files import sync_directory, write_durably
 from quiesce_core.base.file_locks import lock_directory
@@ -93,7 +86,7 @@ class DataDirectory:
         try:
             self._lock_descriptor = lock_directory(self.path, _LOCK_FILE)
         except OSError as error:
-            raise build_disk_error("open", self.path, error) from error
+            raise reasons.build_disk_error("open", self.path, error) from error
 
     def unlock(self) -> None:
         """Release the lock."""
@@ -111,9 +104,9 @@ class DataDirectory:
         try:
             names = {entry.name for entry in self.path.iterdir()} if self.path.exists() else set()
         except OSError as error:
-            raise build_disk_error("reading", self.path, error) from error
+            raise reasons.build_disk_error("reading", self.path, error) from error
         if _UNFINISHED_MARKER not in names and names - {_LOCK_FILE, *_IGNORED_FILES}:
-            raise DirectoryNotEmpty(path=self.path)
+            raise reasons.directory_not_empty(path=self.path)
 
     def begin_initialization(self) -> None:
         """Start to create a node. First remove what an unfinished attempt has left.
@@ -133,7 +126,7 @@ class DataDirectory:
                 else:
                     leftover.unlink(missing_ok=True)
         except OSError as error:
-            raise build_disk_error("bootstrap", self.path, error) from error
+            raise reasons.build_disk_error("bootstrap", self.path, error) from error
 
     def discard_contents(self) -> None:
         """Empty the directory of a node that never took part in a cluster. After a crash, the next start finishes this.
@@ -145,7 +138,7 @@ class DataDirectory:
             (self.path / _UNFINISHED_MARKER).touch()
             sync_directory(self.path)
         except OSError as error:
-            raise build_disk_error("discard", self.path, error) from error
+            raise reasons.build_disk_error("discard", self.path, error) from error
         self.begin_initialization()
         self.finish_initialization()
 
@@ -159,7 +152,7 @@ class DataDirectory:
             (self.path / _UNFINISHED_MARKER).unlink(missing_ok=True)
             sync_directory(self.path)
         except OSError as error:
-            raise build_disk_error("fsync", self.path, error) from error
+            raise reasons.build_disk_error("fsync", self.path, error) from error
 
     def list_checkpoint_epochs(self) -> list[int]:
         """Return the epochs of all checkpoints in the directory, ascending."""
@@ -221,7 +214,7 @@ class DataDirectory:
             temporary_path.write_bytes(seal_json({**content, "boot": _read_boot_id()}))
             temporary_path.replace(self._log_position_path)
         except OSError as error:
-            raise build_disk_error("writing", self._log_position_path, error) from error
+            raise reasons.build_disk_error("writing", self._log_position_path, error) from error
 
 
 def _read_boot_id() -> str:
@@ -277,7 +270,7 @@ def read_identity(directory: Path) -> NodeIdentity | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise build_disk_error("read", path, error) from error
+        raise reasons.build_disk_error("read", path, error) from error
     except (MalformedObject, ValueError) as error:
         raise DamagedStore(path=path, detail=str(error)) from error
     try:
@@ -339,7 +332,7 @@ def _read_identity_file(path: Path) -> Any:
     if not isinstance(document, dict) or document.get("format") != 1 or "checksum" in document:
         document = unseal_json(data)
     if document.get("format") in _OLDER_FORMATS:
-        raise DataDirectoryTooOld(path=path.parent)
+        raise reasons.data_directory_too_old(path=path.parent)
     return document
 
 
@@ -362,7 +355,7 @@ def read_bootstrap_record(directory: Path) -> BootstrapRecord | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise build_disk_error("read", path, error) from error
+        raise reasons.build_disk_error("read", path, error) from error
     except (MalformedObject, ValueError) as error:
         raise DamagedStore(path=path, detail=f"{type(error).__name__}: {error}") from error
 

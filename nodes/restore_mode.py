@@ -20,18 +20,10 @@ from nodes.levels import LEVEL
 from nodes.membership.addresses import resolve_initial_members
 from nodes.membership.members import build_member_message
 from nodes.serving.calls import start_rejecting_server
-from quiesce import __version__
+from quiesce import __version__, reasons
 from quiesce.addresses import format_members, parse_node_address, to_client_address
 from quiesce.client import AsyncClient
-from quiesce.errors import (
-    AwaitingRestore,
-    DamagedObject,
-    DirectoryInUse,
-    DirectoryLost,
-    InvalidConfiguration,
-    InvalidRequest,
-    RepositoryMissing,
-)
+from quiesce.errors import DamagedObject, InvalidConfiguration, InvalidRequest, QuiesceError, RepositoryMissing
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce.v1 import node_pb2, node_pb2_grpc
@@ -102,7 +94,7 @@ async def _check_no_member_runs(config: NodeConfig) -> None:
         if isinstance(status, BaseException) or not status.cluster_id:
             continue
         if status.cluster_name == config.cluster_name:
-            raise DirectoryLost(
+            raise reasons.directory_lost(
                 node_id=config.node_id, cluster_id=config.cluster_name, witness=status.node_id, path=config.data
             )
 
@@ -113,7 +105,7 @@ async def serve_until_restored(
     """Serve until a snapshot is restored. Return the node's new identity, or None if the daemon is stopped first."""
     service = RestoringService(config, _build_snapshot_loader(config, data), server.authorizer)
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
-    await start_rejecting_server(server, AwaitingRestore(node_id=config.node_id))
+    await start_rejecting_server(server, reasons.awaiting_restore(node_id=config.node_id))
     _log.info("waiting for a snapshot to be restored", address=server.address)
     stopped = asyncio.ensure_future(stop.wait())
     stop_conditions: list[asyncio.Future[Any]] = [stopped, service.restored]
@@ -201,7 +193,7 @@ class RestoringService(node_pb2_grpc.NodeServicer):
         if self._config.staging and request.with_users:
             raise InvalidRequest(detail=f"node {self._node_id} has the setting `staging`, so it loads no users")
         if self._loading or self.restored.done():
-            raise DirectoryInUse(path=self._config.data, lock="another restore")
+            raise reasons.directory_in_use(path=self._config.data, lock="another restore")
         self._loading = True
         latest = node_pb2.RestoreProgress(node_id=self._node_id)
         cancelled = threading.Event()
@@ -226,12 +218,13 @@ class RestoringService(node_pb2_grpc.NodeServicer):
         self._loading = False
         error = None if load_task.cancelled() else load_task.exception()
         if error is not None:
-            _log.warning("restore failed", error=str(error), kind=type(error).__name__)
+            kind = error.name if isinstance(error, QuiesceError) else type(error).__name__
+            _log.warning("restore failed", error=str(error), kind=kind)
         elif not load_task.cancelled() and not self.restored.done():
             self.restored.set_result(identity)
 
     async def _refuse_call(self, _request: Any, _context: Context) -> Any:
-        raise AwaitingRestore(node_id=self._node_id)
+        raise reasons.awaiting_restore(node_id=self._node_id)
 
     refuse: Any = _refuse_call
     ListMembers = TransferLeadership = AcquireLease = RenewLease = ReleaseLease = refuse

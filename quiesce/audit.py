@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping, Sequence
 
-from quiesce.errors import AuditLogChanged
+from quiesce import reasons
 from quiesce.v1.audit_pb2 import AuditChainState, AuditEntry
 
 
@@ -24,14 +24,14 @@ def check_chain(entries: Sequence[AuditEntry], state: AuditChainState) -> None:
     for entry in entries:
         number += 1
         if entry.number != number:
-            raise AuditLogChanged(detail=f"entry {number} is missing")
+            raise reasons.audit_log_changed(detail=f"entry {number} is missing")
         if expected_hash and entry.previous_hash != expected_hash:
-            raise AuditLogChanged(detail=f"entry {number - 1} is not the original one")
+            raise reasons.audit_log_changed(detail=f"entry {number - 1} is not the original one")
         expected_hash = hash_entry(entry)
     if number != state.last_number:
-        raise AuditLogChanged(detail=f"entry {number + 1} is missing")
+        raise reasons.audit_log_changed(detail=f"entry {number + 1} is missing")
     if expected_hash and expected_hash != state.last_hash:
-        raise AuditLogChanged(detail=f"entry {number} is not the original one")
+        raise reasons.audit_log_changed(detail=f"entry {number} is not the original one")
 
 
 def check_copies(copies: Mapping[int, Sequence[AuditEntry]]) -> None:
@@ -47,6 +47,6 @@ def check_copies(copies: Mapping[int, Sequence[AuditEntry]]) -> None:
     # `dict` keeps the highest number of each chain.
     for entry_key in dict(sorted(common_keys)).items():
         if len({hash_entry(entries[entry_key]) for entries in entries_by_node}) > 1:
-            raise AuditLogChanged(
+            raise reasons.audit_log_changed(
                 detail=f"the nodes {', '.join(map(str, copies))} have different entries {entry_key[1]}"
             )

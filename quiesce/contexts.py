@@ -62,9 +62,9 @@ class Contexts(msgspec.Struct, forbid_unknown_fields=True):
     def find(self, name: str) -> ClusterContext:
         """Return a context. Raises UnknownContext."""
         if name not in self.get_all():
-            from quiesce.errors import UnknownContext
+            from quiesce import reasons
 
-            raise UnknownContext(context=name, known=", ".join(sorted(self.get_all())))
+            raise reasons.unknown_context(context=name, known=", ".join(sorted(self.get_all())))
         return self.get_all()[name]
 
 

@@ -22,7 +22,8 @@ from typing import Any, NamedTuple
 
 from msgspec import UNSET
 
-from quiesce.errors import IndexNotBuilt, IndexNotMaintained, InvalidDocument, build_error_from_reason
+from quiesce import reasons
+from quiesce.errors import InvalidDocument
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.unicode import fold_case, format_short_repr, to_ascii_digits, to_lower_case, to_upper_case
 from quiesce.v1.database_pb2 import IndexDefinition, IndexField, PropertyDefinition
@@ -70,12 +71,12 @@ def check_usable(index: IndexDefinition) -> None:
         IndexNotMaintained: only its definition is kept.
     """
     if index.build.failure:
-        error = build_error_from_reason(index.build.failure, dict(index.build.fields))
-        raise IndexNotBuilt(index=index.name, detail=f"its build has failed. {error}".removesuffix("."))
+        error = reasons.build_error_from_reason(index.build.failure, dict(index.build.fields))
+        raise reasons.index_not_built(index=index.name, detail=f"its build has failed. {error}".removesuffix("."))
     if index.HasField("build"):
-        raise IndexNotBuilt(index=index.name, detail="it is still being built")
+        raise reasons.index_not_built(index=index.name, detail="it is still being built")
     if not index.maintained:
-        raise IndexNotMaintained(index=index.name, type=index.type)
+        raise reasons.index_not_maintained(index=index.name, type=index.type)
 
 
 def plan_index(database_id: int, index: IndexDefinition) -> IndexPlan:

@@ -12,14 +12,15 @@ sys.path.insert(0, str(ROOT))
 import quiesce.rpc  # noqa: E402 - first, because it and `access` import each other
 import quiesce.v1  # noqa: E402
 from quiesce import limits  # noqa: E402
-from quiesce.errors import ExitCode, NotApplied, QuiesceError, list_error_classes  # noqa: E402
+from quiesce.errors import ErrorKind, ExitCode, NotApplied  # noqa: E402
+from quiesce.reasons import list_error_kinds  # noqa: E402
 from quiesce.v1.access_pb2 import RIGHT_CONNECT, RIGHT_PUBLIC, RIGHT_WRITE, Right, Role  # noqa: E402
 from quiesce_core.server.access import ROLE_RIGHTS, format_right, get_required_right  # noqa: E402
 
 DOCS = ROOT / "docs"
 
 ERRORS_PAGE = """\
-<!-- Written by `make generate` from quiesce/errors.py. Change it there. -->
+<!-- Written by `make generate` from quiesce/errors.py and quiesce/reasons.py. Change it there. -->
 # Errors
 
 All errors that Quiesce reports, by name. The `quiesce` command prints `quiesce: NAME: MESSAGE`. With `--output json` it
@@ -41,17 +42,17 @@ Use the exit code to decide what to do next, and the reason to recognise one err
 ## Errors by name
 
 * **Not applied**: certainly nothing of the request was applied, and nothing will be applied later. In Python, these
-  errors are subclasses of `NotApplied`. Other errors do not promise this.
+  errors are instances of `NotApplied`. Other errors do not promise this.
 * **Retried**: the request changed nothing, and it may succeed on another node or later. The client library repeats such
   a request until the deadline. Your own client may do the same.
 
 Over gRPC an error arrives with the status below and a `google.rpc.ErrorInfo`. Its `domain` is `quiesce`, its `reason`
 is in the table, and its `metadata` has the fields that the message shows in braces. `metadata` also has `retryable`,
-`true` or `false`, for clients that do not know the `reason`. The Python client raises the class of that name from
-`quiesce.errors`.
+`true` or `false`, for clients that do not know the `reason`. The Python client raises the class in the table, from
+`quiesce.errors`. Many errors share a class, and the attribute `reason` tells them apart.
 
-| name | reason | exit code | gRPC status | not applied | retried | message |
-|---|---|---|---|---|---|---|
+| name | reason | Python class | exit code | gRPC status | not applied | retried | message |
+|---|---|---|---|---|---|---|---|
 {errors}
 """
 
@@ -101,16 +102,17 @@ LIMITS = {name: value for name, value in vars(limits).items() if isinstance(valu
 MIN_SCALED_BYTES = 10_000
 
 
-def format_error_row(error: type[QuiesceError]) -> str:
-    message = error.template().replace(":duration}", "}").replace(":shell}", "}").replace("|", "\\|")
-    flags = ("yes" if flag else "" for flag in (issubclass(error, NotApplied), error.retryable))
-    cells = (f"`{error.__name__}`", f"`{error.reason()}`", error.exit_code, error.status.name, *flags, message)
+def format_error_row(error: ErrorKind) -> str:
+    message = error.template.replace(":duration}", "}").replace(":shell}", "}").replace("|", "\\|")
+    flags = ("yes" if flag else "" for flag in (isinstance(error(), NotApplied), error.retryable))
+    names = (f"`{name}`" for name in (error.name, error.reason, type(error()).__name__))
+    cells = (*names, error.exit_code, error.status.name, *flags, message)
     return "| " + " | ".join(map(str, cells)) + " |"
 
 
 def render_errors() -> str:
     codes = "\n".join(f"| {code} | {code.meaning} |" for code in ExitCode)
-    return ERRORS_PAGE.format(codes=codes, errors="\n".join(map(format_error_row, list_error_classes())))
+    return ERRORS_PAGE.format(codes=codes, errors="\n".join(map(format_error_row, list_error_kinds())))
 
 
 def list_methods() -> list[str]:

@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import copy
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -17,7 +16,8 @@ from coordinator.jobs.manager import JobManager
 from coordinator.jobs.recovery.model import hide_record_values
 from coordinator.jobs.results import build_job_error
 from coordinator.upkeep.scheduler import Scheduler
-from quiesce.errors import DeadlineExceeded, InvalidRequest, UnknownJob
+from quiesce import reasons
+from quiesce.errors import DeadlineExceeded, InvalidRequest, suppress_errors
 from quiesce.v1 import backup_pb2, job_pb2, job_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_READ, RIGHT_RESTORE
 from quiesce.v1.drill_pb2 import RunDrillRequest
@@ -81,7 +81,7 @@ class JobsService(job_pb2_grpc.JobsServicer):
     async def _find_visible(self, request: JobRequest) -> Job:
         job = await self._jobs.find_job(request.job_id, request.kind)
         if not _is_visible(job):
-            raise UnknownJob(job_id=job.id)
+            raise reasons.unknown_job(job_id=job.id)
         return job
 
 
@@ -138,7 +138,7 @@ class DrillsService(job_pb2_grpc.DrillsServicer):
     async def _wait_for_start(self, job_id: str) -> str:
         deadline_s = time.monotonic() + _DRILL_START_TIMEOUT_S
         while time.monotonic() < deadline_s:
-            with contextlib.suppress(UnknownJob):
+            with suppress_errors(reasons.unknown_job):
                 return (await self._jobs.find_job(job_id, JOB_KIND_DRILL)).id
             await asyncio.sleep(_POLL_S)
         # The drill will start when the running drill has ended, or when the cluster answers.

@@ -12,7 +12,8 @@ import msgspec
 
 from coordinator.api.streams import FileCall
 from coordinator.state.spool import Spool, SpoolDirectory
-from quiesce.errors import ImportExportFailed, SpoolFull
+from quiesce import reasons
+from quiesce.errors import QuiesceError, is_error
 from quiesce.v1 import orientdb_pb2
 from quiesce.v1.access_pb2 import RIGHT_SCHEMA
 from quiesce.v1.orientdb_pb2 import (
@@ -120,7 +121,7 @@ class OrientDbFilesService(OrientDbFilesServicer):
         try:
             yield directory, resources
         except ChildFailed as failure:
-            raise ImportExportFailed(detail=failure) from failure
+            raise reasons.import_export_failed(detail=failure) from failure
         finally:
             task = asyncio.create_task(resources.aclose())
             self._cleanup_tasks.add(task)
@@ -143,13 +144,15 @@ async def _enforce_spool_limit(directory: SpoolDirectory) -> AsyncIterator[None]
     """
     task = asyncio.current_task()
     assert task is not None  # noqa: S101 - a handler runs in one
-    refusals: list[SpoolFull] = []
+    refusals: list[QuiesceError] = []
 
     async def watch_size() -> None:
         while True:
             try:
                 directory.reserve_up_to(await asyncio.to_thread(_measure_directory_bytes, directory.path))
-            except SpoolFull as error:
+            except QuiesceError as error:
+                if not is_error(error, reasons.spool_full):
+                    raise
                 refusals.append(error)
                 task.cancel()
                 return

@@ -29,6 +29,7 @@ from coordinator.repositories.access import (
     require_snapshot_id,
 )
 from coordinator.repositories.statements import StatementSearch
+from quiesce import reasons
 from quiesce.errors import (
     DamagedObject,
     InvalidRequest,
@@ -37,8 +38,6 @@ from quiesce.errors import (
     ReadTooLarge,
     RepositoryUnusable,
     ServerOverloaded,
-    SnapshotDeleted,
-    SnapshotReadTimeout,
     UnknownSnapshot,
 )
 from quiesce.limits import (
@@ -291,7 +290,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
                     repository, _DatabaseKey(repository.location, snapshot_id, until, request.database)
                 )
             except UnknownSnapshot:
-                raise SnapshotDeleted(snapshot_id=snapshot_id, repository=repository.location) from None
+                raise reasons.snapshot_deleted(snapshot_id=snapshot_id, repository=repository.location) from None
             return await repository.run_blocking(lambda: read_and_check(opened))
 
         return await self._run_for_caller(repository, open_and_read)
@@ -363,7 +362,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         task = asyncio.ensure_future(work())
         task.add_done_callback(release_slot)
         if not (await asyncio.wait([task], timeout=SNAPSHOT_READ_S))[0]:
-            raise SnapshotReadTimeout(repository=repository.location, seconds=SNAPSHOT_READ_S)
+            raise reasons.snapshot_read_timeout(repository=repository.location, seconds=SNAPSHOT_READ_S)
         return task.result()
 
     async def _fetch_lineage(self) -> Lineage:
@@ -377,7 +376,7 @@ def _hide_address(error: QuiesceError, location: str, name: str) -> QuiesceError
     if isinstance(error, RepositoryUnusable | DamagedObject):
         # The texts of a file system or an S3 server have parts of the address in any form.
         hidden = {"address": name, "detail": "only users with the right `monitor` see the cause"}
-        error = type(error)(**error.fields | hidden)
+        error = error.kind(**error.fields | hidden)
     # A store may spell its address in another way than the configuration.
     return error.replace_in_fields(location, name).replace_in_fields(error.fields.get("repository", location), name)
 

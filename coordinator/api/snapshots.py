@@ -25,9 +25,10 @@ from coordinator.upkeep.pruner import Pruner
 from coordinator.upkeep.queue import UpkeepContext, WorkPostponed, WorkQueue
 from coordinator.upkeep.repository_monitor import RepositoryMonitor
 from coordinator.upkeep.results import WorkKind
+from quiesce import reasons
 from quiesce.addresses import to_client_address
 from quiesce.client import AsyncAdmin, AsyncClient
-from quiesce.errors import DamagedObject, InvalidRequest, LastSnapshot, QuiesceError, UnknownPolicy, UnknownSnapshot
+from quiesce.errors import DamagedObject, InvalidRequest, QuiesceError, UnknownSnapshot, is_error
 from quiesce.limits import RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import node_pb2, retention_pb2, snapshot_pb2, snapshot_pb2_grpc
@@ -244,7 +245,9 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         if manifest.policy:
             try:
                 decision = await self._pruner.explain_snapshot(manifest.policy, repository.name, manifest)
-            except UnknownPolicy:
+            except QuiesceError as error:
+                if not is_error(error, reasons.unknown_policy):
+                    raise
                 fallback_reason = f"its policy {manifest.policy} no longer exists: only an operator deletes it"
             else:
                 fallback_reason = (
@@ -257,9 +260,9 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             fallback_reason = "no policy created it: only an operator deletes it"
         if decision is None:
             pins = await repository.run(lambda opened: read_pin_reasons(opened, now_ms, manifest.snapshot_id))
-            reasons = (*(f"pinned: {reason}" for reason in pins.values()), fallback_reason)
+            causes = (*(f"pinned: {reason}" for reason in pins.values()), fallback_reason)
             decision = retention_pb2.RetentionDecision(
-                snapshot_id=manifest.snapshot_id, at_ms=manifest.log_position.time_ms, keep=True, reasons=reasons
+                snapshot_id=manifest.snapshot_id, at_ms=manifest.log_position.time_ms, keep=True, reasons=causes
             )
         return snapshot_pb2.SnapshotExplanation(decision=decision, policy=manifest.policy)
 
@@ -282,7 +285,9 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
 
         try:
             existed = await repository.run(delete_checked)
-        except (LastSnapshot, DamagedObject, UnknownSnapshot):
+        except QuiesceError as error:
+            if not is_error(error, reasons.last_snapshot, DamagedObject, UnknownSnapshot):
+                raise
             # A snapshot that cannot be read, or has disappeared, may be the last one too.
             if not request.force:
                 raise

@@ -13,6 +13,7 @@ from coordinator.policies.policies import BackupPolicy, RunKind, find_continuous
 from coordinator.policies.spec import list_repository_names
 from coordinator.policies.timetable import Schedule
 from coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind
+from quiesce import reasons
 from quiesce.errors import (
     NotAllowed,
     NotAuthenticated,
@@ -20,7 +21,6 @@ from quiesce.errors import (
     RepositoryMissing,
     RepositoryStalled,
     WrongCluster,
-    build_error_from_reason,
 )
 from quiesce.text import DAY_MS, format_age, format_duration, format_size, format_time
 from quiesce.v1.health_pb2 import CoordinatorStatus
@@ -522,7 +522,7 @@ def _check_repositories(state: HealthState) -> Iterator[Condition]:
     for status in state.repositories:
         if not status.error_reason:
             continue
-        error = build_error_from_reason(status.error_reason, dict(status.error_fields))
+        error = reasons.build_error_from_reason(status.error_reason, dict(status.error_fields))
         if isinstance(error, RepositoryStalled):
             summary = f"Repository {status.name} does not answer."
             yield Condition(Kind.REPOSITORY_UNUSABLE, status.name, _ERROR, summary, error.message())

@@ -22,16 +22,8 @@ from coordinator.jobs.runner import JobRunner, append_event
 from coordinator.state.documents import StoredDocument, retry_on_conflict
 from coordinator.state.jobs import JobStore, is_running
 from coordinator.state.leadership import Leadership
-from quiesce.errors import (
-    ClusterAwaitsRestore,
-    InvalidRequest,
-    JobTakenOver,
-    QuiesceError,
-    RequestIdReused,
-    Unavailable,
-    UnknownJob,
-    WrongCluster,
-)
+from quiesce import reasons
+from quiesce.errors import InvalidRequest, JobTakenOver, QuiesceError, Unavailable, WrongCluster, is_error
 from quiesce.limits import REQUEST_ID_CHARACTERS
 from quiesce.text import clock_ms
 from quiesce.v1.job_pb2 import JOB_KIND_UNSPECIFIED, JOB_STATE_RUNNING, Job, JobKind, JobProgress
@@ -123,7 +115,7 @@ class JobManager:
                     await self._become_ready()
                     await self._may_have_orphans.wait()
                 except QuiesceError as error:
-                    if type(self._not_ready_error) is not type(error):
+                    if self._not_ready_error is None or self._not_ready_error.kind is not error.kind:
                         log.info("waiting for the cluster", error=error.message())
                     self._not_ready_error = error
                 await asyncio.sleep(RETRY_PAUSE_S)
@@ -257,7 +249,7 @@ class JobManager:
             return
         elif error is None:
             raise self._leadership.build_not_leading_error()
-        elif isinstance(error, WrongCluster | ClusterAwaitsRestore):
+        elif is_error(error, WrongCluster, reasons.cluster_awaits_restore):
             raise error
         else:
             # The rest of the inner error would only repeat the address and the operation.
@@ -293,7 +285,7 @@ class JobManager:
         for job in [runner.visible_job] if runner else await self.list_jobs(kind):
             if job.id == job_id and kind in (JOB_KIND_UNSPECIFIED, job.kind):
                 return job
-        raise UnknownJob(job_id=job_id)
+        raise reasons.unknown_job(job_id=job_id)
 
     async def follow(self, job_id: str, *, cancel_reason: str = "") -> AsyncIterator[JobProgress]:
         """Yield the states of a job up to its end. With `cancel_reason`, cancel the job first.
@@ -346,6 +338,6 @@ def _find_repeated_request(job: Job, jobs: Sequence[Job]) -> str:
     for earlier in jobs:
         if job.request_id and earlier.request_id == job.request_id:
             if earlier.request_digest != job.request_digest:
-                raise RequestIdReused(request_id=job.request_id, job_id=earlier.id)
+                raise reasons.request_id_reused(request_id=job.request_id, job_id=earlier.id)
             return earlier.id
     return ""

@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 
+from quiesce import reasons
 from quiesce.client import AsyncAdmin
-from quiesce.errors import InvalidRequest, NotAwaitingRestore, QuiesceError, StagingSharesAuthority, Unavailable
+from quiesce.errors import InvalidRequest, QuiesceError, Unavailable
 from quiesce.v1.node_pb2 import (
     SERVING_STATE_AWAITING_RESTORE,
     Member,
@@ -54,7 +55,7 @@ async def check_awaiting_restore(nodes: AsyncAdmin, members: Sequence[Member]) -
     async def check_member(member: Member) -> NodeStatus:
         status = await nodes.status(member.address, timeout_s=STATUS_TIMEOUT_S)
         if status.serving != SERVING_STATE_AWAITING_RESTORE:
-            raise NotAwaitingRestore(node_id=status.node_id, address=member.address)
+            raise reasons.not_awaiting_restore(node_id=status.node_id, address=member.address)
         if status.node_id != member.node_id:
             detail = f"the node at {member.address} has the id {status.node_id}, not {member.node_id}"
             raise InvalidRequest(detail=detail)
@@ -76,7 +77,7 @@ def plan_restore(request: RestoreSnapshotRequest, manifest: Manifest, statuses: 
     staging = request.staging or any(status.staging for status in statuses)
     for status in statuses:
         if staging and not set(status.authority_fingerprints).isdisjoint(manifest.authority_fingerprints):
-            raise StagingSharesAuthority(node_id=status.node_id, cluster=manifest.cluster_name)
+            raise reasons.staging_shares_authority(node_id=status.node_id, cluster=manifest.cluster_name)
     with_users = manifest.user_table is not None and not (staging or request.exclusions.users)
     return RestorePlan(with_users=with_users, staging=staging)
 

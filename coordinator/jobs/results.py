@@ -2,14 +2,8 @@
 
 from __future__ import annotations
 
-from quiesce.errors import (
-    ConstraintViolated,
-    DuplicateKey,
-    InvalidDocument,
-    QuiesceError,
-    UnfitValue,
-    build_error_from_reason,
-)
+from quiesce import reasons
+from quiesce.errors import ConstraintViolated, DuplicateKey, InvalidDocument, QuiesceError, UnfitValue
 from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, Job, JobError
 
 # These errors may quote values of records.
@@ -26,10 +20,10 @@ def build_failure(error: QuiesceError, *, cancelled: bool = False, shows_records
     fields = {name: text[:_MAX_FIELD_CHARACTERS] for name, text in error.fields.items()}
     return Job(
         state=JOB_STATE_CANCELLED if cancelled else JOB_STATE_FAILED,
-        error=JobError(reason=error.reason(), fields=fields, shows_records=shows_records),
+        error=JobError(reason=error.reason, fields=fields, shows_records=shows_records),
     )
 
 
 def build_job_error(job: Job) -> QuiesceError:
     """Return the error of a job that has failed or was cancelled."""
-    return build_error_from_reason(job.error.reason, dict(job.error.fields))
+    return reasons.build_error_from_reason(job.error.reason, dict(job.error.fields))

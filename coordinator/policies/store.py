@@ -17,13 +17,9 @@ from coordinator.state.documents import (
     StoredDocument,
     retry_on_conflict,
 )
+from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.errors import (
-    DuplicateKey,
-    InvalidRequest,
-    PolicyExists,
-    UnknownPolicy,
-)
+from quiesce.errors import DuplicateKey, InvalidRequest
 from quiesce_core.schema.system import POLICY, POLICY_KEY
 from quiesce_core.snapshot.manifest import PolicyDocument
 
@@ -63,7 +59,7 @@ class PolicyStore(DocumentStore[BackupPolicy]):
         try:
             await self.create(policy)
         except DuplicateKey:
-            raise PolicyExists(policy=policy.spec.name) from None
+            raise reasons.policy_exists(policy=policy.spec.name) from None
         self.changed.set()
 
     async def check_database(self, name: str) -> None:
@@ -94,7 +90,7 @@ class PolicyStore(DocumentStore[BackupPolicy]):
         for entry in await self.load_all():
             if entry.value.spec.name == name:
                 return entry
-        raise UnknownPolicy(policy=name)
+        raise reasons.unknown_policy(policy=name)
 
     async def update_policy(
         self, name: str, change: Callable[[BackupPolicy], BackupPolicy]

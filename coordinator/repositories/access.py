@@ -23,6 +23,7 @@ import structlog
 from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.repositories.stalls import StallDetector, TrackedStore
 from coordinator.repositories.threads import BackgroundThreads, run_detached
+from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     DamagedObject,
@@ -32,7 +33,7 @@ from quiesce.errors import (
     RepositoryBusy,
     RepositoryMissing,
     RepositoryStalled,
-    UnknownRepository,
+    is_error,
 )
 from quiesce.rpc.tls import read_file
 from quiesce.v1 import snapshot_pb2
@@ -176,7 +177,9 @@ class Repositories:
         """Return the address of a repository, or an empty text if the configuration does not name it."""
         try:
             return self.get(name).location
-        except UnknownRepository:
+        except QuiesceError as error:
+            if not is_error(error, reasons.unknown_repository):
+                raise
             return ""
 
 
@@ -371,7 +374,7 @@ class RepositoryHandle:
             status.kits.CopyFrom(kits)
             check_protection(parse_repository_address(self.location), actual, expected)
         except QuiesceError as error:
-            status.error_reason = error.reason()
+            status.error_reason = error.reason
             status.error_fields.update(error.fields)
         return status
 
@@ -638,7 +641,7 @@ def resolve_repository(repository: str, repositories: Mapping[str, str]) -> str:
     address = strip_profile(name) if name.startswith("s3://") else name
     if address in repositories.values():
         return address
-    raise UnknownRepository(repository=name, known=", ".join(repositories) or "none")
+    raise reasons.unknown_repository(repository=name, known=", ".join(repositories) or "none")
 
 
 def require_snapshot_id(snapshot_id: str) -> str:

@@ -18,15 +18,9 @@ from coordinator.repositories.access import RepositoryHandle
 from coordinator.state.change_log import fetch_change_log, has_diverged
 from coordinator.state.documents import DocumentStore, define_json_class, retry_on_conflict
 from coordinator.state.jobs import JobStore
+from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.errors import (
-    ArchiveDiverged,
-    DamagedObject,
-    InvalidRequest,
-    LineageConflict,
-    SeveralClusters,
-    UnknownSnapshot,
-)
+from quiesce.errors import ArchiveDiverged, DamagedObject, InvalidRequest, UnknownSnapshot
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
@@ -205,7 +199,7 @@ class LineageChecker:
             detail = "is ahead of its log: the cluster was set back to an earlier state"
         else:
             detail = f"is of another cluster with the same name, with the id {newest.cluster_id}"
-        raise LineageConflict(
+        raise reasons.lineage_conflict(
             cluster_name=lineage.name,
             repository=repository.location,
             snapshot_id=newest.snapshot_id,
@@ -283,7 +277,7 @@ class LineageChecker:
             choices = ", or ".join(
                 f"--source-cluster {build_exact_selector(manifests, cluster_id)}" for cluster_id in cluster_ids
             )
-            raise SeveralClusters(repository=repository.location, clusters=choices)
+            raise reasons.several_clusters(repository=repository.location, clusters=choices)
         return others, all(map(lineage.includes, others))
 
     async def adopt_snapshots(self, manifests: Sequence[Manifest]) -> None:

@@ -7,7 +7,6 @@ all writes that were confirmed before the call (neondatabase/neon#2579).
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import threading
 import time
 from collections.abc import Callable
@@ -16,18 +15,9 @@ from typing import Any, TypeVar
 from coordinator.repositories.access import Lane, RepositoryHandle
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.state.change_log import fetch_change_log
+from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.errors import (
-    ArchiveBehind,
-    ArchiveDiverged,
-    ChangeLogOff,
-    HistoryTimeout,
-    NoArchive,
-    OutsideRecoveryWindow,
-    QuiesceError,
-    RecoveryTooLarge,
-    StatementRunning,
-)
+from quiesce.errors import ArchiveDiverged, QuiesceError, is_error, suppress_errors
 from quiesce.limits import ARCHIVE_WAIT_S, RECOVERY_S, SNAPSHOT_READ_S
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import clock_ms, format_duration, format_time
@@ -70,9 +60,13 @@ class StatementSearch:
 
         try:
             return await resolve(None)
-        except OutsideRecoveryWindow:
+        except QuiesceError as error:
+            if not is_error(error, reasons.outside_recovery_window):
+                raise
             if target.before_statement or 0 < target.time_ms <= clock_ms() + CLOCK_TOLERANCE_MS:
-                with contextlib.suppress(ChangeLogOff, NoArchive, ArchiveBehind, ArchiveDiverged):
+                with suppress_errors(
+                    reasons.change_log_off, reasons.no_archive, reasons.archive_behind, ArchiveDiverged
+                ):
                     timeline_id = await self._lineage_checker.check_archive(repository)
                     await self._wait_for_log_time(target.time_ms)
                     return await resolve(
@@ -91,9 +85,11 @@ class StatementSearch:
         warnings, timeline_id = [], await self._lineage_checker.fetch_timeline_id()
         try:
             await self._wait_for_archive(repository, timeline_id, request.until_ms)
-        except ArchiveBehind as error:
+        except QuiesceError as error:
+            if not is_error(error, reasons.archive_behind):
+                raise
             warnings.append(error.message())
-        timeout = HistoryTimeout(seconds=_HISTORY_S)
+        timeout = reasons.history_timeout(seconds=_HISTORY_S)
         response = await self._search(
             repository, timeline_id, lambda archive: read_history(archive, request, _HISTORY_S / 2), _HISTORY_S, timeout
         )
@@ -119,7 +115,7 @@ class StatementSearch:
                 ChangePosition.from_message((await self._find_statements(repository, timeline_id, request)).last)
                 != last
             ):
-                raise StatementRunning(statement=format_statement_id(request.undo.resolved.ids[-1]))
+                raise reasons.statement_running(statement=format_statement_id(request.undo.resolved.ids[-1]))
 
     async def wait_after_takeover(self, repository: RepositoryHandle) -> None:
         """Wait until the archive has all writes so far, although its archiver starts again. Raises ArchiveBehind."""
@@ -135,7 +131,7 @@ class StatementSearch:
         def is_allowed(database: str) -> bool:
             return caller is None or caller.can_use_database(database)
 
-        timeout = RecoveryTooLarge(limit=format_duration(RECOVERY_S))
+        timeout = reasons.recovery_too_large(limit=format_duration(RECOVERY_S))
         await self._search(
             repository, timeline_id, lambda archive: resolve_undo(archive, request, is_allowed), RECOVERY_S, timeout
         )
@@ -151,17 +147,19 @@ class StatementSearch:
         while True:
             end = await repository.in_lane(Lane.SEARCHES).run(lambda opened: Archive(opened, timeline_id).read_end())
             if end is None:
-                raise NoArchive(repository=repository.location)
+                raise reasons.no_archive(repository=repository.location)
             if end.position >= last or 0 < until_ms < end.time_ms:
                 return change_log
             if time.monotonic() > deadline_s:
-                raise ArchiveBehind(repository=repository.location, time=format_time(end.time_ms), seconds=wait_s)
+                raise reasons.archive_behind(
+                    repository=repository.location, time=format_time(end.time_ms), seconds=wait_s
+                )
             await asyncio.sleep(_POLL_S)
 
     async def _fetch_change_log(self) -> ChangeLogStatus:
         change_log = await fetch_change_log(self._client)
         if not change_log.enabled:
-            raise ChangeLogOff
+            raise reasons.change_log_off()
         return change_log
 
     async def _search(

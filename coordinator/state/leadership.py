@@ -212,7 +212,7 @@ class Leadership:
         except (QuiesceError, TimeoutError) as error:
             self._entry = None
             if isinstance(error, QuiesceError):
-                if type(error) is not type(self.error):
+                if self.error is None or self.error.kind is not error.kind:
                     log.warning("the coordinator's lease cannot be read or renewed", error=error.message())
                 self.error = error
         self._set_expiry(expires_ms=self._expires_ms)

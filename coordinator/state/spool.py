@@ -8,10 +8,8 @@ from pathlib import Path
 from typing import IO
 
 from coordinator.state.scratch import ScratchDirectory
-from quiesce.errors import (
-    SpoolFull,
-    build_disk_error,
-)
+from quiesce import reasons
+from quiesce.errors import QuiesceError
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Slot
 
 
@@ -29,8 +27,8 @@ class Spool:
     def __init__(
         self, path: Path, admission: AdmissionController, name: str, *, max_bytes: int, max_directories: int
     ) -> None:
-        def build_error(_pool: Pool, detail: str) -> SpoolFull:
-            return SpoolFull(detail=f"{detail}. See the settings `max_imports_exports` and `spool_limit`")
+        def build_error(_pool: Pool, detail: str) -> QuiesceError:
+            return reasons.spool_full(detail=f"{detail}. See the settings `max_imports_exports` and `spool_limit`")
 
         self._scratch = ScratchDirectory(path)
         self._directories = admission.create_pool(f"{name}_directories", max_directories, build_error)
@@ -73,4 +71,4 @@ def append_to_file(file: IO[bytes], data: bytes) -> None:
     try:
         file.write(data)
     except OSError as error:
-        raise build_disk_error("write", Path(file.name), error) from error
+        raise reasons.build_disk_error("write", Path(file.name), error) from error

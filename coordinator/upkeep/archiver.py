@@ -20,8 +20,9 @@ from typing import NoReturn, TypeVar
 
 from coordinator.state.change_log import fetch_log_end, has_diverged
 from coordinator.upkeep.archive_state import ArchiveProgress, ArchiverReport, ArchiverTask
+from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.errors import ArchiveDiverged, ArchiverFailed, NoLeader, QuiesceError, RepositoryStalled
+from quiesce.errors import ArchiveDiverged, NoLeader, QuiesceError, RepositoryStalled
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms
 from quiesce.v1.change_pb2 import Change, ChangeLogStatus, WatchResponse
@@ -276,7 +277,7 @@ def _describe_failure(error: Exception) -> str:
     """Return the cause for the status. For a bug it has the place, because the log ends with the process."""
     if isinstance(error, QuiesceError):
         return error.message()
-    return ArchiverFailed(detail=ChildCrash.from_exception(error)).message()
+    return reasons.archiver_failed(detail=ChildCrash.from_exception(error)).message()
 
 
 async def run_archiver(task: ArchiverTask, parent: Parent[ArchiverReport]) -> None:

@@ -23,15 +23,8 @@ from coordinator.state.change_log import fetch_change_log
 from coordinator.upkeep.pruner import SnapshotOwner
 from coordinator.upkeep.queue import UpkeepContext, WorkItem, postpone_on_error
 from coordinator.upkeep.results import WorkKey, WorkKind
-from quiesce.errors import (
-    ArchiveDiverged,
-    DamagedObject,
-    QuiesceError,
-    SnapshotBeingRemoved,
-    SnapshotExists,
-    UnknownRepository,
-    UnknownSnapshot,
-)
+from quiesce import reasons
+from quiesce.errors import ArchiveDiverged, DamagedObject, QuiesceError, UnknownSnapshot, is_error
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_amount
 from quiesce_core.base.throttle import Throttle
@@ -116,7 +109,9 @@ class Copier:
         """Return whether the cluster knows another repository under this name than the one that got the copies."""
         try:
             return state.is_for_other_repository(self._context.get_repository(state.repository).expected_protection.id)
-        except UnknownRepository:
+        except QuiesceError as error:
+            if not is_error(error, reasons.unknown_repository):
+                raise
             return False
 
     async def _copy_snapshots(self, policy: BackupPolicy, target: str) -> None:
@@ -161,11 +156,13 @@ class Copier:
                     continue
                 try:
                     copy_snapshot(original, copy, original.read_manifest(snapshot_id), check_stopped, self._throttle)
-                except (DamagedObject, SnapshotExists) as error:
+                except QuiesceError as error:
+                    if is_error(error, UnknownSnapshot, reasons.snapshot_being_removed):
+                        # Retention has just deleted it.
+                        continue
+                    if not is_error(error, DamagedObject, reasons.snapshot_exists):
+                        raise
                     errors[snapshot_id] = error
-                except (UnknownSnapshot, SnapshotBeingRemoved):
-                    # Retention has just deleted it.
-                    continue
                 else:
                     return snapshot_id, 0
             copy_pins(original, copy, context.clock())

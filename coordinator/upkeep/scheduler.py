@@ -25,16 +25,16 @@ from coordinator.policies.timetable import CancelRun, RaiseAlarm, ScheduleDecisi
 from coordinator.state.documents import StoredDocument
 from coordinator.state.jobs import is_running
 from coordinator.upkeep.queue import UpkeepContext, run_periodically
+from quiesce import reasons
 from quiesce.errors import (
-    DrillRunning,
     DuplicateKey,
     LeaseInUse,
     QuiesceError,
     RepositoryStalled,
     StaleVersion,
-    UnknownJob,
     UnknownRecord,
     UnknownSnapshot,
+    is_error,
 )
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.drill_pb2 import RunDrillRequest
@@ -134,7 +134,7 @@ class Scheduler:
         def add_manual_run(policy: BackupPolicy) -> BackupPolicy:
             drills = policy.drills or PolicyRuns(Timetable(decided_ms=now_ms), since_ms=now_ms)
             if drills.table.running:
-                raise DrillRunning(drill_id=drills.run_id, snapshot_id=policy.last_snapshot_id)
+                raise reasons.drill_running(drill_id=drills.run_id, snapshot_id=policy.last_snapshot_id)
             if not policy.last_snapshot_id:
                 raise UnknownSnapshot(
                     snapshot_id=f"of policy {policy_name}",
@@ -194,7 +194,9 @@ class Scheduler:
         """Check the current run. Start it if it does not exist."""
         try:
             job = await self._jobs.find_job(run_id, JOB_KIND_BACKUP if kind is RunKind.BACKUP else JOB_KIND_DRILL)
-        except UnknownJob:
+        except QuiesceError as error:
+            if not is_error(error, reasons.unknown_job):
+                raise
             return await self._start_run(entry, kind)
         if is_running(job):
             return MAX_PAUSE_S
@@ -257,7 +259,7 @@ class Scheduler:
             # Another coordinator has started this run.
             return RETRY_PAUSE_S
         except QuiesceError as error:
-            if not isinstance(error, LeaseInUse | DrillRunning) and not error.retryable:
+            if not is_error(error, LeaseInUse, reasons.drill_running) and not error.retryable:
                 return await self._record_failure(entry, kind, error)
             # Name the owner of the lease, but not its step. The text then stays the same and is recorded once.
             reason = f"for {error.fields['owner']}" if isinstance(error, LeaseInUse) else f"to begin: {error.message()}"

@@ -30,7 +30,8 @@ from coordinator.upkeep.queue import (
 )
 from coordinator.upkeep.repository_monitor import RepositoryMonitor
 from coordinator.upkeep.results import WorkKey, WorkKind
-from quiesce.errors import ArchiveDiverged, ArchiverFailed, ChangeLogOff, ContinuousPolicyExists
+from quiesce import reasons
+from quiesce.errors import ArchiveDiverged, suppress_errors
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms
 from quiesce.v1.change_pb2 import ChangeLogStatus
@@ -115,7 +116,7 @@ class ArchiveSupervisor:
         async with self._switch_lock:
             other = await self._load_policy()
             if other is not None and other.spec.name != spec.name:
-                raise ContinuousPolicyExists(policy=other.spec.name)
+                raise reasons.continuous_policy_exists(policy=other.spec.name)
             if other is None:
                 # The document comes first. If this process dies, the next one turns the change log off.
                 await self._load_or_begin_state(spec)
@@ -193,7 +194,7 @@ class ArchiveSupervisor:
                 async with run_child(ARCHIVER, task, silence_s=_SILENCE_S, directory=directory) as child:
                     await self._read_reports(child)
         except ChildFailed as failure:
-            raise ArchiverFailed(detail=failure) from failure
+            raise reasons.archiver_failed(detail=failure) from failure
         except ArchiveDiverged:
             await self._context.lineage_checker.record_divergence(self._state.timeline_id, repository.location)
             raise
@@ -250,7 +251,7 @@ class ArchiveSupervisor:
         state, position = self._state, self._written
         if position is not None and position != self._reported:
             # The next archiver turns the change log on again.
-            with contextlib.suppress(ChangeLogOff):
+            with suppress_errors(reasons.change_log_off):
                 await self._compare_clocks(self._client.admin.report_archived(WatchToken(state.cluster_id, position)))
             self._reported = position
             hit_failpoint("archive.reported")

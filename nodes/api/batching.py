@@ -20,15 +20,8 @@ from nodes.serving.calls import ClientCalls, get_remaining_timeout_s
 from nodes.serving.proposals import Proposer, build_outcome_error
 from nodes.store import StoreView
 from nodes.store.view import LOOKUP_LIMIT
-from quiesce.errors import (
-    DeadlineExceeded,
-    InvalidRequest,
-    MaxResponseBytesExceeded,
-    QuiesceError,
-    ReadTooLarge,
-    Scope,
-    build_error_from_reason,
-)
+from quiesce import reasons
+from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, ReadTooLarge, Scope
 from quiesce.limits import BATCHED_REQUESTS, BATCHED_RESPONSE_BYTES, OPEN_BATCHED_REQUESTS
 from quiesce.v1.record_pb2 import (
     READ_CONSISTENCY_LINEARIZABLE,
@@ -172,7 +165,9 @@ class BatchExecutor:
     ) -> None:
         """Count requests for the metrics, like calls of their own."""
         counts = self._latencies.requests.get_method_counts(f"Records/{kind.capitalize()}")
-        errors = [build_error_from_reason(part.error.reason, {}) for part in response.parts if part.HasField("error")]
+        errors = [
+            reasons.build_error_from_reason(part.error.reason, {}) for part in response.parts if part.HasField("error")
+        ]
         for error in errors:
             counts.count_requests(error.status.name, seconds)
         if succeeded_count := len(response.parts) - len(errors):
@@ -204,7 +199,7 @@ class BatchExecutor:
             if outcome.HasField("failure"):
                 _add_error_part(response, part_index, build_outcome_error(outcome))
             elif outcome.write.ByteSize() > limit_bytes:
-                _add_error_part(response, part_index, MaxResponseBytesExceeded(limit=limit_bytes))
+                _add_error_part(response, part_index, reasons.max_response_bytes_exceeded(limit=limit_bytes))
             else:
                 response.parts.add(place=part_index).write.CopyFrom(outcome.write)
 
@@ -243,11 +238,11 @@ class BatchExecutor:
                 response_part.lookup.CopyFrom(lookup_response := await self._lookup(part.lookup, context))
                 if is_truncated_by_size(part.lookup, lookup_response.matches):
                     # Alone, the same lookup finds more.
-                    raise MaxResponseBytesExceeded(limit=part.lookup.max_response_bytes)
+                    raise reasons.max_response_bytes_exceeded(limit=part.lookup.max_response_bytes)
             case _:
                 raise InvalidRequest(detail="a part of the call has no request")
         if response_part.ByteSize() > limit_bytes + _PART_BYTES:
-            raise MaxResponseBytesExceeded(limit=limit_bytes)
+            raise reasons.max_response_bytes_exceeded(limit=limit_bytes)
         response.parts.append(response_part)
 
 
@@ -283,10 +278,10 @@ def _read_records(view: StoreView, request: GetRequest, limit_bytes: int) -> Get
     try:
         records, missing = view.get(request.database, request.ids, limit_bytes)
     except ReadTooLarge:
-        raise MaxResponseBytesExceeded(limit=limit_bytes) from None
+        raise reasons.max_response_bytes_exceeded(limit=limit_bytes) from None
     response = GetResponse(index=view.index, records=records, missing=missing)
     if response.ByteSize() > limit_bytes + _PART_BYTES:
-        raise MaxResponseBytesExceeded(limit=limit_bytes)
+        raise reasons.max_response_bytes_exceeded(limit=limit_bytes)
     return response
 
 
@@ -296,7 +291,7 @@ def _add_error_part(response: CombineResponse, part_index: int, exception: Excep
     if error is not exception:
         _log.error("unexpected error", exc_info=exception)
     response.parts.add(place=part_index).error.CopyFrom(
-        Error(reason=error.reason(), metadata=error.fields, retryable=error.retryable, message=error.message())
+        Error(reason=error.reason, metadata=error.fields, retryable=error.retryable, message=error.message())
     )
 
 

@@ -27,8 +27,8 @@ from nodes.state.divergence import list_diverged_members
 from nodes.store.change_log import build_change_log_status
 from nodes.worker.repository_check import RepositoryWriteChecks
 from nodes.worker.runner import CheckpointWorkers
-from quiesce import __version__
-from quiesce.errors import ClusterDegraded, DamagedStore, NotAwaitingRestore, ReplicaDiverged
+from quiesce import __version__, reasons
+from quiesce.errors import ClusterDegraded, DamagedStore
 from quiesce.text import clock_ms
 from quiesce.v1 import latency_pb2, node_pb2, node_pb2_grpc, verify_pb2
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, SERVING_STATE_SERVING, NodeStatus, ServingState
@@ -217,7 +217,9 @@ class NodeService(node_pb2_grpc.NodeServicer):
         await self.consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
         self.serving_control.refresh_lease()
         if self.identity.node_id in list_diverged_members(self.state.store.state):
-            raise ReplicaDiverged(node_id=self.identity.node_id, detail="an earlier backup or its scrub has found that")
+            raise reasons.replica_diverged(
+                node_id=self.identity.node_id, detail="an earlier backup or its scrub has found that"
+            )
         async with aclosing(self.workers.create_snapshot(request)) as reports:
             async for progress in reports:
                 yield progress
@@ -281,7 +283,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
         """Refuse, because this node has data."""
         for _ in ():
             yield node_pb2.RestoreProgress()
-        raise NotAwaitingRestore(node_id=self.identity.node_id, address=self.address)
+        raise reasons.not_awaiting_restore(node_id=self.identity.node_id, address=self.address)
 
     async def _wait_until_drainable(self, node_id: int, timeout_s: float, *, keep_serving: bool) -> None:
         """Check that a node can get the lease.

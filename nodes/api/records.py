@@ -32,12 +32,8 @@ from nodes.serving.proposals import Proposer
 from nodes.store import StoreView
 from nodes.store.engine import close_on_error
 from nodes.store.view import PackedRecords
-from quiesce.errors import (
-    InvalidRequest,
-    MaxResponseBytesExceeded,
-    ReadTooCostly,
-    ReadTooLarge,
-)
+from quiesce import reasons
+from quiesce.errors import InvalidRequest, ReadTooLarge, is_error
 from quiesce.limits import LARGE_RESPONSES, READ_PROCESSOR_S, READ_RESPONSE_BYTES
 from quiesce.v1 import database_pb2, record_pb2, record_pb2_grpc
 from quiesce.v1.change_pb2 import WatchToken
@@ -204,9 +200,9 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
             future = await self._scheduler.submit(read_in_thread)
             return await asyncio.wrap_future(future)
         except ReadTooLarge as error:
-            if limit == READ_RESPONSE_BYTES or isinstance(error, ReadTooCostly):
+            if limit == READ_RESPONSE_BYTES or is_error(error, reasons.read_too_costly):
                 raise
-            raise MaxResponseBytesExceeded(limit=limit) from None
+            raise reasons.max_response_bytes_exceeded(limit=limit) from None
         finally:
             if future is None:
                 view.close()
@@ -312,7 +308,7 @@ def generate_scan_responses(
     parts = [opening.SerializeToString()]
     first, count, size = True, 0, len(parts[0])
     if size > limit:
-        raise MaxResponseBytesExceeded(limit=limit)
+        raise reasons.max_response_bytes_exceeded(limit=limit)
     for records, encoded in _split_oversized_batches(
         _scan_packed_records(view, request, database), limit - len(header)
     ):
@@ -337,7 +333,7 @@ def _split_oversized_batches(batches: Iterable[PackedRecords], limit_bytes: int)
         for record in record_pb2.ScanResponse.FromString(batch.wire).records:
             wire = record_pb2.ScanResponse(records=[record]).SerializeToString()
             if len(wire) > limit_bytes:
-                raise MaxResponseBytesExceeded(limit=limit_bytes)
+                raise reasons.max_response_bytes_exceeded(limit=limit_bytes)
             yield PackedRecords(1, wire)
 
 

@@ -26,19 +26,8 @@ from nodes.api.views import ViewProvider
 from nodes.serving.calls import ClientCalls, get_remaining_timeout_s
 from nodes.serving.proposals import Proposer
 from nodes.state import ReplicatedState
-from quiesce.errors import (
-    InvalidRequest,
-    LogInFailed,
-    NoLeader,
-    NotAllowed,
-    NotAuthenticated,
-    QuiesceError,
-    TooManyLogIns,
-    UnknownToken,
-    UnknownUser,
-    UserChanged,
-    UserExists,
-)
+from quiesce import reasons
+from quiesce.errors import InvalidRequest, NoLeader, NotAllowed, NotApplied, NotAuthenticated, QuiesceError, is_error
 from quiesce.limits import LOG_INS, PASSWORD_HASHES, TOKENS, USER_DATABASES
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.text import clock_ms
@@ -163,7 +152,7 @@ class UsersService(access_pb2_grpc.UsersServicer):
                 request.password, password_hash, Principal.from_address(source.host), context
             )
             if account is None or account.user.locked or not matches:
-                raise LogInFailed(user=request.name)
+                raise reasons.log_in_failed(user=request.name)
         return await self._add_token(context, request.name, "log-in", LOG_IN_TTL_MS, verified_account=account)
 
     async def WhoAmI(self, request: access_pb2.WhoAmIRequest, context: Context) -> User:
@@ -192,7 +181,7 @@ class UsersService(access_pb2_grpc.UsersServicer):
 
         def create_account(account: Account | None) -> Account:
             if account is not None:
-                raise UserExists(user=request.name)
+                raise reasons.user_exists(user=request.name)
             return Account(user=user, password_hash=password_hash)
 
         return await self._change_account(context, request.name, create_account)
@@ -224,7 +213,7 @@ class UsersService(access_pb2_grpc.UsersServicer):
                     if not await self._hasher.verify(
                         request.old_password, verified_account.password_hash, caller.principal, context
                     ):
-                        raise LogInFailed(user=request.name)
+                        raise reasons.log_in_failed(user=request.name)
         elif caller is not None:
             caller.require_right(RIGHT_USERS)
         password_hash = await self._hasher.validate_and_hash(request.password, context)
@@ -277,7 +266,7 @@ class UsersService(access_pb2_grpc.UsersServicer):
             changed = _require_account(account, name)
             remaining_tokens = [info for info in changed.user.tokens if not info.id.startswith(revoked_id)]
             if revoked_id and len(changed.user.tokens) - len(remaining_tokens) != 1:
-                raise UnknownToken(user=name, token=revoked_id[:8])
+                raise reasons.unknown_token(user=name, token=revoked_id[:8])
             del changed.user.tokens[:]
             changed.user.tokens.extend(remaining_tokens)
             return changed
@@ -338,8 +327,8 @@ class UsersService(access_pb2_grpc.UsersServicer):
             )
             try:
                 await self._proposals.propose(timeout_s=get_remaining_timeout_s(context), change_account=command)
-            except UserChanged:
-                if attempt == _MAX_CHANGE_ATTEMPTS - 1:
+            except NotApplied as error:
+                if not is_error(error, reasons.user_changed) or attempt == _MAX_CHANGE_ATTEMPTS - 1:
                     raise
                 continue
             return _hide_token_hashes(changed.user)
@@ -357,7 +346,7 @@ def _hide_token_hashes(stored_user: User) -> User:
 
 def _require_account(account: Account | None, name: str) -> Account:
     if account is None:
-        raise UnknownUser(user=name)
+        raise reasons.unknown_user(user=name)
     return account
 
 
@@ -384,7 +373,7 @@ def _check_password_unchanged(account: Account, verified_account: Account | None
     if verified_account is not None and (
         account.user.locked or account.password_hash != verified_account.password_hash
     ):
-        raise LogInFailed(user=account.user.name)
+        raise reasons.log_in_failed(user=account.user.name)
 
 
 def _validate_user(user: User) -> None:
@@ -400,8 +389,8 @@ class PasswordHasher:
     """Limits the processor time and the memory for passwords. Its methods raise TooManyLogIns."""
 
     def __init__(self, admission: AdmissionController) -> None:
-        def build_error(_pool: Pool, _detail: str) -> TooManyLogIns:
-            return TooManyLogIns(retry_ms=1_000)
+        def build_error(_pool: Pool, _detail: str) -> NotApplied:
+            return reasons.too_many_log_ins(retry_ms=1_000)
 
         self._log_ins = admission.create_pool("log_ins", LOG_INS, build_error, stranger_share=1)
         self._hashes = admission.create_pool("password_hashes", PASSWORD_HASHES, build_error, stranger_share=1)

@@ -14,11 +14,8 @@ import msgspec
 
 from nodes.state.commands import encode_rejecting_unknown_fields
 from nodes.store import StoreView
-from quiesce.errors import (
-    BatchTooLarge,
-    InvalidRequest,
-    RecordTooLarge,
-)
+from quiesce import reasons
+from quiesce.errors import BatchTooLarge, InvalidRequest
 from quiesce.limits import (
     BATCH_BYTES,
     BATCH_OPERATIONS,
@@ -211,7 +208,7 @@ def validate_and_encode_write(request: record_pb2.WriteRequest) -> bytes:
             # Each record of a fill counts as an operation.
             count += max(0, len(operation_sizes) - 1)
     if (largest := max(sizes, default=0)) > RECORD_BYTES:
-        raise RecordTooLarge(size=largest, limit=RECORD_BYTES)
+        raise reasons.record_too_large(size=largest, limit=RECORD_BYTES)
     if count > BATCH_OPERATIONS:
         raise BatchTooLarge(size=count, unit="operations", limit=BATCH_OPERATIONS)
     if (total := sum(sizes)) > BATCH_BYTES:

@@ -23,14 +23,8 @@ from nodes.serving.calls import ClientCalls, get_remaining_timeout_s
 from nodes.state import ReplicatedState
 from nodes.store import StoreView
 from nodes.store.engine import INDEXES, RECORDS
-from quiesce.errors import (
-    DatabaseImporting,
-    DeadlineExceeded,
-    MaxResponseBytesExceeded,
-    ScanStalled,
-    SessionExpired,
-    ViewClosed,
-)
+from quiesce import reasons
+from quiesce.errors import DeadlineExceeded
 from quiesce.limits import VIEW_S
 from quiesce.records.changes import WatchToken
 from quiesce.v1 import change_pb2, database_pb2, record_pb2
@@ -116,7 +110,7 @@ class ViewProvider:
             return
         # In this order, because the applier's thread may open the session in between.
         if state.is_future_session(session_id) or state.get_session_owner(session_id) not in ("", caller.name):
-            raise SessionExpired(session_id=session_id)
+            raise reasons.session_expired(session_id=session_id)
 
     def _get_applied_index(self) -> int:
         # Use the index of a view. An entry becomes visible in views shortly after it was applied.
@@ -249,7 +243,7 @@ class OpenViews:
                     definition_digest=view.get_schema(request.database).digest,
                 )
                 if response.ByteSize() > (limit := get_max_response_bytes(request)):
-                    raise MaxResponseBytesExceeded(limit=limit)
+                    raise reasons.max_response_bytes_exceeded(limit=limit)
                 self._shared_views[view_id] = shared_view
                 await send_stream_message(context, response, self._stall_s)
                 await shared_view.wait_until_expired(self._stall_s)
@@ -277,12 +271,12 @@ class OpenViews:
         async with self._calls.admit_read_in_view(context):
             shared_view = self._shared_views.get(request.view)
             if shared_view is None or shared_view.database != request.database:
-                raise ViewClosed(view=request.view, database=request.database)
+                raise reasons.view_closed(view=request.view, database=request.database)
             try:
                 async with asyncio.timeout(None) as scope:
                     yield await shared_view.share(_SCANNED_FAMILIES.get(type(request)), scope)
             except TimeoutError:
-                raise ViewClosed(view=request.view, database=request.database) from None
+                raise reasons.view_closed(view=request.view, database=request.database) from None
 
 
 async def send_stream_message(context: Context, message: Any, stall_s: float) -> None:
@@ -296,7 +290,7 @@ async def send_stream_message(context: Context, message: Any, stall_s: float) ->
         async with asyncio.timeout(stall_s):
             await context.write(message)
     except TimeoutError:
-        raise ScanStalled(seconds=f"{stall_s:g}") from None
+        raise reasons.scan_stalled(seconds=f"{stall_s:g}") from None
 
 
 class SharedView:
@@ -340,7 +334,7 @@ class SharedView:
         while (now_s := self._loop.time()) < deadline_s:
             remaining_s = stall_s if self._reads else self._last_used_s + stall_s - now_s
             if remaining_s <= 0:
-                raise ScanStalled(seconds=f"{stall_s:g}")
+                raise reasons.scan_stalled(seconds=f"{stall_s:g}")
             await asyncio.sleep(min(remaining_s, deadline_s - now_s))
         raise DeadlineExceeded(operation="The query", seconds=VIEW_S)
 
@@ -374,7 +368,7 @@ def get_online_database(view: StoreView, name: str) -> database_pb2.Database:
     """
     database = view.get_database(name)
     if database.state == database_pb2.DATABASE_STATE_IMPORTING:
-        raise DatabaseImporting(database=name)
+        raise reasons.database_importing(database=name)
     visible_clusters = [cluster for cluster in database.clusters if not cluster.importing]
     if len(visible_clusters) < len(database.clusters):
         del database.clusters[:]

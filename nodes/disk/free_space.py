@@ -19,7 +19,8 @@ from nodes.raft import Consensus
 from nodes.raft.peers import DiskState
 from nodes.serving.control import ServingControl
 from nodes.serving.leadership import NodeLeadership
-from quiesce.errors import DiskFull, QuiesceError
+from quiesce import reasons
+from quiesce.errors import NotApplied, QuiesceError
 from quiesce.text import format_node_ids, format_size
 
 _SLOW_INTERVAL_S, _FAST_INTERVAL_S = 1.0, 0.1
@@ -172,8 +173,8 @@ class FreeSpaceMonitor:
             location += f" while {format_node_ids(unreachable)} cannot be reached"
         return f"{location},"
 
-    def _build_disk_full_error(self, location: str, free_bytes: int | None) -> DiskFull:
-        return DiskFull(
+    def _build_disk_full_error(self, location: str, free_bytes: int | None) -> NotApplied:
+        return reasons.disk_full(
             node_id=self._consensus.node_id,
             path=location,
             free="too little" if free_bytes is None else format_size(free_bytes),

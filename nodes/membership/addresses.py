@@ -20,9 +20,10 @@ from nodes.raft import Consensus
 from nodes.serving.calls import CLUSTER_ID_KEY
 from nodes.serving.proposals import Proposer
 from nodes.state import ReplicatedState
+from quiesce import reasons
 from quiesce.addresses import format_members
 from quiesce.client.connections import call_unary as call_node
-from quiesce.errors import DeadlineExceeded, InvalidConfiguration, NodeRemoved, OutcomeUnknown, QuiesceError
+from quiesce.errors import DeadlineExceeded, InvalidConfiguration, OutcomeUnknown, QuiesceError
 from quiesce.rpc import open_channel
 from quiesce.v1.node_pb2 import ChangeNodeAddressRequest
 from quiesce.v1.node_pb2_grpc import NodeStub
@@ -84,7 +85,7 @@ class AddressReconciler:
             )
         return advertise
 
-    def record_removal(self) -> NodeRemoved:
+    def record_removal(self) -> QuiesceError:
         """Record durably that this node was removed, for all later starts. Return the error to stop with.
 
         Raises:
@@ -92,7 +93,7 @@ class AddressReconciler:
         """
         self._identity = replace(self._identity, removed=True)
         write_identity(self._directory, self._identity)
-        return NodeRemoved(node_id=self._identity.node_id, cluster_id=self._identity.cluster_id)
+        return reasons.node_removed(node_id=self._identity.node_id, cluster_id=self._identity.cluster_id)
 
     async def run(self, consensus: Consensus, proposals: Proposer) -> None:
         """Replicate the initial members and new addresses, until cancelled.

@@ -37,19 +37,16 @@ from nodes.raft.disk import check_not_rolled_back
 from nodes.raft.transport import IncomingCall, PeerServer, call_peer
 from nodes.serving.calls import start_rejecting_server
 from nodes.state.membership import MAX_VOTERS
-from quiesce import __version__
+from quiesce import __version__, reasons
 from quiesce.addresses import format_members, to_client_address, to_internal_address
 from quiesce.errors import (
-    DirectoryLost,
     DiskFailed,
     InvalidConfiguration,
     InvalidRequest,
-    NodeRemoved,
     NoLeader,
-    PeersUnreachable,
     QuiesceError,
     WrongCluster,
-    build_disk_error,
+    is_error,
 )
 from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello
@@ -121,7 +118,7 @@ def confirm_identity(config: NodeConfig, data: DataDirectory, identity: NodeIden
     _check_cluster_name(config, identity)
     check_not_rolled_back(data.path)
     if identity.removed:
-        raise NodeRemoved(node_id=identity.node_id, cluster_id=identity.cluster_id)
+        raise reasons.node_removed(node_id=identity.node_id, cluster_id=identity.cluster_id)
     return identity
 
 
@@ -182,7 +179,9 @@ async def agree_on_cluster_id(
         agreed_identity = await asyncio.to_thread(bootstrap.commit_cluster_id)
         _log.info("the initial members have agreed on the cluster id", cluster_id=agreed_identity.cluster_id)
         return agreed_identity
-    except DirectoryLost:
+    except QuiesceError as error:
+        if not is_error(error, reasons.directory_lost):
+            raise
         data.discard_contents()
         raise
     finally:
@@ -195,28 +194,28 @@ async def agree_on_cluster_id(
 async def _poll_initial_members(identity: NodeIdentity, bootstrap: Bootstrap, require_within_s: float) -> None:
     started_at = warned_at = time.monotonic()
     other_ids = sorted(identity.members.keys() - {identity.node_id})
-    reasons: dict[int, str] = {}
+    causes: dict[int, str] = {}
     while bootstrap.missing_members:
         # Ask those again that have answered: the member that proposes the id may have lost its directory since.
         responses = await asyncio.gather(*(_send_bootstrap_request(identity, node) for node in other_ids))
         for node, response in zip(other_ids, responses, strict=True):
             if isinstance(response, QuiesceError):
-                reasons[node] = str(response)
+                causes[node] = str(response)
             else:
-                reasons[node] = "it has not accepted the cluster id yet"
+                causes[node] = "it has not accepted the cluster id yet"
                 bootstrap.process_response(node, response)
         if not bootstrap.missing_members:
             return
         now = time.monotonic()
         if require_within_s and now - started_at >= require_within_s:
-            raise PeersUnreachable(
+            raise reasons.peers_unreachable(
                 members=_format_missing_members(identity.members, bootstrap), seconds=f"{require_within_s:g}"
             )
         if now - warned_at >= _WARNING_INTERVAL_S:
             warned_at = now
             for node in sorted(bootstrap.missing_members):
                 _log.warning(
-                    "a new cluster starts when all initial members are running", missing=node, reason=reasons[node]
+                    "a new cluster starts when all initial members are running", missing=node, reason=causes[node]
                 )
         await asyncio.sleep(_RETRY_INTERVAL_S)
 
@@ -294,7 +293,7 @@ class Bootstrap:
         cluster_id = response.cluster_id
         was_reported = cluster_id in self._record.cluster_ids
         if response.has_met_all and not (member in self._record.answered and was_reported):
-            raise DirectoryLost(
+            raise reasons.directory_lost(
                 node_id=self._identity.node_id, cluster_id=self._cluster_name, witness=member, path=self._directory
             )
         self._reported_ids[member] = cluster_id
@@ -313,7 +312,7 @@ class Bootstrap:
             try:
                 (self._directory / BOOTSTRAP_FILE).unlink()
             except OSError as error:
-                raise build_disk_error("remove", self._directory / BOOTSTRAP_FILE, error) from error
+                raise reasons.build_disk_error("remove", self._directory / BOOTSTRAP_FILE, error) from error
             sync_directory(self._directory)
             self._finished = True
             return identity

@@ -5,13 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 
 from nodes.raft import PeerProgress
-from quiesce.errors import (
-    ClusterDegraded,
-    InvalidRequest,
-    MembershipChangeRefused,
-    UnknownNode,
-    build_lease_in_use_error,
-)
+from quiesce import reasons
+from quiesce.errors import ClusterDegraded, InvalidRequest, QuiesceError, build_lease_in_use_error
 from quiesce.v1 import node_pb2
 
 # A shorter lease could end during an election, before its owner knows of it.
@@ -51,7 +46,7 @@ def check_can_drain(
         ClusterDegraded: a voter does not answer, is behind or has diverged, or no other node could serve.
     """
     if node_id not in voters:
-        raise UnknownNode(node_id=node_id, known=", ".join(map(str, sorted(voters))))
+        raise reasons.unknown_node(node_id=node_id, known=", ".join(map(str, sorted(voters))))
     if lease is not None and log_time_ms < lease.expires_ms:
         ends_ms = (calendar_ms or log_time_ms) + lease.expires_ms - log_time_ms
         raise build_lease_in_use_error(lease.node_id, lease.owner, lease.reason, ends_ms)
@@ -97,9 +92,9 @@ def check_learner_caught_up(node_id: int, learner: PeerProgress | None, last_ind
         )
 
 
-def _build_temporary_refusal(match_index: int, last_index: int, detail: str) -> MembershipChangeRefused:
+def _build_temporary_refusal(match_index: int, last_index: int, detail: str) -> QuiesceError:
     """Return a temporary refusal. Only temporary refusals have the two index fields, which show the progress."""
-    return MembershipChangeRefused(detail=detail, match_index=match_index, last_index=last_index)
+    return reasons.membership_change_refused(detail=detail, match_index=match_index, last_index=last_index)
 
 
 def check_voter_removal(
@@ -115,7 +110,7 @@ def check_voter_removal(
     if require_spare and len(voters) - len(unreachable) == len(voters) // 2 + 1:
         active = " or ".join(str(node) for node in voters if node not in unreachable)
         remedy = f"Start or remove node {' and '.join(map(str, unreachable))}" if unreachable else "Add another node"
-        raise MembershipChangeRefused(
+        raise reasons.membership_change_refused(
             detail=f"node {node_id} runs, and the cluster needs it. Without it, a failure of node {active} would stop "
             f"all writes. {remedy} first, or pass --force"
         )
@@ -131,7 +126,7 @@ def check_majority_reachable(voters_after: Iterable[int], progress: Mapping[int,
     unreachable = [node for node in voters if node not in progress or not progress[node].active]
     majority = len(voters) // 2 + 1
     if len(voters) - len(unreachable) < majority:
-        raise MembershipChangeRefused(
+        raise reasons.membership_change_refused(
             detail=f"{len(voters)} nodes would vote. Nodes that do not answer: {', '.join(map(str, unreachable))}. "
             f"A majority needs {majority}. Start these nodes first, or remove a node that does not answer"
         )

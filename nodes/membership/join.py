@@ -16,18 +16,12 @@ from nodes.data_directory import DataDirectory, NodeIdentity, write_identity
 from nodes.levels import check_level_supported
 from nodes.raft import initialise_log
 from nodes.state import ReplicatedState, membership
+from quiesce import reasons
 from quiesce.addresses import format_members, parse_node_address, to_client_address
 from quiesce.client import AsyncClient
 from quiesce.client.connections import Connection, ConnectionPool
 from quiesce.client.connections import call_unary as call_node
-from quiesce.errors import (
-    InvalidConfiguration,
-    NodeIdTaken,
-    NodeRemoved,
-    PeersUnreachable,
-    QuiesceError,
-    WrongCluster,
-)
+from quiesce.errors import InvalidConfiguration, QuiesceError, WrongCluster
 from quiesce.v1 import node_pb2
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.snapshot.lineage import Lineage
@@ -70,7 +64,7 @@ def build_identity_if_added(config: NodeConfig, member_list: node_pb2.MemberList
     if config.cluster_name not in ("", lineage.name, lineage.cluster_id):
         raise WrongCluster(actual=lineage.name, expected=config.cluster_name)
     if config.node_id in member_list.removed_node_ids:
-        raise NodeRemoved(node_id=config.node_id, cluster_id=member_list.cluster_id)
+        raise reasons.node_removed(node_id=config.node_id, cluster_id=member_list.cluster_id)
     check_level_supported(member_list.level)
     members = {member.node_id: member for member in member_list.members}
     own_member = members.get(config.node_id)
@@ -78,7 +72,7 @@ def build_identity_if_added(config: NodeConfig, member_list: node_pb2.MemberList
         return None
     if not own_member.learner or own_member.match_index:
         # The node has lost entries that it acknowledged, and the leader relies on them.
-        raise NodeIdTaken(
+        raise reasons.node_id_taken(
             node_id=config.node_id,
             detail=f"the node at {own_member.address} was already part of the cluster, "
             f"but {config.data} has no data of it. "
@@ -156,7 +150,9 @@ async def _wait_until_added(config: NodeConfig, monotonic: Callable[[], float]) 
             ]
             now = monotonic()
             if config.require_leader_within and not had_leader and now - started_at >= config.require_leader_within:
-                raise PeersUnreachable(members=", ".join(config.join), seconds=f"{config.require_leader_within:g}")
+                raise reasons.peers_unreachable(
+                    members=", ".join(config.join), seconds=f"{config.require_leader_within:g}"
+                )
             if now - warned_at >= _WARNING_INTERVAL_S:
                 warned_at = now
                 _log.warning("still waiting to join", **_describe_wait_reason(config, responses, errors))

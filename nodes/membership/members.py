@@ -15,14 +15,9 @@ from nodes.serving.leadership import NodeLeadership
 from nodes.serving.proposals import Proposer, raise_on_failure
 from nodes.state import ReplicatedState, membership
 from nodes.state.leases import get_drained_node_id
-from quiesce import __version__
+from quiesce import __version__, reasons
 from quiesce.addresses import split_address, to_client_address, to_internal_address
-from quiesce.errors import (
-    ClusterDegraded,
-    InvalidRequest,
-    MembershipChangeRefused,
-    QuiesceError,
-)
+from quiesce.errors import ClusterDegraded, InvalidRequest, QuiesceError, is_error
 from quiesce.v1 import node_pb2
 from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange
 from quiesce_core.snapshot.lineage import Lineage
@@ -243,7 +238,7 @@ class ClusterMembers:
         def check_replaceable(progress: Mapping[int, PeerProgress], is_last_attempt: bool) -> None:
             # Only the whole wait proves that a node is dead.
             if not is_last_attempt or (old_node.node_id in progress and progress[old_node.node_id].active):
-                raise MembershipChangeRefused(
+                raise reasons.membership_change_refused(
                     detail=f"node {old_node.node_id} runs at {old_node.address}. Stop it, "
                     "or give the new node another address"
                 )
@@ -263,7 +258,7 @@ class ClusterMembers:
             await self._leadership.hand_over(timeout_s)
         except ClusterDegraded as error:
             detail = f"node {self._node_id} is the leader, and no other node can take over"
-            raise MembershipChangeRefused(detail=detail) from error
+            raise reasons.membership_change_refused(detail=detail) from error
         raise self._consensus.build_not_leader_error()
 
     async def _retry_check(self, check: Callable[[Mapping[int, PeerProgress], bool], None]) -> None:
@@ -288,8 +283,8 @@ class ClusterMembers:
             }
             try:
                 return check(progress, is_last_attempt)
-            except MembershipChangeRefused:
-                if is_last_attempt:
+            except QuiesceError as error:
+                if not is_error(error, reasons.membership_change_refused) or is_last_attempt:
                     raise
             await asyncio.sleep(_POLL_INTERVAL_S)
 

@@ -22,7 +22,8 @@ from nodes.raft.log import APPEND_RECORD, STATE_RECORD, LogState, decode_append
 from nodes.raft.startup import ParsedSegment, RecoveredLog, SegmentCorruption, parse_segment, recover_log
 from nodes.store.engine import Engine
 from nodes.store.rocksdb_files import check_manifest, validate_log
-from quiesce.errors import DamagedLog, DamagedStore, DiskFailed, QuiesceError, build_disk_error
+from quiesce import reasons
+from quiesce.errors import DamagedStore, DiskFailed, ErrorKind, QuiesceError, is_error
 from quiesce.v1.peer_pb2 import LogEntry
 from quiesce_core._native import RaftCore
 
@@ -40,7 +41,7 @@ class Finding:
     """One finding. `location` is a file or a key of the store; `byte` is the position in the file."""
 
     # The error that the damage would cause when the node starts or reads the data.
-    error: type[QuiesceError]
+    error: ErrorKind
     location: str
     detail: str
     byte: int | None = None
@@ -64,7 +65,7 @@ class Findings:
     def add(self, location: object, detail: str, byte: int | None = None, *, log: bool = False) -> None:
         """Add a finding."""
         self.count += 1
-        error = DamagedLog if log else DamagedStore
+        error = reasons.damaged_log if log else DamagedStore
         if len(self.listed) < MAX_FINDINGS:
             self.listed.append(Finding(error, str(location), detail, byte))
 
@@ -78,10 +79,11 @@ class Findings:
         """Turn a QuiesceError that ends the block into a finding."""
         try:
             yield
-        except DamagedLog as error:
-            self.add(error.fields["file"], error.fields["detail"], int(error.fields["byte"]), log=True)
         except QuiesceError as error:
-            self.add(error.fields.get("path", str(location)), error.fields.get("detail", str(error)))
+            if is_error(error, reasons.damaged_log):
+                self.add(error.fields["file"], error.fields["detail"], int(error.fields["byte"]), log=True)
+            else:
+                self.add(error.fields.get("path", str(location)), error.fields.get("detail", str(error)))
 
 
 @dataclass(slots=True)
@@ -113,7 +115,7 @@ def open_read_only_mirror(directory: Path, *, whole: bool) -> Iterator[Engine]:
             finally:
                 engine.close()
     except OSError as error:
-        raise build_disk_error("mirror", directory, error) from error
+        raise reasons.build_disk_error("mirror", directory, error) from error
 
 
 def check_store_files(directory: Path, findings: Findings) -> TableFileStats:
@@ -193,7 +195,7 @@ def _read_file(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except OSError as error:
-        raise build_disk_error("read", path, error) from error
+        raise reasons.build_disk_error("read", path, error) from error
 
 
 class ReadOnlyDisk(Disk):

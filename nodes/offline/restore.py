@@ -38,16 +38,8 @@ from nodes.store import CheckpointReader, StoreLoader, keys
 from nodes.store.loader import UnfitIndex
 from nodes.store.restore_workers import PageSegment, RestoreWorkers, digest_record_pages
 from nodes.worker.walk import compute_store_table
-from quiesce.errors import (
-    ChangesDoNotFit,
-    DamagedObject,
-    DamagedStore,
-    DatabaseNotRestored,
-    DirectoryNotEmpty,
-    IndexNotRestored,
-    QuiesceError,
-    build_disk_error,
-)
+from quiesce import reasons
+from quiesce.errors import DamagedObject, DamagedStore, QuiesceError, is_error
 from quiesce.records import create
 from quiesce.records.changes import END_OF_ENTRY, ChangePosition
 from quiesce.v1.database_pb2 import Database
@@ -169,7 +161,7 @@ def restore_node(
             data.finish_initialization()
             raise
     except OSError as error:
-        raise build_disk_error("restore", data_directory, error) from error
+        raise reasons.build_disk_error("restore", data_directory, error) from error
     return report
 
 
@@ -225,7 +217,9 @@ def _fill_store(loader: StoreLoader, load: SnapshotLoad, index: int, term: int) 
         entries = loader.finish(index, term, load.report_index_progress, load.read_key_owners)
     except UnfitIndex as error:
         option = shlex.join(("--without-index", f"{error.database}/{error.index}"))
-        raise IndexNotRestored(index=error.index, database=error.database, detail=error.detail, option=option) from None
+        raise reasons.index_not_restored(
+            index=error.index, database=error.database, detail=error.detail, option=option
+        ) from None
     # The report is about the snapshot's databases. Each document of `system` has one entry.
     load.report_index_progress(entries - len(snapshot.policies or ()) - len(snapshot.repositories or ()))
 
@@ -332,7 +326,7 @@ class SnapshotLoad:
         if (names := [database.name for database in table.databases]) != self._names:
             raise DamagedStore(path=path, detail=f"it has the databases {names}, and the snapshot has {self._names}")
         if differing := self.point.list_differing_databases(table, self._rows.__getitem__):
-            raise DatabaseNotRestored(
+            raise reasons.database_not_restored(
                 databases=", ".join(differing),
                 detail=f"its content id is {compute_table_content_id(table)}, which is not that of the snapshot",
                 option=_format_exclusion_options(differing),
@@ -393,7 +387,9 @@ class SnapshotLoad:
         """Add to an error from the load of a database the option that leaves out the affected databases."""
         try:
             yield
-        except (DamagedObject, ChangesDoNotFit) as damage:
+        except QuiesceError as damage:
+            if not is_error(damage, DamagedObject, reasons.changes_do_not_fit):
+                raise
             names = [name]
             for pack, pack_digest in enumerate(self.point.table.packs):
                 stored_name = self.point.repository.objects.to_stored_name(storage.format_pack_name(pack_digest.hex()))
@@ -404,7 +400,7 @@ class SnapshotLoad:
                 f"{damage.fields['detail']}. So database {', '.join(names)} cannot be restored. "
                 f"Add `{_format_exclusion_options(names)}` to restore the other databases"
             )
-            raise type(damage)(**{**damage.fields, "detail": detail}) from damage
+            raise damage.kind(**{**damage.fields, "detail": detail}) from damage
 
     def _has_damage(self, name: str, pack: int) -> bool:
         """Return whether a database has a damaged segment in a pack."""
@@ -534,7 +530,7 @@ def restore_cluster(
             if not existed:
                 shutil.rmtree(directory)
             if isinstance(error, OSError):
-                raise build_disk_error("restore", directory, error) from error
+                raise reasons.build_disk_error("restore", directory, error) from error
             raise
     return report
 
@@ -567,10 +563,10 @@ def check_restore_directory(directory: Path) -> None:
     except FileNotFoundError:
         return
     except OSError as error:
-        raise build_disk_error("restore", directory, error) from error
+        raise reasons.build_disk_error("restore", directory, error) from error
     # If the cluster file exists, the nodes are complete, even if the marker could not be removed.
     if names and (RESTORE_MARKER not in names or CLUSTER_FILE in names):
-        raise DirectoryNotEmpty(path=directory)
+        raise reasons.directory_not_empty(path=directory)
 
 
 def _prepare_directory(directory: Path) -> None:

@@ -25,10 +25,11 @@ from nodes.store import CheckpointReader
 from nodes.store.engine import FAMILIES
 from nodes.store.keys import get_prefix_end
 from nodes.store.store import Store, find_current_directory
+from quiesce import reasons
 from quiesce.addresses import to_client_address
 from quiesce.client.calls import CLUSTER_ID_KEY
 from quiesce.client.connections import call_unary
-from quiesce.errors import ClusterAlive, DamagedLog, QuiesceError, build_disk_error
+from quiesce.errors import QuiesceError
 from quiesce.rpc import open_channel
 from quiesce.v1.node_pb2 import GetStatusRequest, NodeStatus
 from quiesce.v1.node_pb2_grpc import NodeStub
@@ -89,7 +90,7 @@ def salvage_node(
         target.mkdir(parents=True, exist_ok=True)
         data.begin_initialization()
     except OSError as error:
-        raise build_disk_error("salvage", target, error) from error
+        raise reasons.build_disk_error("salvage", target, error) from error
     try:
         if survivor.store is not None:
             clone_store_directory(survivor.store, data.store / "store-1")
@@ -103,7 +104,7 @@ def salvage_node(
         data.begin_initialization()
         data.finish_initialization()
         if isinstance(error, OSError):
-            raise build_disk_error("salvage", target, error) from error
+            raise reasons.build_disk_error("salvage", target, error) from error
         raise
     return SalvageReport(identity, index, term)
 
@@ -219,7 +220,7 @@ def _read_unapplied_entries(recovered: RecoveredLog, applied_index: int, raft_di
         try:
             LogEntry.FromString(entry.data)
         except DecodeError as error:
-            raise DamagedLog(file=raft_directory, byte=0, detail=f"entry {entry.index}: {error}") from error
+            raise reasons.damaged_log(file=raft_directory, byte=0, detail=f"entry {entry.index}: {error}") from error
     return entries
 
 
@@ -238,7 +239,7 @@ def clone_store_directory(source: Path, target: Path) -> None:
             if not path.name.startswith(_SKIPPED_FILES):
                 _link_or_copy_file(path, target / path.name)
     except OSError as error:
-        raise build_disk_error("copy", source, error) from error
+        raise reasons.build_disk_error("copy", source, error) from error
     durable_files.sync_tree(target)
     durable_files.sync_directory(target.parent)
 
@@ -264,7 +265,7 @@ def probe_peers(cluster_id: str, members: Mapping[int, str]) -> dict[int, NodeSt
     for node_id, status in statuses.items():
         if isinstance(status, NodeStatus) and status.cluster_id == cluster_id and status.leader_id:
             address, leader = to_client_address(members[node_id]), status.leader_id
-            raise ClusterAlive(cluster_id=cluster_id, node_id=node_id, address=address, leader_id=leader)
+            raise reasons.cluster_alive(cluster_id=cluster_id, node_id=node_id, address=address, leader_id=leader)
     return statuses
 
 

@@ -22,7 +22,8 @@ import structlog
 from nodes.raft.checkpoint_sender import compute_file_crc, list_files, sum_file_sizes
 from nodes.raft.disk import Disk, call_with_disk_errors
 from nodes.raft.options import ConsensusOptions
-from quiesce.errors import DiskFailed, DiskFull, InvalidRequest, NodeOverloaded, NoSpaceOnDevice, NotLeader
+from quiesce import reasons
+from quiesce.errors import DiskFailed, InvalidRequest, NotLeader, is_error
 from quiesce.v1.peer_pb2 import ReceivedState, StateChunk, StateOffer
 from quiesce_core._native import describe_snapshot
 
@@ -132,13 +133,13 @@ class CheckpointReceiver:
                 self._receiving = None
             self._schedule_expiry()
         if receiving.cancelled():
-            raise NodeOverloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
+            raise reasons.node_overloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
         receiving.result()
         _log.info("checkpoint received", sender=sender, index=index, bytes=header.total_bytes)
         # The installation continues even if this call is cancelled.
         self._installing = asyncio.create_task(self._install_and_clean_up(header, index))
         if not await asyncio.shield(self._installing):
-            raise NodeOverloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
+            raise reasons.node_overloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
 
     async def _receive_chunks(self, header: StateChunk.Header, chunks: AsyncIterator[StateChunk]) -> None:
         writer: CheckpointWriter | None = None
@@ -167,7 +168,7 @@ class CheckpointReceiver:
         if leader not in (0, sender):
             raise NotLeader(node_id=sender, leader_address=f"node {leader}")
         if self._installing is not None:
-            raise NodeOverloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
+            raise reasons.node_overloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
         if self._receiving is not None:
             self._receiving.cancel()
             self._receiving = None
@@ -186,7 +187,7 @@ class CheckpointReceiver:
             except DiskFailed as error:
                 # Files that the disk failed to write cannot be trusted, and the log needs the free space.
                 self._staging.clear()
-                if not isinstance(error, NoSpaceOnDevice):
+                if not is_error(error, reasons.no_space_on_device):
                     # The log is on the same disk.
                     self._options.on_fatal(error)
                 raise
@@ -199,7 +200,9 @@ class CheckpointReceiver:
         free, reserve = stat.f_bavail * stat.f_frsize, self._options.get_reserve_bytes()
         if free - needed_bytes < reserve:
             _log.warning("not enough free space for a checkpoint", free=free, needed=reserve + needed_bytes)
-            raise DiskFull(node_id=self._node_id, path=self._directory, free=free, reserve=reserve + needed_bytes)
+            raise reasons.disk_full(
+                node_id=self._node_id, path=self._directory, free=free, reserve=reserve + needed_bytes
+            )
 
     def _schedule_expiry(self) -> None:
         if self._expiry is not None:

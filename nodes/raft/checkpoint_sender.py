@@ -21,7 +21,8 @@ from nodes.raft.applier import CheckpointMetadata, StateMachine
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.transfer_pacing import StateTransferPacer
 from nodes.raft.transport import call_peer, open_peer_call
-from quiesce.errors import DamagedStore, DiskFull, QuiesceError
+from quiesce import reasons
+from quiesce.errors import DamagedStore, QuiesceError, is_error
 from quiesce.v1.peer_pb2 import PeerHello, ReceivedState, StateChunk, StateInstalled, StateOffer
 from quiesce_core.base.throttle import Throttle
 
@@ -246,7 +247,7 @@ class CheckpointSender:
         except (QuiesceError, OSError) as error:
             _log.warning("checkpoint not sent", to=peer_id, **checkpoint.log_fields, sent=sent_bytes, error=str(error))
             self.pacer.record_failure(peer_id, error)
-            if isinstance(error, DiskFull):
+            if is_error(error, reasons.disk_full):
                 # It would hold old tables for ever. A later checkpoint may be smaller, because of a drop.
                 await self._remove_checkpoint(checkpoint)
                 await asyncio.sleep(PAUSE_AFTER_DISK_FULL_S)

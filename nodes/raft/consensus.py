@@ -31,16 +31,15 @@ from nodes.raft.options import ConsensusOptions
 from nodes.raft.peers import Peers, PeerService
 from nodes.raft.startup import recover_raft_state
 from nodes.raft.transport import PeerHandlers
+from quiesce import reasons
 from quiesce.errors import (
     BatchTooLarge,
     DeadlineExceeded,
-    NodeOverloaded,
     NoLeader,
     NotLeader,
     OutcomeUnknown,
     QuiesceError,
     Unavailable,
-    UnknownNode,
 )
 from quiesce.limits import MEBIBYTE, MESSAGE_BYTES
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NodeRole
@@ -108,7 +107,7 @@ class Consensus:
         self.proposal_bytes = Pool(
             "proposal_bytes",
             self._options.waiting_bytes,
-            lambda _, detail: NodeOverloaded(node_id=node_id, detail=detail, retry_ms=_RETRY_MS),
+            lambda _, detail: reasons.node_overloaded(node_id=node_id, detail=detail, retry_ms=_RETRY_MS),
         )
         self._min_command_bytes = self._options.waiting_bytes // self._options.waiting_proposals
         # The slots of callers who have left, each with the value of `_enqueued_commands` at that time.
@@ -396,7 +395,7 @@ class Consensus:
         for proposal_id in proposal_ids:
             future = self._outcome_futures.get(proposal_id)
             if future is not None and not future.done():
-                future.set_exception(type(error)(**error.fields))
+                future.set_exception(error.kind(**error.fields))
 
     def build_not_leader_error(self) -> QuiesceError:
         """Return the error that sends a caller to the leader."""
@@ -418,7 +417,7 @@ class Consensus:
         if not self._running:
             raise NoLeader
         if len(self._readers) >= self._options.waiting_readers:
-            raise NodeOverloaded(
+            raise reasons.node_overloaded(
                 node_id=self.node_id, detail=f"{len(self._readers)} reads are waiting", retry_ms=_RETRY_MS
             )
         reader: asyncio.Future[int] = self._loop.create_future()
@@ -472,7 +471,7 @@ class Consensus:
         if not self.is_leader:
             raise self.build_not_leader_error()
         if target not in node.status.voters:
-            raise UnknownNode(node_id=target, known=", ".join(map(str, node.status.voters)))
+            raise reasons.unknown_node(node_id=target, known=", ".join(map(str, node.status.voters)))
         if target == self.node_id:
             return target
         term, requested = node.status.term, False

@@ -17,7 +17,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
-from quiesce.errors import ExitCode, LogRolledBack, QuiesceError, build_disk_error
+from quiesce import reasons
+from quiesce.errors import ExitCode, QuiesceError, is_error
 from quiesce.text import escape_control_characters
 from quiesce_core.base import durable_files
 from quiesce_core.base.durable_files import write_durably
@@ -33,7 +34,7 @@ def call_with_disk_errors(operation: str, path: Path, function: Callable[P, T], 
     try:
         return function(*args, **kwargs)
     except OSError as error:
-        raise build_disk_error(operation, path, error) from error
+        raise reasons.build_disk_error(operation, path, error) from error
 
 
 def _glob_files(directory: Path, pattern: str) -> Sequence[Path]:
@@ -87,14 +88,14 @@ class Disk:
             while remaining:
                 remaining = remaining[os.write(descriptor, remaining) :]
         except OSError as error:
-            raise build_disk_error("write", path, error) from error
+            raise reasons.build_disk_error("write", path, error) from error
 
     def sync(self, descriptor: int, path: Path) -> None:
         """Make the content of a file durable."""
         try:
             os.fdatasync(descriptor)
         except OSError as error:
-            raise build_disk_error("fdatasync", path, error) from error
+            raise reasons.build_disk_error("fdatasync", path, error) from error
 
     def sync_directory(self, path: Path) -> None:
         """Make the names in a directory durable."""
@@ -133,7 +134,7 @@ def exit_with_error(error: BaseException) -> None:
     Nothing is flushed or closed: after a failed fsync, a later one may report success although data is lost.
     """
     if isinstance(error, QuiesceError):
-        text, code = f"quiesce: {type(error).__name__}: {error}\n", error.exit_code
+        text, code = f"quiesce: {error.name}: {error}\n", error.exit_code
     else:
         text, code = "".join(traceback.format_exception(error)), ExitCode.UNEXPECTED
     try:
@@ -159,17 +160,17 @@ def check_not_rolled_back(directory: Path) -> None:
         fields = unseal_json(path.read_bytes())["fields"]
     except (OSError, MalformedObject, KeyError):
         fields = {}
-    raise LogRolledBack(**fields)
+    raise reasons.log_rolled_back(**fields)
 
 
 def mark_rollback_and_exit(directory: Path, error: BaseException) -> None:
     """End the process because of `error`. If the log was rolled back, mark the directory first."""
     try:
-        if isinstance(error, LogRolledBack):
+        if is_error(error, reasons.log_rolled_back):
             _write_rollback_marker(directory, error)
     finally:
         exit_with_error(error)
 
 
-def _write_rollback_marker(directory: Path, error: LogRolledBack) -> None:
+def _write_rollback_marker(directory: Path, error: QuiesceError) -> None:
     write_durably(directory / ROLLED_BACK_FILE, seal_json({"fields": error.fields}))

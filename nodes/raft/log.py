@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from nodes.raft.disk import Disk
 from nodes.raft.options import SEGMENT_BYTES, ConsensusOptions, SaltGenerator, generate_salt
-from quiesce.errors import DirectoryNotEmpty
+from quiesce import reasons
 
 FORMAT_VERSION = 1
 SECTOR_BYTES = 512
@@ -261,7 +261,7 @@ def initialise_log(
     disk = disk or Disk()
     disk.make_directory(directory)
     if disk.list(directory, ".log"):
-        raise DirectoryNotEmpty(path=directory)
+        raise reasons.directory_not_empty(path=directory)
     state = LogState(HardState(term, 0, index), LogPosition(index, term), tuple(voters), tuple(learners))
     write_segment(directory, SegmentHeader(1, 1, new_salt()), state, disk)
     disk.sync_directory(directory.parent)

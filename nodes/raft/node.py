@@ -19,7 +19,8 @@ from nodes.raft.log import DurableLog, HardState, LogPosition, LogRetention, Log
 from nodes.raft.membership import CoreMembership
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.read_barriers import ReadBarriers
-from quiesce.errors import LogRolledBack, MembershipChanging, NodeOverloaded, OutcomeUnknown, QuiesceError
+from quiesce import reasons
+from quiesce.errors import OutcomeUnknown, QuiesceError
 from quiesce.limits import MEBIBYTE
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NODE_ROLE_UNSPECIFIED, NodeRole
 from quiesce.v1.peer_pb2 import Membership
@@ -236,7 +237,7 @@ class RaftNode:
         """Append the waiting proposals to the log of the core, or refuse them. `_handle_ready` writes them to disk."""
         proposals = self._waiting
         if self.log.size > self._options.memory_bytes:
-            error = NodeOverloaded(node_id=self.node_id, detail="its log is full", retry_ms=500)
+            error = reasons.node_overloaded(node_id=self.node_id, detail="its log is full", retry_ms=500)
             self._fail_proposals([proposal.proposal_id for proposal in proposals], error)
         else:
             packed = pack_proposals(
@@ -364,7 +365,7 @@ class RaftNode:
         """
         status = self.core.status()
         if status.role == NODE_ROLE_LEADER and status.changing:
-            self._fail_proposals([proposal_id], MembershipChanging())
+            self._fail_proposals([proposal_id], reasons.membership_changing())
             return
         appended = self.core.propose_membership(kind, node, data)
         if appended is None:
@@ -454,7 +455,7 @@ class RaftNode:
         if not last_index < claimed_index <= index:
             last_index = status.last_index
         if term >= status.term and index > last_index:
-            raise LogRolledBack(node_id=self.node_id, last=last_index, acknowledged=index, leader_id=leader)
+            raise reasons.log_rolled_back(node_id=self.node_id, last=last_index, acknowledged=index, leader_id=leader)
         self._claimed = [0, 0]
 
     # --- regular checks

@@ -17,8 +17,9 @@ from nodes.raft.checkpoint_receiver import CheckpointReceiver
 from nodes.raft.node import PeerMessages, RaftThread
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.transport import IncomingCall, PeerHandlers, call_peer, open_peer_call
+from quiesce import reasons
 from quiesce.addresses import to_client_address, to_internal_address
-from quiesce.errors import InvalidRequest, NodeRemoved, QuiesceError, WrongCluster
+from quiesce.errors import InvalidRequest, QuiesceError, WrongCluster, is_error
 from quiesce.limits import MEBIBYTE
 from quiesce.v1.peer_pb2 import (
     GetAcknowledgedRequest,
@@ -409,7 +410,7 @@ class PeerService:
             raise InvalidRequest(detail=f"node {sender} is not a peer of node {self._node_id}")
         # Unknown senders are accepted: this node may not have applied their addition yet.
         if sender in self._peers.removed:
-            raise NodeRemoved(node_id=sender, cluster_id=caller.cluster_id)
+            raise reasons.node_removed(node_id=sender, cluster_id=caller.cluster_id)
 
 
 _BATCH_BYTES = MEBIBYTE
@@ -509,7 +510,7 @@ class PeerLink:
                 if not isinstance(error, QuiesceError):
                     _log.exception("sending to a node failed unexpectedly", peer=self.peer_id)
                 _log.debug("peer lost", peer=self.peer_id, address=self.address, error=str(error))
-                if isinstance(error, NodeRemoved) and error.fields["node_id"] == str(self._hello.from_node_id):
+                if is_error(error, reasons.node_removed) and error.fields["node_id"] == str(self._hello.from_node_id):
                     self._on_refused(self.peer_id)
                 if connected_at is not None and clock() - connected_at > _MAX_BACKOFF_S:
                     last_healthy_at, warned = clock(), False

@@ -41,7 +41,8 @@ from nodes.raft.log import (
 )
 from nodes.raft.membership import RaftConfiguration, to_raft_configuration
 from nodes.raft.options import SEGMENT_BYTES, ConsensusOptions, SaltGenerator, generate_salt
-from quiesce.errors import DamagedLog, DamagedStore, QuiesceError
+from quiesce import reasons
+from quiesce.errors import DamagedStore, QuiesceError
 from quiesce_core._native import RaftCore
 
 _log = structlog.get_logger(__name__)
@@ -207,9 +208,9 @@ def align_log_with_store(recovered: RecoveredLog, applied: tuple[int, int], stor
     return index
 
 
-def build_damaged_log_error(path: Path, offset: int, detail: str) -> DamagedLog:
+def build_damaged_log_error(path: Path, offset: int, detail: str) -> QuiesceError:
     """Return an error that names the damaged place."""
-    return DamagedLog(file=path, byte=offset, detail=detail)
+    return reasons.damaged_log(file=path, byte=offset, detail=detail)
 
 
 def _parse_segment_file(path: Path, data: bytes, *, is_last: bool) -> ParsedSegment:

@@ -18,7 +18,8 @@ from dataclasses import dataclass
 import structlog
 
 from nodes.raft.options import DEFAULT_CHECKPOINT_RATE, ConsensusOptions
-from quiesce.errors import DiskFull
+from quiesce import reasons
+from quiesce.errors import is_error
 from quiesce.text import format_size
 from quiesce.v1.node_pb2 import StateTransferStatus
 
@@ -135,7 +136,7 @@ class StateTransferPacer:
         """Record that an attempt has failed."""
         transfer, _ = self._touch_transfer(peer)
         transfer.failures, transfer.last_error = transfer.failures + 1, str(error).rstrip(".")
-        if isinstance(error, DiskFull):
+        if is_error(error, reasons.disk_full):
             # Fewer writes do not help. The next attempt has a new checkpoint, but that is no failed round.
             transfer.checkpoint_id, transfer.write_limit = "", math.inf
 

@@ -21,17 +21,9 @@ from typing import TypeVar
 import structlog
 from google.protobuf.message import DecodeError, Message
 
-from quiesce import errors
+from quiesce import reasons
 from quiesce.addresses import join_address, split_address
-from quiesce.errors import (
-    DeadlineExceeded,
-    InvalidRequest,
-    QuiesceError,
-    ServerOverloaded,
-    Unavailable,
-    WrongCertificate,
-    WrongNode,
-)
+from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, ServerOverloaded, Unavailable
 from quiesce.limits import (
     MEBIBYTE,
     MESSAGE_BYTES,
@@ -262,7 +254,7 @@ class PeerCall:
                     return payload
                 if kind == FrameKind.FAILURE:
                     failure = Failure.FromString(payload)
-                    return errors.build_error_from_reason(failure.reason, dict(failure.fields))
+                    return reasons.build_error_from_reason(failure.reason, dict(failure.fields))
         except TimeoutError:
             return self._build_unavailable_error("it hangs, or the network lost it", PEER_SILENCE_S)
         except ssl.SSLError as error:
@@ -312,7 +304,7 @@ def check_own_certificate(node_id: int) -> None:
 def _check_certificate_name(common_name: str, node_id: int) -> None:
     match = _NODE_NAME.fullmatch(common_name)
     if match is not None and int(match[1]) != node_id:
-        raise WrongCertificate(node_id=node_id, name=common_name)
+        raise reasons.wrong_certificate(node_id=node_id, name=common_name)
 
 
 # --- the server
@@ -358,7 +350,9 @@ class IncomingCall:
     def check_receiver(self, node_id: int) -> None:
         """Refuse a call that is meant for another node, so that the caller tries another address. Raises WrongNode."""
         if self.caller.to_node_id != node_id:
-            raise WrongNode(actual=node_id, address=self._get_called_address(), expected=self.caller.to_node_id)
+            raise reasons.wrong_node(
+                actual=node_id, address=self._get_called_address(), expected=self.caller.to_node_id
+            )
 
     async def read_request(self, request_type: type[M]) -> M:
         """Return the next request. Raises EOFError if the caller has closed the connection."""
@@ -487,7 +481,7 @@ class PeerServer:
                 slot = self.connections.acquire(Principal(CallerClass.DAEMON, f"node-{call.caller.from_node_id}"))
                 response_frame = encode_frame(FrameKind.RESPONSE, await handler(call))
             except QuiesceError as error:
-                response_frame = encode_frame(FrameKind.FAILURE, Failure(reason=error.reason(), fields=error.fields))
+                response_frame = encode_frame(FrameKind.FAILURE, Failure(reason=error.reason, fields=error.fields))
             await call.send_final_frame(response_frame)
         except (EOFError, OSError, InvalidRequest, DecodeError) as error:
             _log.debug("connection of a peer ended", peer=str(slot.principal), error=str(error))

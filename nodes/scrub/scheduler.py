@@ -19,8 +19,9 @@ from nodes.state import ReplicatedState
 from nodes.state.divergence import list_diverged_members
 from nodes.state.membership import list_voter_ids
 from nodes.worker.process import WorkerOrder, WorkerProgram, run_worker
+from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.errors import QuiesceError, build_disk_error
+from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.node_pb2 import ScrubStatus
 from quiesce.v1.verify_pb2 import RecordVerificationRequest
@@ -100,7 +101,7 @@ class Scrubber:
                     # The message may have paths and output of the worker, which the status must not show.
                     self._obstacle, self._failure = (
                         "",
-                        f"a step has failed with {error.reason()}; see the log of the node",
+                        f"a step has failed with {error.reason}; see the log of the node",
                     )
                     _log.warning("scrub step failed", error=error.message())
                     await asyncio.sleep(self._retry_pause_s)
@@ -153,7 +154,7 @@ class Scrubber:
         try:
             self._state.create_checkpoint(checkpoint, durable=False)
         except OSError as error:
-            raise build_disk_error("writing", checkpoint, error) from error
+            raise reasons.build_disk_error("writing", checkpoint, error) from error
 
     def _get_store_id(self) -> str:
         return f"{self._identity.cluster_id}/{self._state.store.engine.directory.name}"
@@ -203,7 +204,7 @@ class Scrubber:
         try:
             self._data.scrub.mkdir(exist_ok=True)
         except OSError as error:
-            raise build_disk_error("creating", self._data.scrub, error) from error
+            raise reasons.build_disk_error("creating", self._data.scrub, error) from error
         write_durably(self._progress_path, seal_json(progress))
         self._saved_progress = progress
 

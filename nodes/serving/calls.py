@@ -15,15 +15,8 @@ from google.protobuf.message import Message
 
 from nodes.serving.gate import GateState, ServingGate
 from nodes.state.commands import encode_rejecting_unknown_fields
-from quiesce.errors import (
-    DamagedStore,
-    DiskFailed,
-    NodeOverloaded,
-    NoLeader,
-    OutOfService,
-    QuiesceError,
-    WrongCluster,
-)
+from quiesce import reasons
+from quiesce.errors import DamagedStore, DiskFailed, NoLeader, OutOfService, QuiesceError, WrongCluster
 from quiesce_core.server.calls import Context
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Slot
@@ -140,7 +133,9 @@ class ClientCalls:
     def create_pool(self, name: str, capacity: int) -> Pool:
         """Return a new pool of this node, which refuses with NodeOverloaded."""
         return self.admission.create_pool(
-            name, capacity, lambda _, detail: NodeOverloaded(node_id=self._node_id, detail=detail, retry_ms=_RETRY_MS)
+            name,
+            capacity,
+            lambda _, detail: reasons.node_overloaded(node_id=self._node_id, detail=detail, retry_ms=_RETRY_MS),
         )
 
     def build_not_serving_error(self, reason: str = "") -> QuiesceError:

@@ -20,7 +20,8 @@ from typing import TypeVar
 from prometheus_client import Metric
 from prometheus_client.core import CounterMetricFamily
 
-from quiesce.errors import DeadlineExceeded, UserThrottled
+from quiesce import reasons
+from quiesce.errors import DeadlineExceeded, ServerOverloaded
 from quiesce.limits import APPLY_DELAY_S, MEBIBYTE
 
 Result = TypeVar("Result")
@@ -216,9 +217,9 @@ class ProposalPacer:
         return [work, delays, refusals]
 
 
-def _count_refusal(account: _ApplyAccount) -> UserThrottled:
+def _count_refusal(account: _ApplyAccount) -> ServerOverloaded:
     account.refusals += 1
-    return UserThrottled(retry_ms=_RETRY_MS)
+    return reasons.user_throttled(retry_ms=_RETRY_MS)
 
 
 def _end_turn(account: _ApplyAccount, work: asyncio.Future[Result]) -> None:

@@ -17,11 +17,8 @@ from typing import Any
 from nodes.levels import set_and_check_level
 from nodes.raft import Consensus
 from nodes.serving.pacing import ProposalPacer
-from quiesce import errors
-from quiesce.errors import (
-    LevelTooLow,
-    QuiesceError,
-)
+from quiesce import reasons
+from quiesce.errors import NotApplied, QuiesceError, is_error
 from quiesce.text import clock_ms
 from quiesce.v1 import peer_pb2
 from quiesce.v1.node_pb2 import ClusterLevel
@@ -127,7 +124,9 @@ class Proposer:
         """
         try:
             set_and_check_level(command, self._level())
-        except LevelTooLow:
+        except NotApplied as error:
+            if not is_error(error, reasons.level_too_low):
+                raise
             # Only the leader's level counts. A node that joins has the first level until it has received the state.
             self._consensus.check_can_propose()
             raise
@@ -217,4 +216,4 @@ def raise_on_failure(outcome: peer_pb2.Outcome) -> peer_pb2.Outcome:
 
 def build_outcome_error(outcome: peer_pb2.Outcome) -> QuiesceError:
     """Return the error of an outcome that is a failure."""
-    return errors.build_error_from_reason(outcome.failure.reason, dict(outcome.failure.fields))
+    return reasons.build_error_from_reason(outcome.failure.reason, dict(outcome.failure.fields))

@@ -19,7 +19,8 @@ from nodes.state.working import WorkingState, WriteSet
 from nodes.store import keys
 from nodes.store.change_log import CHANGE_KEY, KEYS_END, ChangeKey, ChangeLogState, get_key_after
 from nodes.store.engine import CHANGES, META, RECORDS
-from quiesce.errors import ChangeLogOff, ChangeTooLarge, InvalidRequest
+from quiesce import reasons
+from quiesce.errors import InvalidRequest
 from quiesce.limits import CHANGE_BYTES, CHANGE_KEYS_BYTES
 from quiesce.records.changes import ChangePosition, derive_statement_id
 from quiesce.v1.change_pb2 import AccountChange, Change, LogEvent
@@ -69,7 +70,7 @@ def delete_change_log(working: WorkingState) -> None:
 def _record_archived(working: WorkingState, archived: ChangePosition, position: ChangePosition) -> None:
     state = working.state.change_log
     if state is None:
-        raise ChangeLogOff
+        raise reasons.change_log_off()
     if archived >= position:
         raise InvalidRequest(detail=f"position {archived} cannot be archived, because the log ends at {position}")
     working.set_change_log(replace(state, archived=max(state.archived, archived)))
@@ -162,13 +163,13 @@ def record_write(
 
 def _check_change_size(size_bytes: int) -> None:
     if size_bytes > CHANGE_BYTES:
-        raise ChangeTooLarge(size=size_bytes, unit="bytes", limit=CHANGE_BYTES)
+        raise reasons.change_too_large(size=size_bytes, unit="bytes", limit=CHANGE_BYTES)
 
 
 def check_dictionary_keys(entry_keys: Iterable[bytes]) -> None:
     """Raise ChangeTooLarge if one change cannot list these keys. A small request may change gigabytes of them."""
     if (size_bytes := sum(len(key) + _KEY_OWNER_BYTES for key in entry_keys)) > CHANGE_KEYS_BYTES:
-        raise ChangeTooLarge(size=size_bytes, unit="bytes of DICTIONARY keys", limit=CHANGE_KEYS_BYTES)
+        raise reasons.change_too_large(size=size_bytes, unit="bytes of DICTIONARY keys", limit=CHANGE_KEYS_BYTES)
 
 
 def _add_key_owners(change: Change, schema: DatabaseSchema, entries: Changes) -> None:

@@ -23,15 +23,8 @@ from nodes.state.sessions import SESSION_NUMBER_BITS, check_same_request, encode
 from nodes.state.working import WorkingState, WriteSet
 from nodes.state.writes import apply_write_request
 from nodes.store.engine import INDEXES
-from quiesce.errors import (
-    InvalidRequest,
-    LeaseInUse,
-    QuiesceError,
-    Scope,
-    UnexpectedFault,
-    UpgradeRequired,
-    UserChanged,
-)
+from quiesce import reasons
+from quiesce.errors import InvalidRequest, LeaseInUse, QuiesceError, Scope
 from quiesce.limits import USERS
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.node_pb2 import CheckpointPosition, ClusterLevel
@@ -129,14 +122,14 @@ def apply_command(working: WorkingState, command: Command, position: CommandPosi
 def to_failure_outcome(error: QuiesceError) -> Outcome:
     """Return the message that represents an error in an outcome."""
     fields = {name: text[:_MAX_ERROR_FIELD_LENGTH] for name, text in error.fields.items()}
-    return Outcome(failure=Failure(reason=error.reason(), fields=fields))
+    return Outcome(failure=Failure(reason=error.reason, fields=fields))
 
 
 def _log_unexpected_fault(position: CommandPosition, error: Exception) -> QuiesceError:
     """Return the error of a command that has triggered a bug in this program."""
     _log.error("command failed unexpectedly", index=position.index, number=position.number, exc_info=error)
     # Only the type: the text may contain a memory address, or differ between versions of a library.
-    return UnexpectedFault(detail=type(error).__name__)
+    return reasons.unexpected_fault(detail=type(error).__name__)
 
 
 def _apply_atomically(working: WorkingState, command: Command, kind: str | None, position: CommandPosition) -> Outcome:
@@ -258,7 +251,7 @@ def _change_account(working: WorkingState, request: ChangeAccount, log_index: in
     name = request.account.user.name
     current_account = working.state.accounts.get(name)
     if request.expected_version != (0 if current_account is None else current_account.version):
-        raise UserChanged(user=name)
+        raise reasons.user_changed(user=name)
     if current_account is None and len(working.state.accounts) >= USERS:
         raise InvalidRequest(detail=f"the cluster has {USERS} users already. Delete some that are not needed")
     if request.delete:
@@ -366,7 +359,7 @@ def decode_commands(data: bytes, log_index: int, node_id: int) -> Sequence[Comma
         if command.WhichOneof("command") is None:
             problem = problem or "a command is of an unknown kind"
     if problem is not None:
-        raise UpgradeRequired(node_id=node_id, index=log_index, detail=problem)
+        raise reasons.upgrade_required(node_id=node_id, index=log_index, detail=problem)
     return entry.commands
 
 

@@ -15,14 +15,8 @@ from nodes.state.working import WorkingState
 from nodes.store import index_entries, keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS
 from nodes.store.index_entries import IndexClusters
-from quiesce.errors import (
-    DatabaseExists,
-    DatabaseImporting,
-    DatabaseNotEmpty,
-    DatabaseNotImporting,
-    DefinitionTooLarge,
-    InvalidSchemaChange,
-)
+from quiesce import reasons
+from quiesce.errors import DatabaseExists, InvalidSchemaChange
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.limits import DATABASES, DEFINITIONS_BYTES, SCHEMA_CHANGE_WORK
 from quiesce.v1.database_pb2 import (
@@ -64,7 +58,7 @@ def create_database(working: WorkingState, request: CreateDatabaseRequest, log_i
             return working.get_definition_with_counters(existing)
         raise DatabaseExists(database=name)
     if len(working.state.databases) >= DATABASES:
-        raise DefinitionTooLarge(
+        raise reasons.definition_too_large(
             database=name, size=len(working.state.databases) + 1, unit="databases", limit=DATABASES
         )
     result = build_new_database(name, working.allocate_database_id(), importing=request.importing)
@@ -83,7 +77,7 @@ def publish_database(working: WorkingState, request: PublishDatabaseRequest, log
     """
     schema = working.get_schema(request.name)
     if not schema.importing:
-        raise DatabaseNotImporting(database=request.name)
+        raise reasons.database_not_importing(database=request.name)
     message = Database()
     message.CopyFrom(schema.message)
     message.state = DatabaseState.DATABASE_STATE_ONLINE
@@ -92,9 +86,9 @@ def publish_database(working: WorkingState, request: PublishDatabaseRequest, log
         return working.get_definition_with_counters(working.set_database(message))
     replaced = working.get_schema(request.replaces)
     if replaced.importing:
-        raise DatabaseImporting(database=replaced.name)
+        raise reasons.database_importing(database=replaced.name)
     if any(working.pending.get_counter(replaced.id, cluster)[1] for cluster in replaced.clusters):
-        raise DatabaseNotEmpty(database=replaced.name)
+        raise reasons.database_not_empty(database=replaced.name)
     _remove_database(working, replaced)
     working.remove_database(request.name)
     message.name = replaced.name
@@ -181,7 +175,9 @@ def _check_definition_work(old_schema: DatabaseSchema, new_schema: DatabaseSchem
     """Return the price of a new definition. Raises DefinitionTooLarge if it grows above the budget."""
     work = price_definition(new_schema.message)
     if work > SCHEMA_CHANGE_WORK and work > price_definition(old_schema.message):
-        raise DefinitionTooLarge(database=new_schema.name, size=work, unit="units of work", limit=SCHEMA_CHANGE_WORK)
+        raise reasons.definition_too_large(
+            database=new_schema.name, size=work, unit="units of work", limit=SCHEMA_CHANGE_WORK
+        )
     return work
 
 
@@ -333,7 +329,7 @@ def _check_definition_size(working: WorkingState, result: SchemaResult) -> None:
     )
     if total_bytes > DEFINITIONS_BYTES:
         unit = "bytes with those of the other databases"
-        raise DefinitionTooLarge(database=message.name, size=total_bytes, unit=unit, limit=DEFINITIONS_BYTES)
+        raise reasons.definition_too_large(database=message.name, size=total_bytes, unit=unit, limit=DEFINITIONS_BYTES)
 
 
 def _store_definition(working: WorkingState, result: SchemaResult, log_index: int) -> DatabaseSchema:

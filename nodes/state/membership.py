@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from quiesce import reasons
 from quiesce.addresses import MAX_NODE_ID, parse_node_address, to_client_address, to_internal_address
-from quiesce.errors import InvalidConfiguration, InvalidRequest, MembershipChangeRefused, NodeIdTaken, UnknownNode
+from quiesce.errors import InvalidConfiguration, InvalidRequest, QuiesceError
 from quiesce.v1.peer_pb2 import Membership, MembershipChange
 
 MAX_VOTERS = 7
@@ -93,21 +94,21 @@ def find_unused_node_id(membership: Membership | None) -> int:
     return 1 + max(*(node.node_id for node in membership.nodes), *membership.removed, 0)
 
 
-def build_unknown_node_error(membership: Membership, node_id: int) -> UnknownNode:
+def build_unknown_node_error(membership: Membership, node_id: int) -> QuiesceError:
     """Return the error for an id that no member has."""
-    return UnknownNode(node_id=node_id, known=", ".join(str(node.node_id) for node in membership.nodes))
+    return reasons.unknown_node(node_id=node_id, known=", ".join(str(node.node_id) for node in membership.nodes))
 
 
 def _add_learner(membership: Membership, new_node: Membership.Node) -> Membership:
     node = _build_validated_node(new_node.node_id, new_node.address)
     node.learner = True
     if node.node_id in membership.removed:
-        raise NodeIdTaken(node_id=node.node_id, detail="a node with this id was removed")
+        raise reasons.node_id_taken(node_id=node.node_id, detail="a node with this id was removed")
     for other in membership.nodes:
         if other.node_id == node.node_id:
-            raise NodeIdTaken(node_id=node.node_id, detail=f"the member at {other.address} has this id")
+            raise reasons.node_id_taken(node_id=node.node_id, detail=f"the member at {other.address} has this id")
     if len(membership.nodes) >= MAX_NODES:
-        raise MembershipChangeRefused(
+        raise reasons.membership_change_refused(
             detail=f"a cluster has {MAX_NODES} nodes at most, learners among them, "
             f"and this one has {len(membership.nodes)}"
         )
@@ -117,10 +118,10 @@ def _add_learner(membership: Membership, new_node: Membership.Node) -> Membershi
 def _promote_learner(membership: Membership, node_id: int) -> Membership:
     member = _require_member(membership, node_id)
     if not member.learner:
-        raise MembershipChangeRefused(detail=f"node {node_id} already has a vote")
+        raise reasons.membership_change_refused(detail=f"node {node_id} already has a vote")
     voter_count = len(list_voter_ids(membership))
     if voter_count >= MAX_VOTERS:
-        raise MembershipChangeRefused(
+        raise reasons.membership_change_refused(
             detail=f"a cluster has {MAX_VOTERS} voting nodes at most, and this one has {voter_count}; "
             f"node {node_id} stays a learner"
         )
@@ -133,7 +134,7 @@ def _promote_learner(membership: Membership, node_id: int) -> Membership:
 def _remove_member(membership: Membership, node_id: int) -> Membership:
     _require_member(membership, node_id)
     if list_voter_ids(membership) == [node_id]:
-        raise MembershipChangeRefused(detail=f"node {node_id} is the only voting node")
+        raise reasons.membership_change_refused(detail=f"node {node_id} is the only voting node")
     return _build_membership(
         (node for node in membership.nodes if node.node_id != node_id), (*membership.removed, node_id)
     )
@@ -141,7 +142,9 @@ def _remove_member(membership: Membership, node_id: int) -> Membership:
 
 def _require_membership(membership: Membership | None) -> Membership:
     if membership is None:
-        raise MembershipChangeRefused(detail="the cluster has not yet recorded its initial members; try again")
+        raise reasons.membership_change_refused(
+            detail="the cluster has not yet recorded its initial members; try again"
+        )
     return membership
 
 
@@ -172,7 +175,7 @@ def _build_membership(nodes: Iterable[Membership.Node], removed_ids: Iterable[in
         for address in (to_client_address(node.address), to_internal_address(node.address)):
             other_id = by_address.setdefault(address, node.node_id)
             if other_id != node.node_id:
-                raise MembershipChangeRefused(
+                raise reasons.membership_change_refused(
                     detail=f"nodes {other_id} and {node.node_id} would have the same address, {address}"
                 )
     return Membership(nodes=ordered, removed=sorted(removed_ids))

@@ -11,13 +11,8 @@ from nodes.state import used_ids
 from nodes.state.working import WorkingState
 from nodes.store import keys
 from nodes.store.engine import INDEXES, META
-from quiesce.errors import (
-    DatabaseExists,
-    DatabaseImporting,
-    DatabaseNotImporting,
-    InvalidRequest,
-    RecoveredDatabaseDiffers,
-)
+from quiesce import reasons
+from quiesce.errors import DatabaseExists, InvalidRequest
 from quiesce.indexing import IndexPlan, build_index_entries, plan_index
 from quiesce.records.types import MAX_POSITION
 from quiesce.v1.database_pb2 import Database, DatabaseState, PublishRecoveredRequest, SetKeyOwnersRequest
@@ -51,7 +46,9 @@ def set_key_owners(working: WorkingState, request: SetKeyOwnersRequest) -> None:
             # An entry without its record would look like a damaged store to every lookup.
             if key not in collect_record_keys(owner.cluster, owner.position):
                 rid_text = keys.format_rid(owner.cluster, owner.position)
-                raise RecoveredDatabaseDiffers(detail=f"record {rid_text} lacks a key of index `{index.name}`")
+                raise reasons.recovered_database_differs(
+                    detail=f"record {rid_text} lacks a key of index `{index.name}`"
+                )
             rid = keys.ENTRY_RID.pack(owner.cluster, owner.position)
         working.pending.put(INDEXES, key, rid)
         working.pending.index_bytes += len(key)
@@ -96,7 +93,7 @@ def publish_recovered(working: WorkingState, request: PublishRecoveredRequest, l
     replaced = working.state.databases.get(request.new_name)
     if replaced is not None and request.replaced_name:
         if replaced.importing:
-            raise DatabaseImporting(database=replaced.name)
+            raise reasons.database_importing(database=replaced.name)
         used_ids.remember_used_ids(working, replaced)
         _put_into_service(working, replaced, request.replaced_name, log_index)
     _put_into_service(working, schema, request.new_name, log_index)
@@ -105,7 +102,7 @@ def publish_recovered(working: WorkingState, request: PublishRecoveredRequest, l
 def _get_hidden_schema(working: WorkingState, name: str) -> DatabaseSchema:
     schema = working.get_schema(name)
     if not schema.importing:
-        raise DatabaseNotImporting(database=name)
+        raise reasons.database_not_importing(database=name)
     return schema
 
 
@@ -120,7 +117,7 @@ def _check_records(working: WorkingState, schema: DatabaseSchema, request: Publi
     }
     expected = {(name, tally.cluster): RecordTally(tally.records, tally.checksum) for tally in request.tallies}
     if difference := next(describe_differences(stored, expected), None):
-        raise RecoveredDatabaseDiffers(detail=difference)
+        raise reasons.recovered_database_differs(detail=difference)
 
 
 def _put_into_service(working: WorkingState, schema: DatabaseSchema, name: str, log_index: int) -> None:

@@ -19,7 +19,8 @@ from blake3 import blake3
 from nodes.state.pending import PendingChanges
 from nodes.store import keys
 from nodes.store.engine import META
-from quiesce.errors import InvalidRequest, OutcomeForgotten, SequenceReused, SessionExpired
+from quiesce import reasons
+from quiesce.errors import InvalidRequest
 from quiesce.limits import OUTCOMES, OUTCOMES_BYTES, SESSION_OUTCOMES, SESSIONS
 from quiesce.v1.peer_pb2 import Outcome
 from quiesce.v1.record_pb2 import OpenSessionResponse, WriteRequest
@@ -77,7 +78,7 @@ def check_same_request(request: WriteRequest, digest: bytes) -> None:
     """Raise SequenceReused if the kept outcome with this digest belongs to a different request."""
     # A request without operations asks for the outcome itself.
     if request.operations and digest != compute_request_digest(encode_canonical(request)):
-        raise SequenceReused(session_id=request.session_id, sequence=request.sequence)
+        raise reasons.sequence_reused(session_id=request.session_id, sequence=request.sequence)
 
 
 class Sessions:
@@ -153,14 +154,14 @@ class Sessions:
         """
         session = self._sessions.get(request.session_id)
         if session is None:
-            raise SessionExpired(session_id=request.session_id)
+            raise reasons.session_expired(session_id=request.session_id)
         if request.sequence == 0:
             raise InvalidRequest(detail="a write in a session needs a sequence, counted from 1")
         if request.sequence in session.outcome_sizes:
             encoded = self._pending.get(META, keys.outcome_key(request.session_id, request.sequence))
             return Outcome.FromString(encoded or b"")
         if request.sequence <= session.discarded_through:
-            raise OutcomeForgotten(session_id=request.session_id, sequence=request.sequence)
+            raise reasons.outcome_forgotten(session_id=request.session_id, sequence=request.sequence)
         return None
 
     def store_outcome(self, request: WriteRequest, encoded: bytes, outcome: Outcome, now_ms: int) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from nodes.state.pending import PendingChanges
 from nodes.store import keys
 from nodes.store.engine import META
-from quiesce.errors import UserThrottled
+from quiesce import reasons
 from quiesce.limits import UNAPPLIED_WORK
 from quiesce.v1.peer_pb2 import Command
 
@@ -41,7 +41,7 @@ class UserWork:
             UserThrottled: they have.
         """
         if 0 < command.work_limit <= self._totals.get(command.user, 0):
-            raise UserThrottled(retry_ms=_RETRY_MS)
+            raise reasons.user_throttled(retry_ms=_RETRY_MS)
 
     def add_work(self, command: Command, work: int) -> None:
         """Count the work of a write, whether it has succeeded or not."""

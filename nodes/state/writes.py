@@ -17,20 +17,8 @@ from nodes.store import keys
 from nodes.store.engine import INDEXES
 from nodes.store.index_entries import parse_lookup_key
 from nodes.store.keys import ENTRY_RID, PAGE_SHIFT, RECORD, RECORD_HEADER, format_rid, split_record
-from quiesce.errors import (
-    DatabaseImporting,
-    DatabaseNotImporting,
-    DatabaseReplaced,
-    DuplicateKey,
-    InvalidDocument,
-    InvalidRequest,
-    PositionTaken,
-    RecordTooLarge,
-    StaleVersion,
-    UnknownClass,
-    UnknownRecord,
-    UnknownRecordCluster,
-)
+from quiesce import reasons
+from quiesce.errors import DuplicateKey, InvalidDocument, InvalidRequest, StaleVersion, UnknownClass, UnknownRecord
 from quiesce.indexing import build_index_entries, plan_index
 from quiesce.limits import RECORD_BYTES
 from quiesce.records.temporary_ids import replace_temporary_ids
@@ -78,7 +66,7 @@ def apply_write_request(
             DatabaseImporting, DatabaseNotImporting, DatabaseReplaced, BatchTooLarge, RecordTooLarge, EngineCluster.
     """
     if request.database_id not in (0, schema.id):
-        raise DatabaseReplaced(database=schema.name)
+        raise reasons.database_replaced(database=schema.name)
     budget.pay_for_request(len(request.operations), len(encoded))
     response.index = log_index
     if not _try_native_creates(write_set, schema, request, encoded, log_index, response, budget):
@@ -173,7 +161,7 @@ class _WriteApplier:
         self.budget.pay_for_temporary_links(body)
         body = replace_temporary_ids(body, self.final_ids)
         if len(body) > RECORD_BYTES:
-            raise RecordTooLarge(size=len(body), limit=RECORD_BYTES)
+            raise reasons.record_too_large(size=len(body), limit=RECORD_BYTES)
         return body
 
     def apply(self, operation: Operation) -> None:
@@ -199,7 +187,7 @@ class _WriteApplier:
         cluster, plan = self._select_record_cluster(create)
         position, count = self.write_set.get_counter(self.schema.id, cluster)
         if create.HasField("position") and create.position != position:
-            raise PositionTaken(cluster=cluster, expected=create.position, actual=position)
+            raise reasons.position_taken(cluster=cluster, expected=create.position, actual=position)
         if position > MAX_POSITION:
             raise InvalidRequest(detail=f"position {position} is over the limit of {MAX_POSITION}")
         self._insert_record(plan, cluster, position, 1, create.kind, body, stored_before=False)
@@ -255,7 +243,7 @@ class _WriteApplier:
         self.budget.pay_for_fill(len(bulk_load.bodies))
         plan = self._get_cluster_plan(cluster)
         if not schema.is_cluster_importing(cluster):
-            raise DatabaseNotImporting(database=schema.name)
+            raise reasons.database_not_importing(database=schema.name)
         schema.check_cluster_exportable(cluster)
         positions, bodies, records = parse_bulk_load(schema.id, bulk_load)
         next_position, count = write_set.get_counter(schema.id, cluster)
@@ -388,7 +376,7 @@ class _WriteApplier:
         if expect.WhichOneof("what") != "free_key":
             raise InvalidRequest(detail="an expectation is empty")
         if self.schema.importing:
-            raise DatabaseImporting(database=self.schema.name)
+            raise reasons.database_importing(database=self.schema.name)
         plan = plan_index(self.schema.id, self.schema.get_queryable_index(expect.free_key.index_name))
         if not plan.unique:
             raise InvalidRequest(detail=f"index `{plan.name}` is not unique, so a request cannot expect a free key")
@@ -404,9 +392,9 @@ class _WriteApplier:
         """Return the record cluster for a new record, and the plan of its class. Check that it accepts the record."""
         schema = self.schema
         if schema.importing:
-            raise DatabaseImporting(database=schema.name)
+            raise reasons.database_importing(database=schema.name)
         if create.HasField("cluster") and schema.is_cluster_importing(create.cluster):
-            raise UnknownRecordCluster(cluster=create.cluster, database=schema.name)
+            raise reasons.unknown_record_cluster(cluster=create.cluster, database=schema.name)
         cluster, plan = self._find_record_cluster(create)
         if cluster in schema.engine_clusters:
             schema.check_cluster_exportable(cluster)
@@ -476,9 +464,9 @@ class _WriteApplier:
     ) -> tuple[bytes, int, int, bytes]:
         """Return key, version, kind and body of a record. By default, earlier operations of the batch are included."""
         if self.schema.importing:
-            raise DatabaseImporting(database=self.schema.name)
+            raise reasons.database_importing(database=self.schema.name)
         if self.schema.get_cluster(cluster).importing:
-            raise UnknownRecordCluster(cluster=cluster, database=self.schema.name)
+            raise reasons.unknown_record_cluster(cluster=cluster, database=self.schema.name)
         key = RECORD.pack(self.schema.id, cluster, position)
         value = (read or self.write_set.get_record)(key)
         if value is None:

@@ -35,7 +35,8 @@ from rocksdict import (
 )
 
 from nodes.store.rocksdb_files import check_manifest, find_manifest
-from quiesce.errors import DamagedStore, DirectoryInUse, DiskFailed, NoSpaceOnDevice, build_disk_error
+from quiesce import reasons
+from quiesce.errors import DamagedStore, DiskFailed
 from quiesce.limits import CONNECTIONS, MEBIBYTE, RESERVED_FILES
 from quiesce_core.base.durable_files import remove_tree, sync_directory
 
@@ -514,7 +515,7 @@ def _replace_wal_link_with_copy(directory: Path) -> None:
             temporary_path.replace(directory / f"{number}.log")
             link.unlink()
         except OSError as error:
-            raise build_disk_error("copy", link, error) from error
+            raise reasons.build_disk_error("copy", link, error) from error
 
 
 def scan_range(cursor: Cursor, begin: bytes, end: bytes, directory: Path) -> Iterator[tuple[bytes, bytes]]:
@@ -597,10 +598,10 @@ def translate_rocksdb_error(error: Exception, operation: str, path: Path) -> Exc
         return error
     text = " ".join(str(error).split())
     if "lock hold by current process" in text or "While lock file" in text:
-        return DirectoryInUse(path=path, lock=path / "LOCK")
+        return reasons.directory_in_use(path=path, lock=path / "LOCK")
     # RocksDB reports some failures of the system as "Corruption: … IO error: …".
     if "IO error" in text and "No such file" not in text:
-        error_type = NoSpaceOnDevice if _NO_SPACE.search(text) else DiskFailed
+        error_type = reasons.no_space_on_device if _NO_SPACE.search(text) else DiskFailed
         return error_type(operation=operation, path=path, detail=text)
     return DamagedStore(path=path, detail=text or type(error).__name__)
 

@@ -28,7 +28,8 @@ from nodes.store.restore_workers import (
     write_spooled_table,
 )
 from nodes.store.store import Store
-from quiesce.errors import DirectoryNotEmpty, DuplicateKey, InvalidDocument, InvalidRequest
+from quiesce import reasons
+from quiesce.errors import DuplicateKey, InvalidDocument, InvalidRequest
 from quiesce.indexing import plan_index
 from quiesce.v1.database_pb2 import Database, IndexDefinition
 from quiesce.v1.peer_pb2 import Account
@@ -62,7 +63,7 @@ class StoreLoader:
 
     def __init__(self, directory: Path, next_database: int = 1, workers: RestoreWorkers | None = None) -> None:
         if directory.exists() and any(directory.iterdir()):
-            raise DirectoryNotEmpty(path=directory)
+            raise reasons.directory_not_empty(path=directory)
         self._store = Store(directory)
         self._engine = self._store.engine
         # What a `CheckpointReader` can open after `finish`.

@@ -22,7 +22,8 @@ from typing import Any, NamedTuple
 
 from nodes.store.checkpoint_reader import CheckpointReader
 from nodes.store.engine import write_table
-from quiesce.errors import QuiesceError, RestoreWorkerFailed, build_disk_error, build_error_from_reason
+from quiesce import reasons
+from quiesce.errors import QuiesceError
 from quiesce_core._native import segment_rows
 from quiesce_core.base import parent_death
 from quiesce_core.snapshot import SegmentRow, TableDatabase, compute_digest
@@ -63,7 +64,7 @@ class RestoreWorkers:
             self._processes.extend(_start_process() for _ in range(count - 1))
         except OSError as error:
             self.close()
-            raise RestoreWorkerFailed(detail=f"cannot be started: {error}") from error
+            raise reasons.restore_worker_failed(detail=f"cannot be started: {error}") from error
 
     def has_capacity(self) -> bool:
         """Pass on the results that have arrived. Return whether `submit` may be called."""
@@ -83,7 +84,7 @@ class RestoreWorkers:
         deadline_s = time.monotonic() + _TASK_TIMEOUT_S
         while any(worker.callbacks for worker in self._processes):
             if time.monotonic() > deadline_s:
-                raise RestoreWorkerFailed(detail=f"has not answered for {_TASK_TIMEOUT_S:.0f} s")
+                raise reasons.restore_worker_failed(detail=f"has not answered for {_TASK_TIMEOUT_S:.0f} s")
             self._on_wait()
             self._collect_results(_POLL_INTERVAL_S)
 
@@ -104,9 +105,9 @@ class RestoreWorkers:
             try:
                 result, failure = connection.recv()
             except (EOFError, OSError):
-                raise RestoreWorkerFailed(detail=f"has ended with code {worker.process.wait()}") from None
+                raise reasons.restore_worker_failed(detail=f"has ended with code {worker.process.wait()}") from None
             if failure is not None:
-                raise build_error_from_reason(*failure)
+                raise reasons.build_error_from_reason(*failure)
             worker.callbacks.popleft()(result)
 
 
@@ -133,7 +134,7 @@ def serve_tasks() -> None:
             try:
                 connection.send((task(*arguments), None))
             except QuiesceError as error:
-                connection.send((None, (error.reason(), dict(error.fields))))
+                connection.send((None, (error.reason, dict(error.fields))))
 
 
 def digest_record_pages(
@@ -199,7 +200,7 @@ def write_spooled_table(path: Path, key_prefix: bytes, spool_path: Path) -> None
         write_record_table(path, key_prefix, read_segments())
         spool_path.unlink()
     except OSError as error:
-        raise build_disk_error("read", spool_path, error) from error
+        raise reasons.build_disk_error("read", spool_path, error) from error
 
 
 def _digest_pages(

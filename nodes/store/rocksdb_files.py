@@ -15,7 +15,8 @@ from pathlib import Path
 
 import google_crc32c
 
-from quiesce.errors import DamagedStore, build_disk_error
+from quiesce import reasons
+from quiesce.errors import DamagedStore
 
 _BLOCK_BYTES = 32_768
 # Masked CRC-32C of type and data, length of the data, type.
@@ -41,7 +42,7 @@ def check_manifest(directory: Path) -> LogEnd | None:
     try:
         end = validate_log(manifest.read_bytes())
     except OSError as error:
-        raise build_disk_error("read", manifest, error) from error
+        raise reasons.build_disk_error("read", manifest, error) from error
     if end.damage is not None:
         raise DamagedStore(path=manifest, detail=f"at byte {end.offset}: {end.damage}")
     return end
@@ -62,7 +63,7 @@ def find_manifest(directory: Path) -> Path | None:
             raise DamagedStore(path=directory, detail=f"{_CURRENT} is missing") from None
         return None
     except OSError as error:
-        raise build_disk_error("read", directory / _CURRENT, error) from error
+        raise reasons.build_disk_error("read", directory / _CURRENT, error) from error
     match = _MANIFEST_NAME.fullmatch(content)
     if match is None:
         raise DamagedStore(path=directory / _CURRENT, detail=f"it names {content[:40]!r}")

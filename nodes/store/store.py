@@ -25,7 +25,8 @@ from nodes.store.change_log import KEYS_END, ChangeLogView
 from nodes.store.engine import CACHE_BYTES, CHANGES, FULL_WORKSPACE_BYTES, Batch, Cursor, Engine, close_on_error
 from nodes.store.metadata import StoreState, load_state
 from nodes.store.view import StoreView
-from quiesce.errors import ChangeLogOff, DamagedStore, StoreClosed, build_disk_error
+from quiesce import reasons
+from quiesce.errors import DamagedStore
 from quiesce_core.base import durable_files
 
 CURRENT_FILE = "CURRENT"
@@ -100,7 +101,7 @@ class Store:
                 cleanup.callback(self._unpin_state, published, spare_iterators)
                 state, engine = published.state, published.generation.engine
                 if state.change_log is None:
-                    raise ChangeLogOff
+                    raise reasons.change_log_off()
                 cursor = Cursor(engine.open_iterator(CHANGES, KEYS_END))
                 cleanup.callback(cursor.close)
             yield ChangeLogView(cursor, engine.directory, state.change_log, state.position, state.databases)
@@ -196,7 +197,7 @@ class Store:
         with self._lock:
             published = self._published
             if published.generation.retired:
-                raise StoreClosed
+                raise reasons.store_closed()
             published.generation.views += 1
             return published, published.spare_iterators.pop() if published.spare_iterators else None
 
@@ -321,7 +322,7 @@ class StoreFileSystem:
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
             shutil.move(source, target)
         except OSError as error:
-            raise build_disk_error("moving", source, error) from error
+            raise reasons.build_disk_error("moving", source, error) from error
 
     def sync_directory(self, directory: Path) -> None:
         """Make the names in a directory durable."""

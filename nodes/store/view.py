@@ -26,15 +26,8 @@ from nodes.store.engine import (
     translate_rocksdb_error,
 )
 from nodes.store.metadata import StoreState
-from quiesce.errors import (
-    DamagedStore,
-    DatabaseImporting,
-    ReadTooCostly,
-    ReadTooLarge,
-    StoreClosed,
-    UnknownDatabase,
-    UnknownRecordCluster,
-)
+from quiesce import reasons
+from quiesce.errors import DamagedStore, ReadTooLarge, UnknownDatabase
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.limits import INDEX_PAGE_ENTRIES, READ_PROCESSOR_S, READ_RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
@@ -111,7 +104,7 @@ class StoreView:
         The limit of one scan applies to both views together.
         """
         if self._snapshots is None:
-            raise StoreClosed
+            raise reasons.store_closed()
         return StoreView(self._snapshots, self._iterators, self._state, self._directory, lambda _: on_closed())
 
     def limit_time(self, seconds: float) -> None:
@@ -132,7 +125,7 @@ class StoreView:
     def _iterate_in_time(self, items: Sequence[Item]) -> Iterator[Item]:
         for item in items:
             if self.is_out_of_time():
-                raise ReadTooCostly(count=len(items), seconds=READ_PROCESSOR_S)
+                raise reasons.read_too_costly(count=len(items), seconds=READ_PROCESSOR_S)
             yield item
 
     @property
@@ -253,7 +246,7 @@ class StoreView:
         """
         schema = self._get_readable_schema(database)
         if schema.get_cluster(cluster).importing:
-            raise UnknownRecordCluster(cluster=cluster, database=database)
+            raise reasons.unknown_record_cluster(cluster=cluster, database=database)
         begin, end = keys.get_cluster_range(schema.id, cluster)
         if after is not None:
             begin = keys.RECORD.pack(schema.id, cluster, min(after, MAX_POSITION) + 1)
@@ -422,7 +415,7 @@ class StoreView:
     def _get_readable_schema(self, name: str) -> DatabaseSchema:
         schema = self.get_schema(name)
         if schema.importing:
-            raise DatabaseImporting(database=name)
+            raise reasons.database_importing(database=name)
         return schema
 
     def _build_database_with_counters(self, schema: DatabaseSchema) -> Database:
@@ -446,7 +439,7 @@ class StoreView:
 
     def _get_family_snapshot(self, name: str) -> Snapshot:
         if self._snapshots is None:
-            raise StoreClosed
+            raise reasons.store_closed()
         return self._snapshots[name]
 
     def _scan_range(self, family: str, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -458,7 +451,7 @@ class StoreView:
         Only one scan at a time may use it.
         """
         if self._snapshots is None:
-            raise StoreClosed
+            raise reasons.store_closed()
         rows = self._iterators.pop(family, None)
         if rows is None:
             raise RuntimeError(f"a view scans its {family} one at a time")
@@ -466,7 +459,7 @@ class StoreView:
             for step in scan_rows(rows):
                 yield step
                 if self._snapshots is None:
-                    raise StoreClosed
+                    raise reasons.store_closed()
         finally:
             if self._snapshots is not None:
                 self._iterators[family] = rows

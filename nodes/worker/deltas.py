@@ -14,7 +14,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from nodes.worker.reuse import BaseSnapshot
-from quiesce.errors import DamagedObject, SnapshotUnreadable
+from quiesce import reasons
+from quiesce.errors import DamagedObject
 from quiesce_core.repository.storage.request_pool import RequestPool
 from quiesce_core.snapshot.containers import Compression, compress, compress_delta, decompress
 from quiesce_core.snapshot.pages import SEGMENT_BYTES, DeltaBase
@@ -133,7 +134,7 @@ class DeltaEncoder:
         if len(frame) > _MAX_DELTA_FRACTION * len(raw) * base.stored_length / base.raw_length:
             return None
         if decompress(frame, len(raw), base_raw) != raw:
-            raise SnapshotUnreadable(object="delta", detail="it changes when it is read")
+            raise reasons.snapshot_unreadable(object="delta", detail="it changes when it is read")
         return EncodedSegment(frame, replace(base, delta_bytes=base.delta_bytes + len(frame)), self._get_pack(base))
 
     def _get_pack(self, base: DeltaBase) -> bytes:

@@ -26,8 +26,7 @@ from nodes.worker.priority import (
     lower_disk_priority,
     lower_priority,
 )
-from quiesce import __version__
-from quiesce.errors import SnapshotWorkerFailed
+from quiesce import __version__, reasons
 from quiesce.text import DAY_MS
 from quiesce_core.base.parent_death import set_parent_death_signal
 from quiesce_core.daemon.child_protocol import Parent, Report
@@ -101,7 +100,9 @@ async def run_worker(
             choose_order()
             idle = False
     except ChildFailed as failure:
-        raise SnapshotWorkerFailed(node_id=node_id, detail=f"{_describe_pending_upgrade()}{failure}") from failure
+        raise reasons.snapshot_worker_failed(
+            node_id=node_id, detail=f"{_describe_pending_upgrade()}{failure}"
+        ) from failure
 
 
 async def _supervise(

@@ -15,8 +15,8 @@ from nodes.worker.process import WorkerProgram, WorkerStopped, enter_worker
 from nodes.worker.reuse import find_reusable_content
 from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
 from nodes.worker.walk import CheckpointWalk, SnapshotCounts, TallyMismatch, compute_content_id, select_databases
-from quiesce import __version__
-from quiesce.errors import ChecksumMismatch, QuiesceError
+from quiesce import __version__, reasons
+from quiesce.errors import QuiesceError
 from quiesce.text import clock_ms
 from quiesce.v1.node_pb2 import SnapshotProgress, TakeSnapshotRequest
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
@@ -60,7 +60,7 @@ class CheckpointTask(msgspec.Struct, Generic[Request], frozen=True):
             yield
         except TallyMismatch as mismatch:
             data_directory = self.checkpoint.absolute().parent.parent
-            raise ChecksumMismatch(node_id=self.node_id, detail=mismatch, path=data_directory) from mismatch
+            raise reasons.checksum_mismatch(node_id=self.node_id, detail=mismatch, path=data_directory) from mismatch
 
 
 def create_snapshot(task: CheckpointTask[TakeSnapshotRequest], parent: Parent[SnapshotProgress]) -> None:

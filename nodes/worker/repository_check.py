@@ -6,14 +6,8 @@ import asyncio
 import contextlib
 import threading
 
-from quiesce.errors import (
-    NodeCannotWrite,
-    NodeRefusesRepository,
-    QuiesceError,
-    RepositoryChanged,
-    RepositoryMissing,
-    RepositoryNotEncrypted,
-)
+from quiesce import reasons
+from quiesce.errors import QuiesceError, RepositoryMissing, is_error
 from quiesce_core.base.paths import resolve_shared_repository
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage.protection import ANY_PROTECTION, Protection
@@ -38,7 +32,7 @@ class RepositoryWriteChecks:
         """
         if repository in self._checking or len(self._checking) >= _MAX_REPOSITORY_CHECKS:
             detail = "an earlier check has not ended. Find out whether the file systems of this node respond"
-            raise NodeCannotWrite(node_id=node_id, repository=repository, detail=detail)
+            raise reasons.node_cannot_write(node_id=node_id, repository=repository, detail=detail)
         loop = asyncio.get_running_loop()
         result: asyncio.Future[QuiesceError | None] = loop.create_future()
 
@@ -55,8 +49,8 @@ class RepositoryWriteChecks:
         self._checking.add(repository)
         threading.Thread(target=probe_repository, name="repository", daemon=True).start()
         if (error := await result) is not None:
-            refused = isinstance(error, RepositoryChanged | RepositoryNotEncrypted)
-            raise (NodeRefusesRepository if refused else NodeCannotWrite)(
+            refused = is_error(error, reasons.repository_changed, reasons.repository_not_encrypted)
+            raise (reasons.node_refuses_repository if refused else reasons.node_cannot_write)(
                 node_id=node_id, repository=repository, detail=error.message().removesuffix(".")
             ) from error
 

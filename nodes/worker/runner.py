@@ -22,15 +22,8 @@ from nodes.store.checkpoint_reader import read_cluster_tallies, read_snapshot_da
 from nodes.worker.process import WorkerOrder, WorkerProgram, run_worker
 from nodes.worker.programs import SNAPSHOT, VERIFICATION, CheckpointTask
 from nodes.worker.walk import select_databases
-from quiesce.errors import (
-    DamagedStore,
-    InvalidRequest,
-    LeaseLost,
-    NoCheckpoint,
-    QuiesceError,
-    SnapshotWorkerFailed,
-    Unavailable,
-)
+from quiesce import reasons
+from quiesce.errors import DamagedStore, InvalidRequest, LeaseLost, QuiesceError, Unavailable
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import ReplicaLease, SnapshotProgress, TakeSnapshotRequest
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
@@ -159,7 +152,7 @@ class CheckpointWorkers:
 
     async def remove_checkpoint(self, epoch: int) -> None:
         """Stop the workers that read a checkpoint, and remove it."""
-        reason = NoCheckpoint(node_id=self.node_id, epoch=epoch)
+        reason = reasons.no_checkpoint(node_id=self.node_id, epoch=epoch)
         await asyncio.gather(*(worker.stop(reason) for worker in self._running.values() if worker.epoch == epoch))
         await asyncio.to_thread(self.data.remove_checkpoint, epoch)
 
@@ -174,7 +167,7 @@ class CheckpointWorkers:
         """Run a worker in a task of its own, so that it is supervised even while the caller does not read."""
         task = self._build_task(request)
         while program in self._running:
-            replaced = SnapshotWorkerFailed(node_id=self.node_id, detail="another request replaced this one")
+            replaced = reasons.snapshot_worker_failed(node_id=self.node_id, detail="another request replaced this one")
             await self._running[program].stop(replaced)
             self._check_lease(request)
         if self._shutdown_error is not None:
@@ -224,14 +217,14 @@ class CheckpointWorkers:
             choose_order()
             if isinstance(error, DamagedStore):
                 if self.data.find_checkpoint(request.epoch) is None:
-                    raise NoCheckpoint(node_id=self.node_id, epoch=request.epoch) from error
+                    raise reasons.no_checkpoint(node_id=self.node_id, epoch=request.epoch) from error
                 self.on_damage(error)
             raise
 
     def _build_task(self, request: _Request) -> CheckpointTask[_Request]:
         self._check_lease(request)
         if (checkpoint := self.data.find_checkpoint(request.epoch)) is None:
-            raise NoCheckpoint(node_id=self.node_id, epoch=request.epoch)
+            raise reasons.no_checkpoint(node_id=self.node_id, epoch=request.epoch)
         path, position = checkpoint
         log_position = ManifestPosition(position.term, position.index, position.time_ms, position.epoch)
         return CheckpointTask(request, path, log_position, self.node_id, self.cluster_id)

@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING, Any
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
+from quiesce import reasons
 from quiesce.addresses import to_client_address
 from quiesce.audit import check_chain, check_copies
 from quiesce.client.calls import CallDispatcher, Idempotency
 from quiesce.client.connections import Connection, Request, Response, call_unary, read_stream
 from quiesce.client.watch import build_watch_request, stream_changes
-from quiesce.errors import AuditLogChanged, NotLeader, QuiesceError, UnknownNode
+from quiesce.errors import NotLeader, QuiesceError, is_error
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import arguments
 from quiesce.records.changes import WatchToken
@@ -419,7 +420,7 @@ class AsyncAdmin:
             member_list = await self.members()
             members = {member.node_id: member.address for member in member_list.members}
         if node_id not in members:
-            raise UnknownNode(node_id=node_id, known=", ".join(map(str, sorted(members))))
+            raise reasons.unknown_node(node_id=node_id, known=", ".join(map(str, sorted(members))))
         return members[node_id]
 
 
@@ -617,9 +618,11 @@ class AsyncAuditLog:
         for member in (await AsyncAdmin(self._calls).members()).members:
             try:
                 copies[member.node_id] = await self._read_verified_entries(member.address)
-            except AuditLogChanged as error:
-                raise AuditLogChanged(detail=f"on node {member.node_id}, {error.fields['detail']}") from None
             except QuiesceError as error:
+                if is_error(error, reasons.audit_log_changed):
+                    raise reasons.audit_log_changed(
+                        detail=f"on node {member.node_id}, {error.fields['detail']}"
+                    ) from None
                 unreachable_ids.append(member.node_id)
                 failure = error
         if not copies and failure is not None:

@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-from quiesce.errors import DeadlineExceeded, MaxResponseBytesExceeded, OutcomeUnknown, build_error_from_reason
+from quiesce import reasons
+from quiesce.errors import DeadlineExceeded, OutcomeUnknown, QuiesceError, is_error
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.v1 import record_pb2
 
@@ -120,9 +121,10 @@ class BatchedMethod:
                     return await self._method(request, timeout=max(0.0, deadline_s - loop.time()), metadata=metadata)
             except TimeoutError:
                 raise DeadlineExceeded(operation="the call", seconds=f"{timeout:g}") from None
-            except MaxResponseBytesExceeded:
+            except QuiesceError as error:
+                if not is_error(error, reasons.max_response_bytes_exceeded):
+                    raise
                 # The answer is too large for a combined answer.
-                pass
         return await self._method(request, timeout=max(0.0, deadline_s - loop.time()), metadata=metadata)
 
     def _flush_pending(self, metadata: Metadata) -> None:
@@ -153,7 +155,9 @@ class BatchedMethod:
     def _unpack_part(self, part: record_pb2.CombineResponse.Part) -> Any:
         if not part.HasField("error"):
             return getattr(part, self._kind)
-        return build_error_from_reason(part.error.reason, dict(part.error.metadata), retryable=part.error.retryable)
+        return reasons.build_error_from_reason(
+            part.error.reason, dict(part.error.metadata), retryable=part.error.retryable
+        )
 
 
 def _resolve_future(future: asyncio.Future[Any], result: Any) -> None:

@@ -16,6 +16,7 @@ from enum import Enum
 from random import Random
 from typing import TYPE_CHECKING
 
+from quiesce import reasons
 from quiesce.client.batching import Batcher
 from quiesce.client.connections import Connection, ConnectionPool, Request, Response
 from quiesce.client.routing import (
@@ -30,8 +31,6 @@ from quiesce.client.routing import (
     RoutingTarget,
 )
 from quiesce.errors import (
-    AwaitingRestore,
-    ClusterAwaitsRestore,
     DeadlineExceeded,
     NoAnswer,
     NoLeader,
@@ -42,6 +41,7 @@ from quiesce.errors import (
     QuiesceError,
     Unavailable,
     WrongCluster,
+    is_error,
     wrap_errors_after_change,
 )
 from quiesce.limits import CLIENT_REQUESTS
@@ -205,10 +205,10 @@ class CallDispatcher:
         """Record a failed attempt. Raise its error if it was the `final` one, or if another attempt is not useful."""
         now_s = time.monotonic()
         can_retry = attempts.record_failure(self.router, address, error, now_s)
-        if isinstance(error, AwaitingRestore):
+        if is_error(error, reasons.awaiting_restore):
             attempts.awaiting_restore |= {address}
             if attempts.awaiting_restore.issuperset(self.router.addresses):
-                error, can_retry = ClusterAwaitsRestore(), False
+                error, can_retry = reasons.cluster_awaits_restore(), False
         if address == self._batch_address:
             # Further reads must not follow those that wait for this node.
             self._batch_address = None
@@ -287,7 +287,7 @@ def to_routing_event(address: str, error: QuiesceError) -> RoutingEvent:
             return NodeNotLeading(address, error.fields.get("leader_address", ""))
         case NoLeader() | OutcomeUnknown():
             return NodeNotLeading(address, "")
-        case OutOfService() | AwaitingRestore():
+        case OutOfService():
             return NodeNotServing(address)
         case Unavailable() | DeadlineExceeded():
             return NodeFailed(address)
@@ -564,13 +564,13 @@ class Discovery:
         return self._merge_discovery_errors(errors)
 
     def _merge_discovery_errors(self, errors: Sequence[QuiesceError]) -> QuiesceError:
-        if all(isinstance(error, AwaitingRestore) for error in errors):
-            return ClusterAwaitsRestore()
+        if all(is_error(error, reasons.awaiting_restore) for error in errors):
+            return reasons.cluster_awaits_restore()
         for error in errors:
             if not is_outcome_ambiguous(error) and not isinstance(error, Unavailable):
                 return error
-        reasons = (error.fields.get("detail", "no answer in time").rpartition(": ")[2] for error in errors)
-        details = "; ".join(dict.fromkeys(reasons))
+        causes = (error.fields.get("detail", "no answer in time").rpartition(": ")[2] for error in errors)
+        details = "; ".join(dict.fromkeys(causes))
         return Unavailable(addresses=", ".join(self._seeds), seconds=f"{PROBE_TIMEOUT_S:g}", detail=details)
 
     async def _fetch_members(self, address: str) -> node_pb2.MemberList:

@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Se
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
+from quiesce import reasons
 from quiesce.client import schema
 from quiesce.client.admin import AsyncAdmin, AsyncAuditLog, AsyncUsers
 from quiesce.client.calls import ATTEMPT_TIMEOUT_S, LOST_ATTEMPT, CallDispatcher, Idempotency
@@ -25,7 +26,6 @@ from quiesce.errors import (
     InvalidRequest,
     InvalidSchemaChange,
     OutcomeUnknown,
-    build_error_from_reason,
     wrap_errors_after_change,
 )
 from quiesce.limits import MESSAGE_BYTES
@@ -723,7 +723,7 @@ class AsyncClient:
                         f"Index `{index.name}` was created, cannot be built, and must be dropped"
                     ):
                         await self.drop_index(database.name, index.name)
-                    raise build_error_from_reason(index.build.failure, dict(index.build.fields))
+                    raise reasons.build_error_from_reason(index.build.failure, dict(index.build.fields))
             indexed_count = sum(index.build.records for index in building)
             if indexed_count != last_count:
                 last_count, last_progress_s = indexed_count, time.monotonic()

@@ -18,17 +18,12 @@ from contextlib import contextmanager
 from dataclasses import is_dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
+from quiesce import reasons
 from quiesce.client.calls import CallDispatcher, Idempotency, RetryState, is_outcome_ambiguous
 from quiesce.client.connections import Connection, Request, Response
 from quiesce.client.results import WriteResult
 from quiesce.client.single_reads import KnownDefinition, SingleRead, ViewNeeded, may_need_one_read
-from quiesce.errors import (
-    DatabaseReplaced,
-    NodeOverloaded,
-    QuiesceError,
-    ServerOverloaded,
-    ViewClosed,
-)
+from quiesce.errors import QuiesceError, ServerOverloaded, is_error
 from quiesce.indexing import KeyInterval
 from quiesce.limits import INDEX_PAGE_ENTRIES, INDEX_RANGES, MESSAGE_BYTES
 from quiesce.records import RID, Record, arguments, encode_key
@@ -291,7 +286,7 @@ class ClientDatabase:
         self._open_views.add(node_view)
         try:
             if self._database_id not in (0, node_view.database.id):
-                raise DatabaseReplaced(database=self._name)
+                raise reasons.database_replaced(database=self._name)
             self._database_id = node_view.database.id
             yield ClientView(Catalog(node_view.database), node_view, self._loop)
         finally:
@@ -472,7 +467,7 @@ class NodeView:
                 return await self._calls.connections.call_unary(
                     self._address, select_method, request, _OPERATION, timeout_s
                 )
-            except (NodeOverloaded, ServerOverloaded) as error:
+            except ServerOverloaded as error:
                 attempts.last_error = error
                 await attempts.back_off()
             except QuiesceError as error:
@@ -503,9 +498,9 @@ class NodeView:
 
     async def _handle_read_error(self, attempts: RetryState, error: QuiesceError) -> QuiesceError:
         """Return the error for the caller of a read. If the view has ended, it is the reason."""
-        view_ended = isinstance(error, ViewClosed) or error.retryable or is_outcome_ambiguous(error)
+        view_ended = is_error(error, reasons.view_closed) or error.retryable or is_outcome_ambiguous(error)
         try:
-            if isinstance(error, ViewClosed):
+            if is_error(error, reasons.view_closed):
                 # The call that keeps the view open has ended too, and has the reason.
                 await anext(self._open_stream, None)
             self._calls.handle_failed_attempt(attempts, self._address, error, final=True)

@@ -8,8 +8,9 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Self, TypeVar
 
+from quiesce import reasons
 from quiesce.client.statements import ClientDatabase, CoroutineRunner, StatementClient, StatementThread, parse_argument
-from quiesce.errors import InvalidRequest, InvalidTransaction
+from quiesce.errors import InvalidRequest
 from quiesce.records import RID
 from quiesce.sql.execution import CommandResult, WriteStatement
 from quiesce.sql.rows import Row
@@ -83,7 +84,9 @@ class Transaction:
     def _execute(self, statement: Select | WriteStatement | Let) -> CommandResult:
         with self._lock:
             if not self._session.in_transaction:
-                raise InvalidTransaction(detail="the transaction is not open. Use it only inside its `with` block")
+                raise reasons.invalid_transaction(
+                    detail="the transaction is not open. Use it only inside its `with` block"
+                )
             return self._session.execute(statement)
 
 
@@ -131,7 +134,9 @@ class AsyncTransaction:
 
     async def _run_in_thread(self, function: Callable[[], Result]) -> Result:
         if self._closed:
-            raise InvalidTransaction(detail="the transaction has ended with its block, or with a cancelled call")
+            raise reasons.invalid_transaction(
+                detail="the transaction has ended with its block, or with a cancelled call"
+            )
         try:
             return await self._thread.run_statement(function)
         except asyncio.CancelledError:

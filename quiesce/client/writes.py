@@ -14,6 +14,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import cast
 
+from quiesce import reasons
 from quiesce.client.calls import (
     LOST_ATTEMPT,
     CallDispatcher,
@@ -26,35 +27,22 @@ from quiesce.client.routing import RoutingTarget
 from quiesce.errors import (
     BatchTooLarge,
     ConstraintViolated,
-    DatabaseImporting,
-    DatabaseNotImporting,
-    DatabaseReplaced,
     DuplicateKey,
-    EarlierWriteOpen,
-    EngineCluster,
+    ErrorKind,
     FailedAfterChange,
-    IndexNotBuilt,
-    IndexNotMaintained,
     InvalidDocument,
     InvalidRequest,
     NoAnswer,
-    NodeOverloaded,
     NotAuthenticated,
-    OutcomeForgotten,
     OutcomeUnknown,
-    PositionTaken,
     QuiesceError,
-    RecordTooLarge,
-    SessionExpired,
     StaleVersion,
-    UnexpectedFault,
     UnknownClass,
     UnknownDatabase,
-    UnknownIndex,
     UnknownRecord,
-    UnknownRecordCluster,
     WrongCluster,
     denies_change,
+    is_error,
 )
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, count_operations
 from quiesce.records import arguments
@@ -106,16 +94,33 @@ SETTLE_TIME_FRACTION = 0.2
 
 
 # The errors with which the log can refuse a write. Any other answer to a settling request is about that request itself.
-STORED_ERRORS = (
-    BatchTooLarge, ConstraintViolated, DatabaseImporting, DatabaseNotImporting, DatabaseReplaced, DuplicateKey,
-    EngineCluster, IndexNotBuilt, IndexNotMaintained, InvalidDocument, InvalidRequest, PositionTaken, RecordTooLarge,
-    StaleVersion, UnexpectedFault, UnknownClass, UnknownDatabase, UnknownIndex, UnknownRecord, UnknownRecordCluster,
-)  # fmt: skip
+STORED_ERRORS: tuple[ErrorKind, ...] = (
+    BatchTooLarge,
+    ConstraintViolated,
+    reasons.database_importing,
+    reasons.database_not_importing,
+    reasons.database_replaced,
+    DuplicateKey,
+    reasons.engine_cluster,
+    reasons.index_not_built,
+    reasons.index_not_maintained,
+    InvalidDocument,
+    InvalidRequest,
+    reasons.position_taken,
+    reasons.record_too_large,
+    StaleVersion,
+    reasons.unexpected_fault,
+    UnknownClass,
+    UnknownDatabase,
+    reasons.unknown_index,
+    UnknownRecord,
+    reasons.unknown_record_cluster,
+)
 
 
 def _is_stored_outcome(error: QuiesceError) -> bool:
     """Return whether the error of a settling request is the outcome that the cluster keeps for its number."""
-    return isinstance(error, STORED_ERRORS) and not (isinstance(error, InvalidRequest) and error.untyped)
+    return is_error(error, *STORED_ERRORS) and not (isinstance(error, InvalidRequest) and error.untyped)
 
 
 @dataclass(eq=False, slots=True)
@@ -194,14 +199,15 @@ class SessionWriter:
                 )
                 pending.close()
                 return response
-            except SessionExpired as error:
-                pending.close()
-                if self._session is session:
-                    self._session = None
-                if attempts.maybe_applied:
-                    # The first attempt may have been applied before the cluster deleted the session.
-                    raise OutcomeUnknown(detail=error.message()) from None
             except QuiesceError as error:
+                if is_error(error, reasons.session_expired):
+                    pending.close()
+                    if self._session is session:
+                        self._session = None
+                    if attempts.maybe_applied:
+                        # The first attempt may have been applied before the cluster deleted the session.
+                        raise OutcomeUnknown(detail=error.message()) from None
+                    continue
                 if not attempts.maybe_applied and denies_change(error):
                     pending.close()
                     raise
@@ -225,7 +231,9 @@ class SessionWriter:
         while self._abandoned_writes:
             remaining_s = attempts.started_s + attempts.timeout_s - time.monotonic()
             if remaining_s <= 0:
-                raise EarlierWriteOpen(seconds=f"{attempts.timeout_s:g}", detail=describe_failure(self._settle_error))
+                raise reasons.earlier_write_open(
+                    seconds=f"{attempts.timeout_s:g}", detail=describe_failure(self._settle_error)
+                )
             settle_task = self._start_settle_task()
             await asyncio.wait({settle_task}, timeout=remaining_s)
             if settle_task.done():
@@ -234,9 +242,9 @@ class SessionWriter:
                 if isinstance(refusal, QuiesceError):
                     # Further attempts would be refused too.
                     if isinstance(refusal, NotAuthenticated | WrongCluster):
-                        raise type(refusal)(**refusal.fields)
+                        raise refusal.kind(**refusal.fields)
                     seconds = f"{time.monotonic() - attempts.started_s:.3g}"
-                    raise EarlierWriteOpen(seconds=seconds, detail=refusal.message())
+                    raise reasons.earlier_write_open(seconds=seconds, detail=refusal.message())
 
     async def close(self) -> None:
         """Cancel the tasks that open a session or settle writes."""
@@ -279,10 +287,10 @@ class SessionWriter:
             response = await self._calls.call_with_retries(
                 lambda node: node.write, request, attempts, target=RoutingTarget.LEADER
             )
-        except (SessionExpired, OutcomeForgotten) as expiry_error:
-            pending.close()
-            raise OutcomeUnknown(detail=expiry_error.message()) from None
         except QuiesceError as call_error:
+            if is_error(call_error, reasons.session_expired, reasons.outcome_forgotten):
+                pending.close()
+                raise OutcomeUnknown(detail=call_error.message()) from None
             error = (
                 cast("QuiesceError", call_error.__cause__) if isinstance(call_error, FailedAfterChange) else call_error
             )
@@ -343,7 +351,7 @@ class SessionWriter:
                     self._woken_waiters -= 1
                     self._wake_waiting_writes()
                 if isinstance(error, TimeoutError):
-                    raise NodeOverloaded(
+                    raise reasons.node_overloaded(
                         node_id="(this client)", detail=f"{SESSION_WINDOW} writes are open", retry_ms=100
                     ) from None
                 raise
@@ -413,7 +421,7 @@ def check_batch(operations: Sequence[Operation]) -> None:
         # The size of the whole message is fast to compute. The bodies are measured only if it is above the limit.
         total_bytes += (size_bytes := operation.ByteSize())
         if size_bytes > RECORD_BYTES and (size_bytes := max(_measure_body_sizes(operation), default=0)) > RECORD_BYTES:
-            raise RecordTooLarge(size=size_bytes, limit=RECORD_BYTES)
+            raise reasons.record_too_large(size=size_bytes, limit=RECORD_BYTES)
     if (
         total_bytes > BATCH_BYTES
         and (total_bytes := sum(sum(_measure_body_sizes(operation)) for operation in operations)) > BATCH_BYTES

@@ -11,9 +11,10 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import TypeAlias, TypedDict
 
+from quiesce import reasons
 from quiesce.addresses import is_loopback
 from quiesce.contexts import find_context_by_address
-from quiesce.errors import FileUnusable, InvalidRequest, PlainTextRefused, SecretWithoutTls
+from quiesce.errors import FileUnusable, InvalidRequest
 from quiesce.rpc.tls import TrustedAuthorities, read_file
 
 CA_VARIABLE, TOKEN_VARIABLE, INSECURE_VARIABLE = "QUIESCE_CA", "QUIESCE_TOKEN", "QUIESCE_INSECURE"
@@ -117,13 +118,13 @@ def check_connection_allowed(address: str, credentials: Credentials) -> None:
     if credentials["token"]:
         require_tls(credentials, "token")
     if not (credentials["ca"] or credentials["insecure"] or is_loopback(address)):
-        raise PlainTextRefused(address=address)
+        raise reasons.plain_text_refused(address=address)
 
 
 def require_tls(credentials: Credentials, secret_kind: str) -> None:
     """Check that a secret, such as a "password", can be sent. Raises SecretWithoutTls."""
     if not credentials["ca"]:
-        raise SecretWithoutTls(secret=secret_kind)
+        raise reasons.secret_without_tls(secret=secret_kind)
 
 
 def build_auth_metadata(credentials: Credentials) -> Metadata:

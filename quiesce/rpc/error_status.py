@@ -14,7 +14,7 @@ from google.protobuf import any_pb2, duration_pb2
 from google.rpc import error_details_pb2, status_pb2
 from grpc_status import rpc_status
 
-from quiesce import errors
+from quiesce import errors, reasons
 from quiesce.errors import QuiesceError
 
 DOMAIN = "quiesce"
@@ -29,9 +29,9 @@ _MAX_FIELD_BYTES = 1_000
 
 
 def _to_status_proto(error: QuiesceError) -> status_pb2.Status:
-    error = type(error)(**_truncate_error_fields(error.fields))
+    error = error.kind(**_truncate_error_fields(error.fields))
     metadata = {**error.fields, _RETRYABLE: "true" if error.retryable else "false"}
-    details = [_pack_into_any(error_details_pb2.ErrorInfo(reason=error.reason(), domain=DOMAIN, metadata=metadata))]
+    details = [_pack_into_any(error_details_pb2.ErrorInfo(reason=error.reason, domain=DOMAIN, metadata=metadata))]
     if error.retryable:
         delay = duration_pb2.Duration()
         delay.FromMilliseconds(int(error.fields.get("retry_ms", "50")))
@@ -91,7 +91,7 @@ def from_rpc_error(
                 if detail.Unpack(info) and info.domain == DOMAIN:
                     fields = dict(info.metadata)
                     retryable = fields.pop(_RETRYABLE, "") == "true"
-                    return errors.build_error_from_reason(info.reason, fields, retryable=retryable)
+                    return reasons.build_error_from_reason(info.reason, fields, retryable=retryable)
     text = rpc_error.details() or rpc_error.code().name
     match rpc_error.code():
         case grpc.StatusCode.UNAVAILABLE | grpc.StatusCode.CANCELLED:

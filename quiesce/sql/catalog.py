@@ -9,7 +9,8 @@ from collections.abc import Mapping
 from datetime import tzinfo
 from functools import cached_property
 
-from quiesce.errors import UnknownClass, UnknownIndex, UnknownRecordCluster
+from quiesce import reasons
+from quiesce.errors import UnknownClass
 from quiesce.sql.times import TIME_ZONE_SECTION, load_time_zone
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
@@ -153,7 +154,7 @@ class Catalog:
         """
         cluster = self.find_cluster(name)
         if cluster is None:
-            raise UnknownRecordCluster(cluster=name, database=self.name)
+            raise reasons.unknown_record_cluster(cluster=name, database=self.name)
         return cluster
 
     def find_index(self, name: str) -> IndexDefinition | None:
@@ -168,7 +169,7 @@ class Catalog:
         """
         index = self.find_index(name)
         if index is None:
-            raise UnknownIndex(index=name, database=self.name)
+            raise reasons.unknown_index(index=name, database=self.name)
         return index
 
     def count_records(self, cluster_ids: list[int]) -> int:

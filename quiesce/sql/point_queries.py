@@ -9,7 +9,8 @@ import contextlib
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import Any, NoReturn
 
-from quiesce.errors import DatabaseImporting, IndexNotInSnapshot, QuiesceError, SnapshotReadOnly
+from quiesce import reasons
+from quiesce.errors import QuiesceError
 from quiesce.indexing import KeyInterval
 from quiesce.records import RID, Record
 from quiesce.records.point_database import PageSummary, PointDatabase
@@ -40,7 +41,7 @@ def query_point_database(database: PointDatabase, statement: object) -> Generato
 def check_read_only(statement: object, database_name: str) -> None:
     """Raise SnapshotReadOnly if a statement is a change, even one that would find no record."""
     if any(isinstance(node, WriteStatement) for node in walk_syntax_tree(statement)):
-        raise SnapshotReadOnly(database=database_name)
+        raise reasons.snapshot_read_only(database=database_name)
 
 
 def build_visible_definition(database: PointDatabase) -> Database:
@@ -51,7 +52,7 @@ def build_visible_definition(database: PointDatabase) -> Database:
     """
     stored = database.definition
     if stored.state == DATABASE_STATE_IMPORTING:
-        raise DatabaseImporting(database=stored.name)
+        raise reasons.database_importing(database=stored.name)
     visible = Database()
     visible.CopyFrom(stored)
     visible.ClearField("allocation")
@@ -115,7 +116,7 @@ class PointView:
 
     def scan_index(self, index: str) -> NoReturn:
         """Raise IndexNotInSnapshot."""
-        raise IndexNotInSnapshot(index=index)
+        raise reasons.index_not_in_snapshot(index=index)
 
     # --- DatabaseAccess
 
@@ -125,11 +126,11 @@ class PointView:
 
     def write_records(self, writes: Sequence[RecordWrite], statement_id: int) -> NoReturn:  # noqa: ARG002
         """Raise SnapshotReadOnly."""
-        raise SnapshotReadOnly(database=self.catalog.name)
+        raise reasons.snapshot_read_only(database=self.catalog.name)
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> NoReturn:  # noqa: ARG002
         """Raise SnapshotReadOnly."""
-        raise SnapshotReadOnly(database=self.catalog.name)
+        raise reasons.snapshot_read_only(database=self.catalog.name)
 
     def is_view_lost(self, error: QuiesceError) -> bool:  # noqa: ARG002
         """Return False, because the state never ends."""

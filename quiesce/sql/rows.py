@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import UTC, tzinfo
 from typing import Any, TypeVar
 
-from quiesce.errors import StatementTooLarge
+from quiesce import reasons
 from quiesce.records import RID, Document, Record, RecordKind
 from quiesce.sql.times import localize_times
 
@@ -152,7 +152,7 @@ class ComputedRow(Row):
 def check_computed_size(size_bytes: int) -> None:
     """Check the size of the values that are computed for one row. Raises StatementTooLarge."""
     if size_bytes > COMPUTED_BYTES:
-        raise StatementTooLarge(
+        raise reasons.statement_too_large(
             limit=COMPUTED_BYTES >> 20, unit="MiB", purpose="the values of one row", remedy="compute smaller values"
         )
 
@@ -173,7 +173,9 @@ class SizeMeter:
             self.computed_bytes += len(value)
         elif isinstance(value, _CONTAINERS):
             if depth > _MAX_VALUE_DEPTH:
-                raise StatementTooLarge(limit=_MAX_VALUE_DEPTH, unit="levels", purpose="a value", remedy="nest it less")
+                raise reasons.statement_too_large(
+                    limit=_MAX_VALUE_DEPTH, unit="levels", purpose="a value", remedy="nest it less"
+                )
             self.computed_bytes += ITEM_BYTES * len(value)
             for item in (*value, *value.values()) if isinstance(value, dict) else value:
                 self.count_value(item, depth + 1)

@@ -8,9 +8,9 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeAlias
 
+from quiesce import reasons
 from quiesce.errors import (
     DuplicateKey,
-    InvalidTransaction,
     QuiesceError,
     StatementNotSupported,
     TransactionAborted,
@@ -94,7 +94,7 @@ def check_script(statements: Iterable[ScriptStep]) -> None:
     in_transaction = has_returned = False
     for statement in statements:
         if has_returned:
-            raise InvalidTransaction(detail="RETURN ends the script, so it must be the last statement")
+            raise reasons.invalid_transaction(detail="RETURN ends the script, so it must be the last statement")
         _check_statement(statement, in_transaction=in_transaction, defined_names=defined_names)
         check_calls(statement)
         if isinstance(statement, Let):
@@ -104,19 +104,21 @@ def check_script(statements: Iterable[ScriptStep]) -> None:
             in_transaction and not isinstance(statement, Commit | Rollback)
         )
     if in_transaction:
-        raise InvalidTransaction(detail="BEGIN has no COMMIT or ROLLBACK. A transaction must end in its script")
+        raise reasons.invalid_transaction(
+            detail="BEGIN has no COMMIT or ROLLBACK. A transaction must end in its script"
+        )
 
 
 def _check_statement(statement: ScriptStep, *, in_transaction: bool, defined_names: Container[str]) -> None:
     if unknown_names := [name for name in find_variable_names(statement) if name not in defined_names]:
-        raise InvalidTransaction(detail=f"the variable {min(unknown_names)} has no LET before its use")
+        raise reasons.invalid_transaction(detail=f"the variable {min(unknown_names)} has no LET before its use")
     match statement:
         case Begin() if in_transaction:
-            raise InvalidTransaction(detail="a transaction is already open. End it with COMMIT or ROLLBACK")
+            raise reasons.invalid_transaction(detail="a transaction is already open. End it with COMMIT or ROLLBACK")
         case Commit() | Rollback() if not in_transaction:
-            raise InvalidTransaction(detail="no transaction is open. BEGIN opens one")
+            raise reasons.invalid_transaction(detail="no transaction is open. BEGIN opens one")
         case Let(name) if name in BUILTIN_VARIABLES:
-            raise InvalidTransaction(detail=f"{name} belongs to SELECT or TRAVERSE. Choose another name")
+            raise reasons.invalid_transaction(detail=f"{name} belongs to SELECT or TRAVERSE. Choose another name")
     if in_transaction and isinstance(statement, SchemaStatement):
         raise build_schema_statement_error()
 
@@ -148,7 +150,7 @@ def run_as_transaction(database: DatabaseAccess, steps: Sequence[ScriptStep]) ->
     ):
         return run_script(database, steps)
     if any(isinstance(step, Rollback) for step in steps):
-        raise InvalidTransaction(detail="ROLLBACK cannot discard a part of a transaction")
+        raise reasons.invalid_transaction(detail="ROLLBACK cannot discard a part of a transaction")
     if any(isinstance(step, SchemaStatement) for step in steps):
         raise build_schema_statement_error()
     retries = max((step.retries for step in steps if isinstance(step, Commit)), default=0)

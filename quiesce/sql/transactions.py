@@ -16,14 +16,8 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from quiesce import indexing
-from quiesce.errors import (
-    BatchTooLarge,
-    InvalidDocument,
-    InvalidTransaction,
-    QuiesceError,
-    StatementNotSupported,
-)
+from quiesce import indexing, reasons
+from quiesce.errors import BatchTooLarge, InvalidDocument, NotApplied, QuiesceError, StatementNotSupported
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS
 from quiesce.records import RID, Record, RecordKind, encode_key
 from quiesce.records.temporary_ids import NO_TARGET, replace_temporary_ids
@@ -261,9 +255,9 @@ class StagedTransaction:
         return type(value)(map(self.refresh_value, value)) if isinstance(value, list | set) else value
 
 
-def build_schema_statement_error() -> InvalidTransaction:
+def build_schema_statement_error() -> NotApplied:
     """Return the error for a statement on the schema inside a transaction."""
-    return InvalidTransaction(
+    return reasons.invalid_transaction(
         detail="a transaction cannot change the schema. Run such statements before the transaction"
     )
 

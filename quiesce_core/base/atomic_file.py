@@ -7,7 +7,8 @@ import errno
 import os
 from pathlib import Path
 
-from quiesce.errors import FileExists, FileUnusable
+from quiesce import reasons
+from quiesce.errors import FileUnusable
 from quiesce_core.base.durable_files import fsync
 from quiesce_core.base.file_locks import lock_file
 
@@ -30,7 +31,7 @@ class AtomicFile:
         self._overwrite = overwrite
         try:
             if not overwrite and path.exists():
-                raise FileExists(file=path)
+                raise reasons.file_exists(file=path)
             # Publishing replaces the existing file. This must not happen to a directory, or to /dev/null.
             if path.exists() and not path.is_file():
                 raise FileUnusable(file=path, detail="it is not a regular file")
@@ -67,11 +68,11 @@ class AtomicFile:
             # Unlike a rename, a link never replaces a file that was created in the meantime.
             os.link(self.temporary_path, self.path)
         except FileExistsError:
-            raise FileExists(file=self.path) from None
+            raise reasons.file_exists(file=self.path) from None
         except OSError:
             # The file system has no hard links.
             if self.path.exists():
-                raise FileExists(file=self.path) from None
+                raise reasons.file_exists(file=self.path) from None
             self.temporary_path.replace(self.path)
         else:
             self.temporary_path.unlink()

@@ -6,7 +6,8 @@ import os
 import shutil
 from pathlib import Path
 
-from quiesce.errors import FileUnusable, build_disk_error
+from quiesce import reasons
+from quiesce.errors import FileUnusable
 
 
 def fsync(path: Path) -> None:
@@ -27,7 +28,7 @@ def sync_path(path: Path) -> None:
     try:
         fsync(path)
     except OSError as error:
-        raise build_disk_error("fsync", path, error) from error
+        raise reasons.build_disk_error("fsync", path, error) from error
 
 
 def sync_directory(directory: Path) -> None:
@@ -52,7 +53,7 @@ def write_durably(path: Path, content: bytes) -> None:
             os.fsync(file.fileno())
         temp_path.replace(path)
     except OSError as error:
-        raise build_disk_error("writing", path, error) from error
+        raise reasons.build_disk_error("writing", path, error) from error
     sync_directory(path.parent)
 
 
@@ -87,4 +88,4 @@ def remove_tree(directory: Path) -> None:
     except FileNotFoundError:
         return
     except OSError as error:
-        raise build_disk_error("removing", directory, error) from error
+        raise reasons.build_disk_error("removing", directory, error) from error

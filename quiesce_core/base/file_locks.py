@@ -9,7 +9,8 @@ import fcntl
 import os
 from pathlib import Path
 
-from quiesce.errors import DirectoryInUse, FileUnusable
+from quiesce import reasons
+from quiesce.errors import FileUnusable
 
 
 def lock_file(path: Path, mode: int = 0o644) -> int:
@@ -39,7 +40,7 @@ def lock_directory(directory: Path, lock_name: str) -> int:
     try:
         return lock_file(directory / lock_name)
     except BlockingIOError:
-        raise DirectoryInUse(path=directory, lock=directory / lock_name) from None
+        raise reasons.directory_in_use(path=directory, lock=directory / lock_name) from None
 
 
 def lock_private_directory(directory: Path, lock_name: str) -> int:

@@ -41,7 +41,7 @@ def _call_function(module: str, name: str, parent: Parent[Any]) -> ChildDone | C
     except QuiesceError as error:
         # The name of a file, or a quoted value, may be invalid Unicode.
         fields = {field: text.encode(errors="backslashreplace").decode() for field, text in error.fields.items()}
-        return ChildError(error.reason(), fields)
+        return ChildError(error.reason, fields)
     return ChildDone()
 
 

@@ -16,7 +16,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from quiesce.errors import UnknownClass, UnknownRecordCluster
+from quiesce import reasons
+from quiesce.errors import UnknownClass
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import (
@@ -101,7 +102,7 @@ def _check_filter_names(database: Database, options: ExportOptions, classes: Map
     cluster_names = {to_lower_case(cluster.name) for cluster in database.clusters}
     for name in sorted((options.include_clusters or frozenset()) | options.exclude_clusters):
         if name not in cluster_names:
-            raise UnknownRecordCluster(cluster=name, database=database.name)
+            raise reasons.unknown_record_cluster(cluster=name, database=database.name)
 
 
 def _is_class_selected(name: str, options: ExportOptions) -> bool:

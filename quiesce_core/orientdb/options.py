@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from typing import Any, Final, TypeVar
 
-from quiesce.errors import InvalidOption
+from quiesce import reasons
 from quiesce.unicode import to_lower_case
 
 _BOOLEANS = {"true": True, "false": False}
@@ -129,7 +129,7 @@ def parse_options(
         match = _OPTION_TOKEN.match(text, offset)
         if not match:
             word = text[offset:].split(maxsplit=1)[0]
-            raise InvalidOption(option=word, detail="it does not have the form `-name=value`")
+            raise reasons.invalid_option(option=word, detail="it does not have the form `-name=value`")
         offset = match.end()
         name, value = match[1], (match[2] or "").strip("\"'")
         lower_name = to_lower_case(name)
@@ -143,14 +143,14 @@ def parse_options(
                     "true" if match[2] is None and spec.parse is not parse_name_list else value
                 )
             except ValueError as error:
-                raise InvalidOption(option=match[0].strip(), detail=error) from error
+                raise reasons.invalid_option(option=match[0].strip(), detail=error) from error
             if changes[field_name]:
                 changes |= spec.implies
         elif reason := ineffective.get(lower_name) or ineffective.get(f"{lower_name}={to_lower_case(value)}"):
             without_effect.append(f"-{name}: {reason}")
         else:
             names = ", ".join(f"-{spec.name}" for _, spec in specs_by_name.values())
-            raise InvalidOption(option=match[0].strip(), detail=f"use one of {names}")
+            raise reasons.invalid_option(option=match[0].strip(), detail=f"use one of {names}")
     return replace(options, **changes, without_effect=tuple(without_effect))  # type: ignore[type-var]
 
 

@@ -17,7 +17,8 @@ from typing import NoReturn, Self
 
 from isal import igzip_lib
 
-from quiesce.errors import FileUnusable, MalformedExport, OrientDbBackupFile, TruncatedExport
+from quiesce import reasons
+from quiesce.errors import FileUnusable
 from quiesce_core._native import cut_records
 from quiesce_core.orientdb.record_ids import TemporaryRidAllocator
 from quiesce_core.orientdb.record_text import (
@@ -195,14 +196,14 @@ class ExportScanner:
         record = self._peek_record_id()
         if record and record not in str(detail):
             detail = f"record {record}: {detail}"
-        raise MalformedExport(
+        raise reasons.malformed_export(
             file=self._source.path, detail=detail, byte=error_offset, section=self.section, record=record
         )
 
     def raise_truncated(self) -> NoReturn:
         """Raise TruncatedExport for the end of the file."""
         record = self._peek_record_id()
-        raise TruncatedExport(
+        raise reasons.truncated_export(
             file=self._source.path,
             byte=self._buffer_offset + len(self._data),
             section=self.section,
@@ -457,7 +458,7 @@ class ExportReader:
         scanner = self._scanner
         start = scanner.peek()
         if start == "P":
-            raise OrientDbBackupFile(file=self._source.path)
+            raise reasons.orient_db_backup_file(file=self._source.path)
         if start and start != "{":
             scanner.raise_malformed(f"an export begins with a brace, not with {start!r}")
 

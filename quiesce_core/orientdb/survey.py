@@ -12,7 +12,8 @@ from typing import Any
 
 import msgspec
 
-from quiesce.errors import InvalidRequest, MalformedExport
+from quiesce import reasons
+from quiesce.errors import InvalidRequest, QuiesceError
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
@@ -238,9 +239,9 @@ def _add_clusters_for_new_records(survey: ExportSurvey, class_names: list[str]) 
         )
 
 
-def _build_malformed_error(path: Path, error: Exception, offset: int, section: str) -> MalformedExport:
+def _build_malformed_error(path: Path, error: Exception, offset: int, section: str) -> QuiesceError:
     detail = f"record {error} is there twice" if isinstance(error, DuplicateRecord) else error
-    return MalformedExport(file=path, detail=detail, byte=offset, section=section)
+    return reasons.malformed_export(file=path, detail=detail, byte=offset, section=section)
 
 
 def _parse_section_into_survey(survey: ExportSurvey, section: ExportSection) -> None:

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 
-from quiesce.errors import ConstraintViolated, InvalidDocument, RecoveryTooLarge
+from quiesce import reasons
+from quiesce.errors import ConstraintViolated, InvalidDocument
 from quiesce.indexing import build_index_entries, decode_key, plan_index
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, RECOVERY_KEY_HANDOVERS, STORED_KEYS_WORK
 from quiesce.records import RID, RecordKind
@@ -105,7 +106,7 @@ class DraftChecker:
         for taker, giver in islice(handovers, RECOVERY_KEY_HANDOVERS):
             givers.setdefault(taker, []).append(giver)
         if next(handovers, None) is not None:
-            raise RecoveryTooLarge(limit=f"{RECOVERY_KEY_HANDOVERS:,} unique keys that pass to other records")
+            raise reasons.recovery_too_large(limit=f"{RECOVERY_KEY_HANDOVERS:,} unique keys that pass to other records")
         groups = list(find_strong_components(givers))
         for group in groups:
             records = filter(None, map(self._sheet.find_old_record, group))

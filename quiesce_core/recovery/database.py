@@ -12,16 +12,9 @@ import asyncio
 import secrets
 from collections.abc import Iterator, Sequence
 
+from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.errors import (
-    BatchTooLarge,
-    DatabaseExists,
-    DatabaseImporting,
-    DatabaseIncomplete,
-    InvalidDocument,
-    RecoveryTargetExists,
-    UnknownDatabase,
-)
+from quiesce.errors import BatchTooLarge, DatabaseExists, InvalidDocument, UnknownDatabase
 from quiesce.unicode import to_upper_case
 from quiesce.v1.database_pb2 import (
     Database,
@@ -79,9 +72,9 @@ async def recover_database(
     members = await client.admin.members()
     existing = await _find_database(client, target)
     if existing is not None and existing.state == DatabaseState.DATABASE_STATE_IMPORTING:
-        raise DatabaseImporting(database=target)
+        raise reasons.database_importing(database=target)
     if existing is not None and not request.replace:
-        raise RecoveryTargetExists(database=target)
+        raise reasons.recovery_target_exists(database=target)
     copy = await asyncio.to_thread(_DatabaseCopy, client, point, request, attempt)
     if not request.dry_run:
         await copy.fill_hidden_database()
@@ -115,7 +108,7 @@ class _DatabaseCopy:
         self._source = point.open_database(request.database)
         self._definition = self._source.definition
         if self._definition.state == DatabaseState.DATABASE_STATE_IMPORTING:
-            raise DatabaseIncomplete(database=request.database, snapshot_id=point.manifest.snapshot_id)
+            raise reasons.database_incomplete(database=request.database, snapshot_id=point.manifest.snapshot_id)
         self._hidden_name = format_hidden_name(attempt.job_id, attempt.number)
         # The record clusters of an unfinished merge were never visible.
         self._clusters = [cluster for cluster in self._definition.clusters if not cluster.importing]
@@ -168,7 +161,7 @@ class _DatabaseCopy:
         try:
             await self._client.admin.publish_recovered(request)
         except DatabaseExists as error:
-            raise RecoveryTargetExists(**error.fields) from None
+            raise reasons.recovery_target_exists(**error.fields) from None
         hit_failpoint("recovery.published")
 
     def _build_schema_changes(self) -> list[list[SchemaChange]]:

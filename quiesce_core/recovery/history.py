@@ -12,12 +12,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice, product
 
-from quiesce.errors import (
-    DatabaseNotInHistory,
-    InvalidRequest,
-    NoArchive,
-    SeveralClusters,
-)
+from quiesce import reasons
+from quiesce.errors import InvalidRequest
 from quiesce.limits import HISTORY_ENTRIES, HISTORY_NAMES
 from quiesce.records import RID, Record, RecordKind
 from quiesce.text import format_time
@@ -56,10 +52,10 @@ def open_only_archive(repository: Repository, cluster: str) -> Archive:
         cluster_id for cluster_id in list_archived_timelines(repository) if not cluster or cluster_id in selected_ids
     ]
     if not ids:
-        raise NoArchive(repository=repository.location)
+        raise reasons.no_archive(repository=repository.location)
     if cluster not in ids and len(ids) > 1:
         choices = ", or ".join(f"--source-cluster {cluster_id}" for cluster_id in ids)
-        raise SeveralClusters(repository=repository.location, clusters=choices)
+        raise reasons.several_clusters(repository=repository.location, clusters=choices)
     return Archive(repository, cluster if cluster in ids else ids[0])
 
 
@@ -91,7 +87,7 @@ def read_history(archive: Archive, request: GetHistoryRequest, search_s: float =
     deadline_s = time.monotonic() + search_s
     timeline = read_timeline(archive)
     if not timeline.outline.ranges:
-        raise NoArchive(repository=archive.repository.location)
+        raise reasons.no_archive(repository=archive.repository.location)
     limit, response = (
         request.limit or _DEFAULT_LIMIT,
         GetHistoryResponse(warnings=describe_gaps(timeline.outline, request)),
@@ -203,7 +199,9 @@ def _find_database_id(timeline: Timeline, request: GetHistoryRequest) -> int:
     for statement in list_statements(timeline, selection, 1):
         database_id = statement.database_id
     if database_id is None:
-        raise DatabaseNotInHistory(database=request.database, repository=timeline.archive.repository.location)
+        raise reasons.database_not_in_history(
+            database=request.database, repository=timeline.archive.repository.location
+        )
     return database_id
 
 

@@ -17,17 +17,9 @@ import contextlib
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from itertools import chain, islice
 
+from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.errors import (
-    AtomicWriteContended,
-    PartOfOtherDatabase,
-    QuiesceError,
-    RecordsConflict,
-    RecoveryContended,
-    UndoConflict,
-    UnknownDatabase,
-    wrap_errors_after_change,
-)
+from quiesce.errors import NotApplied, QuiesceError, UnknownDatabase, is_error, wrap_errors_after_change
 from quiesce.limits import RECOVERY_LISTED_SKIPS, RECOVERY_WRITE_ATTEMPTS
 from quiesce.records import RID, Record
 from quiesce.records.changes import format_statement_id
@@ -106,7 +98,9 @@ async def recover_part(
     try:
         live = LiveDatabase(client, DatabaseSchema(await client.database(name)), derive_recovery_id(attempt.job_id))
     except UnknownDatabase:
-        raise PartOfOtherDatabase(database=request.database, detail=f"the cluster has no database `{name}`") from None
+        raise reasons.part_of_other_database(
+            database=request.database, detail=f"the cluster has no database `{name}`"
+        ) from None
     _refuse_other_database(request, part_schema.find_identity_problem(old, live.schema))
     knows_versions = manifest.cluster_id == lineage.cluster_id
     with open_worksheet() as sheet:
@@ -117,7 +111,7 @@ async def recover_part(
 
 def _refuse_other_database(request: RecoverRequest, problem: str) -> None:
     if problem:
-        raise PartOfOtherDatabase(database=request.database, detail=problem)
+        raise reasons.part_of_other_database(database=request.database, detail=problem)
 
 
 class PartRecovery:
@@ -269,7 +263,7 @@ class PartRecovery:
     def _refuse_conflicts(self) -> None:
         if (note := next(self._sheet.read_notes(RECORD_ACTION_CONFLICT), None)) is not None:
             records = format_amount(self._sheet.count_notes()[RECORD_ACTION_CONFLICT], "records")
-            error_class = UndoConflict if self.rules.is_undo else RecordsConflict
+            error_class = reasons.undo_conflict if self.rules.is_undo else reasons.records_conflict
             raise error_class(records=records, rid=note.rid, detail=note.detail)
 
     async def _create_missing_schema(self) -> None:
@@ -290,8 +284,8 @@ class PartRecovery:
             max_attempts = _ATTEMPTS_BEFORE_STEPS if may_fall_back else RECOVERY_WRITE_ATTEMPTS
             try:
                 return await self._writer.write_changes(atomic=self._is_atomic, max_attempts=max_attempts)
-            except AtomicWriteContended:
-                if not may_fall_back:
+            except NotApplied as error:
+                if not is_error(error, reasons.atomic_write_contended) or not may_fall_back:
                     raise
                 self._is_atomic = False
             except DraftOutdatedError:
@@ -301,7 +295,7 @@ class PartRecovery:
             await live.refresh_schema()
             await self._plan_changes()
             self._refuse_conflicts()
-        error_class = AtomicWriteContended if self._is_atomic else RecoveryContended
+        error_class = reasons.atomic_write_contended if self._is_atomic else reasons.recovery_contended
         raise error_class(detail=f"a new conflict arose after each of {failed_drafts} plans")
 
     def _describe_written(self) -> str:

@@ -11,7 +11,8 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
-from quiesce.errors import InvalidRequest, NotInSnapshot
+from quiesce import reasons
+from quiesce.errors import InvalidRequest
 from quiesce.records import RID, Record
 from quiesce.records.point_database import PageSummary, PointDatabase
 from quiesce.sql.formatting import quote_identifier_or_keyword
@@ -95,7 +96,7 @@ class PartSelector:
         """
         for name in selection.classes:
             if to_lower_case(name) not in self._schema.classes:
-                raise NotInSnapshot(database=self._schema.name, item=f"class `{name}`")
+                raise reasons.not_in_snapshot(database=self._schema.name, item=f"class `{name}`")
         named_ids = list(map(RID.from_proto, selection.records))
         self._sheet.request_records(named_ids, 0, selected=True)
         if selection.where:
@@ -104,7 +105,7 @@ class PartSelector:
         await self._load_requested_records()
         for rid in named_ids:
             if self._sheet.find_old_record(rid) is None:
-                raise NotInSnapshot(database=self._schema.name, item=f"record {rid}")
+                raise reasons.not_in_snapshot(database=self._schema.name, item=f"record {rid}")
         if not selection.where:
             clusters = {cluster for name in selection.classes for cluster in self._schema.list_class_clusters(name)}
             async for records in self._read_pages(lambda page: page.cluster in clusters):

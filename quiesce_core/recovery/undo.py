@@ -14,8 +14,9 @@ from collections.abc import Iterator
 from itertools import groupby
 from shlex import quote
 
+from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.errors import DatabaseReplacedSince, SchemaChangeNotUndone, UnknownDatabase
+from quiesce.errors import NotApplied, UnknownDatabase
 from quiesce.limits import UNDO_OTHER_RECORDS
 from quiesce.records import RID, Record
 from quiesce.records.changes import ChangePosition, format_statement_id
@@ -66,7 +67,7 @@ async def undo_statement(
     except UnknownDatabase:
         schema = None
     if schema is None or schema.id != old.id:
-        raise DatabaseReplacedSince(database=request.database, statement=format_statement_id(undo.total.id))
+        raise reasons.database_replaced_since(database=request.database, statement=format_statement_id(undo.total.id))
     live = LiveDatabase(client, schema, derive_undo_id(undo.ids, attempt.job_id))
     with open_worksheet() as sheet:
         recovery = PartRecovery(request, attempt, old, live, sheet, version_jump=1)
@@ -110,7 +111,7 @@ class _StatementTracer:
         is_same = change.statement_id in self._ids and is_of_user(self._undo, change.user)
         return is_same and ChangePosition.from_message(change.position) <= self._last
 
-    def explain_schema_change(self) -> SchemaChangeNotUndone:
+    def explain_schema_change(self) -> NotApplied:
         """Return the error with the command that brings back what the statement has removed."""
         name, statement_id = self._total.database, format_statement_id(self._total.id)
         changes = [
@@ -134,7 +135,7 @@ class _StatementTracer:
                 remedy = f"To bring the dropped records back: `{recover}{options}`"
         if len(self._ids) > len(self._undo.resolved.schema_ids):
             remedy += ". `--on-conflict skip` undoes the other statements"
-        return SchemaChangeNotUndone(statement=statement_id, database=name, remedy=remedy)
+        return reasons.schema_change_not_undone(statement=statement_id, database=name, remedy=remedy)
 
     def list_written_ids(self, database_id: int) -> dict[RID, bool]:
         """Return the records that the statements have written, and for each whether it was missing before that."""

@@ -6,7 +6,8 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from quiesce.errors import InvalidRequest, OutsideRecoveryWindow, UnknownStatement
+from quiesce import reasons
+from quiesce.errors import InvalidRequest
 from quiesce.limits import UNDO_STATEMENTS
 from quiesce.records.changes import format_statement_id
 from quiesce.v1.history_pb2 import GetHistoryRequest
@@ -35,7 +36,7 @@ def resolve_undo(archive: Archive, request: RecoverRequest, is_allowed: Callable
         timeline, ids, request.database, lambda change: is_allowed(change.database) and is_of_user(undo, change.user)
     )
     if unknown_ids := ids - {statement.statement_id for statement in statements}:
-        raise UnknownStatement(statement=format_statement_id(min(unknown_ids)), repository=location)
+        raise reasons.unknown_statement(statement=format_statement_id(min(unknown_ids)), repository=location)
     if len({statement.database_id for statement in statements}) > 1:
         names = ", ".join({statement.database_id: f"`{statement.database}`" for statement in statements}.values())
         raise InvalidRequest(detail=f"an undo is for one database, and the statements are in {names}. Use --database")
@@ -47,7 +48,7 @@ def resolve_undo(archive: Archive, request: RecoverRequest, is_allowed: Callable
     if (point := resolve_position(timeline, total.first.previous(), total.first_ms)) is None:
         target = f"the state before statement {format_statement_id(total.statement_id)}"
         detail = "no snapshot is before it without a gap in between. `quiesce status` shows the recovery window"
-        raise OutsideRecoveryWindow(repository=location, target=target, detail=detail)
+        raise reasons.outside_recovery_window(repository=location, target=target, detail=detail)
     resolved = ResolvedUndo(
         total=summarize_statement(total),
         ids=[statement.statement_id for statement in sorted(statements, key=lambda statement: statement.last)],
@@ -68,7 +69,7 @@ def _list_ids_by_time(timeline: Timeline, request: RecoverRequest, is_allowed: C
     undo, location = request.undo, timeline.archive.repository.location
     if gaps := describe_gaps(timeline.outline, GetHistoryRequest(since_ms=undo.since_ms)):
         detail = f"statements may be missing. {gaps[-1]} Choose a later time"
-        raise OutsideRecoveryWindow(repository=location, target="the state at --since", detail=detail)
+        raise reasons.outside_recovery_window(repository=location, target="the state at --since", detail=detail)
     selection = StatementFilter(request.database, undo.user, since_ms=undo.since_ms, until_ms=undo.until_ms or None)
     statements = list_statements(timeline, selection, UNDO_STATEMENTS + 1)
     if len(statements) > UNDO_STATEMENTS:
@@ -79,7 +80,7 @@ def _list_ids_by_time(timeline: Timeline, request: RecoverRequest, is_allowed: C
         if is_allowed(statement.database) and is_of_user(undo, statement.user)
     }:
         return ids
-    raise UnknownStatement(statement="that matches the user, the database and the time", repository=location)
+    raise reasons.unknown_statement(statement="that matches the user, the database and the time", repository=location)
 
 
 def _add_up(statements: Sequence[ArchivedStatement]) -> ArchivedStatement:

@@ -13,22 +13,21 @@ import random
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from itertools import chain
 
+from quiesce import reasons
 from quiesce.client import AsyncClient, WatchEvent
 from quiesce.errors import (
-    AtomicWriteContended,
     BatchTooLarge,
-    ChangeLogOff,
     ChangesTrimmed,
     ConstraintViolated,
-    DatabaseReplaced,
     DuplicateKey,
     InvalidDocument,
+    QuiesceError,
     ReadTooLarge,
-    RecoveryContended,
     StaleVersion,
     UnknownClass,
     UnknownRecord,
-    UnknownRecordCluster,
+    is_error,
+    suppress_errors,
 )
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, RECOVERY_STEP_RECORDS
 from quiesce.records import RID, Record, RecordKind, delete, expect
@@ -74,7 +73,7 @@ class LiveDatabase:
         """Read the definition again. Raises DatabaseReplaced if another database has the name now."""
         schema = DatabaseSchema(await self.client.database(self.schema.name))
         if schema.id != self.schema.id:
-            raise DatabaseReplaced(database=schema.name)
+            raise reasons.database_replaced(database=schema.name)
         self.schema = schema
 
     async def read_records(self, ids: Iterable[RID]) -> AsyncGenerator[dict[RID, Record]]:
@@ -101,7 +100,7 @@ class LiveDatabase:
 
     async def read_events(self, after_index: int) -> AsyncGenerator[WatchEvent]:
         """Yield the transactions from a log index up to now, as far as the change log has them."""
-        with contextlib.suppress(ChangeLogOff, ChangesTrimmed):
+        with suppress_errors(reasons.change_log_off, ChangesTrimmed):
             async with contextlib.aclosing(self.client.watch(self.schema.name, progress=True)) as events:
                 end = (await anext(events)).token
             after = end._replace(position=ChangePosition(after_index))
@@ -198,7 +197,9 @@ class PartWriter:
                 except (StaleVersion, UnknownRecord) as error:
                     if len(step) == 1 and (failures := failures + 1) == max_attempts:
                         detail = f"{error.fields['rid']} changed during the last of {failures} attempts"
-                        raise (AtomicWriteContended if atomic else RecoveryContended)(detail=detail) from None
+                        raise (reasons.atomic_write_contended if atomic else reasons.recovery_contended)(
+                            detail=detail
+                        ) from None
                     # Other clients hit a smaller write less often.
                     max_groups = max(len(step) // 2, 1)
                     await asyncio.sleep(random.uniform(0, min(0.01 * failures, _MAX_PAUSE_S)))  # noqa: S311
@@ -244,7 +245,11 @@ class PartWriter:
             await live.client.write(
                 live.schema.name, operations, database_id=live.schema.id, statement_id=live.statement_id
             )
-        except (DuplicateKey, ConstraintViolated, InvalidDocument, UnknownClass, UnknownRecordCluster):
+        except QuiesceError as error:
+            if not is_error(
+                error, DuplicateKey, ConstraintViolated, InvalidDocument, UnknownClass, reasons.unknown_record_cluster
+            ):
+                raise
             raise DraftOutdatedError from None
         hit_failpoint("recovery.part.write.after")
 

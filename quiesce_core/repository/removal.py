@@ -10,15 +10,14 @@ import threading
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 
+from quiesce import reasons
 from quiesce.errors import (
     DamagedObject,
-    LastSnapshot,
     QuiesceError,
     RepositoryFull,
     RepositoryUnusable,
-    SnapshotBeingRemoved,
-    SnapshotPinned,
     UnknownSnapshot,
+    suppress_errors,
 )
 from quiesce.text import clock_ms
 from quiesce_core.repository import markers
@@ -88,13 +87,15 @@ def _check_removable(
     """Return whether the snapshot exists. Raise an error if it must stay."""
     pins = read_pin_reasons(repository, now_ms)
     if snapshot_id in pins:
-        raise SnapshotPinned(snapshot_id=snapshot_id, repository=repository.location, reason=pins[snapshot_id])
+        raise reasons.snapshot_pinned(snapshot_id=snapshot_id, repository=repository.location, reason=pins[snapshot_id])
     if not has_snapshot(repository, snapshot_id):
         return False
     check(_read_removal_context(repository, snapshot_id, pins, other_ids))
     if not markers.open_delete_intents(repository.objects).exists(intent_name):
         # Another process considered this removal abandoned. The snapshot may have been pinned since.
-        raise SnapshotBeingRemoved(snapshot_id=snapshot_id, repository=repository.location, by="another process")
+        raise reasons.snapshot_being_removed(
+            snapshot_id=snapshot_id, repository=repository.location, by="another process"
+        )
     return True
 
 
@@ -147,7 +148,9 @@ def pin_snapshot(
     name = pins.add(snapshot_id, new_pin)
     try:
         for intent in markers.open_delete_intents(repository.objects).read_all(snapshot_id):
-            raise SnapshotBeingRemoved(snapshot_id=snapshot_id, repository=repository.location, by=intent.value.by)
+            raise reasons.snapshot_being_removed(
+                snapshot_id=snapshot_id, repository=repository.location, by=intent.value.by
+            )
         if not has_snapshot(repository, snapshot_id):
             raise UnknownSnapshot(snapshot_id=snapshot_id, repository=repository.location)
     except QuiesceError:
@@ -181,16 +184,16 @@ def copy_pins(source: Repository, target: Repository, now_ms: int) -> None:
     owner = f"repository {source.id}"
     # Read the target first. Then a pin that another process copies at this moment is not taken for a removed one.
     copied_pins = [marker for marker in list_active_pins(target, now_ms) if marker.value.by == owner]
-    reasons = {
+    pin_reasons = {
         marker.subject: marker.value.reason
         for marker in list_active_pins(source, now_ms)
         if marker.value.until_ms is None
     }
-    for snapshot_id in reasons.keys() - {marker.subject for marker in copied_pins}:
-        with contextlib.suppress(UnknownSnapshot, SnapshotBeingRemoved, DamagedObject):
-            pin_snapshot(target, snapshot_id, reasons[snapshot_id], owner=owner, now_ms=now_ms)
+    for snapshot_id in pin_reasons.keys() - {marker.subject for marker in copied_pins}:
+        with suppress_errors(UnknownSnapshot, reasons.snapshot_being_removed, DamagedObject):
+            pin_snapshot(target, snapshot_id, pin_reasons[snapshot_id], owner=owner, now_ms=now_ms)
     for marker in copied_pins:
-        if marker.subject not in reasons and (
+        if marker.subject not in pin_reasons and (
             has_snapshot(source, marker.subject) or markers.find_deleted_snapshots(source.objects, {marker.subject})
         ):
             markers.open_pins(target.objects).remove(marker.name)
@@ -219,10 +222,10 @@ def list_active_pins(repository: Repository, now_ms: int, snapshot_id: str = "")
 
 def read_pin_reasons(repository: Repository, now_ms: int, snapshot_id: str = "") -> dict[str, str]:
     """Return why snapshots are pinned, by snapshot id."""
-    reasons: dict[str, list[str]] = {}
+    pin_reasons: dict[str, list[str]] = {}
     for marker in list_active_pins(repository, now_ms, snapshot_id):
-        reasons.setdefault(marker.subject, []).append(f"{marker.value.reason} ({marker.value.by})")
-    return {pinned_id: "; ".join(texts) for pinned_id, texts in reasons.items()}
+        pin_reasons.setdefault(marker.subject, []).append(f"{marker.value.reason} ({marker.value.by})")
+    return {pinned_id: "; ".join(texts) for pinned_id, texts in pin_reasons.items()}
 
 
 def has_snapshot(repository: Repository, snapshot_id: str) -> bool:
@@ -328,6 +331,8 @@ def build_min_redundancy_check(
         intact_count = len(select_intact_snapshots(repository, replacements))
         if intact_count < min_snapshots:
             owner = f"policy {target.policy}" if target.policy else f"cluster {target.cluster_id}"
-            raise LastSnapshot(snapshot_id=target.snapshot_id, owner=owner, left=intact_count, wanted=min_snapshots)
+            raise reasons.last_snapshot(
+                snapshot_id=target.snapshot_id, owner=owner, left=intact_count, wanted=min_snapshots
+            )
 
     return check_redundancy

@@ -19,14 +19,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from quiesce.errors import (
-    DamagedObject,
-    LeaseLost,
-    RepositoryUnusable,
-    SnapshotExists,
-    SnapshotObjectGone,
-    UnknownSnapshot,
-)
+from quiesce import reasons
+from quiesce.errors import DamagedObject, LeaseLost, RepositoryUnusable, UnknownSnapshot
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.base.paths import Bucket, parse_repository_address
 from quiesce_core.repository import markers
@@ -538,7 +532,7 @@ def publish_snapshot(
             if not objects.put_if_absent(name, data) and (existing_data := objects.get(name)) != data:
                 if is_withdrawal(existing_data):
                     raise LeaseLost(epoch=manifest.log_position.epoch)
-                raise SnapshotExists(snapshot_id=manifest.snapshot_id, repository=repository.location)
+                raise reasons.snapshot_exists(snapshot_id=manifest.snapshot_id, repository=repository.location)
             if (
                 claims.read(claim_name) is None
                 and (unusable_name := find_unusable_object(repository, manifest)) is not None
@@ -546,7 +540,7 @@ def publish_snapshot(
                 # This process stood still for so long that its claim was removed as abandoned. It published too late.
                 objects.delete(name)
         if unusable_name is not None:
-            raise SnapshotObjectGone(
+            raise reasons.snapshot_object_gone(
                 snapshot_id=manifest.snapshot_id, object=unusable_name, repository=repository.location
             )
         repository.lock_manifest(manifest.snapshot_id)

@@ -11,7 +11,8 @@ from collections.abc import Set
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from quiesce.errors import EngineCluster, UnknownClass, UnknownIndex, UnknownRecordCluster
+from quiesce import reasons
+from quiesce.errors import UnknownClass
 from quiesce.indexing import IndexPlan, check_usable, is_updated_by_writes, plan_index
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.unicode import to_lower_case
@@ -195,7 +196,7 @@ class DatabaseSchema:
         """
         record_cluster = self.clusters.get(cluster)
         if record_cluster is None:
-            raise UnknownRecordCluster(cluster=cluster, database=self.name)
+            raise reasons.unknown_record_cluster(cluster=cluster, database=self.name)
         return record_cluster
 
     def is_cluster_importing(self, cluster: int) -> bool:
@@ -213,7 +214,7 @@ class DatabaseSchema:
             EngineCluster: they do not, because OrientDB's engine uses the cluster.
         """
         if cluster in self.engine_clusters:
-            raise EngineCluster(cluster=cluster, name=self.clusters[cluster].name, database=self.name)
+            raise reasons.engine_cluster(cluster=cluster, name=self.clusters[cluster].name, database=self.name)
 
     def get_queryable_index(self, name: str) -> IndexDefinition:
         """Return an index that can be queried.
@@ -225,7 +226,7 @@ class DatabaseSchema:
         """
         definition = self.indexes.get(name)
         if definition is None:
-            raise UnknownIndex(index=name, database=self.name)
+            raise reasons.unknown_index(index=name, database=self.name)
         check_usable(definition)
         return definition
 

@@ -330,7 +330,7 @@ class Authorizer:
         if token.count(".") == 2:
             return self._authenticate_daemon(token)
         if self.authenticate_user is None:
-            raise type(self.not_ready_error)(**self.not_ready_error.fields)
+            raise self.not_ready_error.kind(**self.not_ready_error.fields)
         if (caller := self.find_cached_user(token, confirmed)) is not None:
             return caller
         with limit(context):
@@ -474,7 +474,7 @@ class MethodAccess:
         self._log.warning("call refused", method=self._method, source=context.peer(), reason=error.message())
         if self._authorizer is not None:
             entry = self._build_audit_entry(context, error.fields.get("user", ""), subject)
-            entry.result = error.reason()
+            entry.result = error.reason
             self._authorizer.audit.count_refusal(entry)
 
     def _build_audit_entry(self, context: Context, user: str, subject: Mapping[str, str] | None) -> AuditEntry:
@@ -528,7 +528,7 @@ class MethodAccess:
             # A log-in has no caller.
             entry.user = entry.user or entry.subject.get("name", "")
         except QuiesceError as error:
-            entry.result, failure = error.reason(), error
+            entry.result, failure = error.reason, error
             raise
         finally:
             if entry.user and not (failure is not None and denies_change(failure)):

@@ -27,7 +27,8 @@ import grpc.aio
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
-from quiesce.errors import DeadlineExceeded, InvalidRequest, MaxResponseBytesExceeded, QuiesceError, RequestTooLarge
+from quiesce import reasons
+from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError
 from quiesce.limits import (
     IN_FLIGHT_RESPONSES_BYTES,
     MESSAGE_BYTES,
@@ -328,7 +329,7 @@ def _check_response_size(response: Any, max_bytes: int) -> int:
     """Return the size of an answer. Raises MaxResponseBytesExceeded if it is larger than its caller accepts."""
     size: int = response.ByteSize()
     if size > max_bytes:
-        raise MaxResponseBytesExceeded(limit=max_bytes)
+        raise reasons.max_response_bytes_exceeded(limit=max_bytes)
     return size
 
 
@@ -363,7 +364,7 @@ def paginate(request: PagedRequest, items: Iterable[Item], get_name: Callable[[I
         size += item.ByteSize() + 5
         if size + len(get_name(item).encode()) + 5 > limit:
             if not page_items:
-                raise MaxResponseBytesExceeded(limit=limit)
+                raise reasons.max_response_bytes_exceeded(limit=limit)
             return page_items, get_name(page_items[-1])
         page_items.append(item)
     return page_items, ""
@@ -406,21 +407,21 @@ def make_bounded_parser(method: str, parse: Callable[[bytes], Any] | None) -> Ca
 
     def parse_within_limits(data: bytes) -> Any:
         if len(data) > limit:
-            raise RequestTooLarge(method=method, limit=limit, unit="bytes")
+            raise reasons.request_too_large(method=method, limit=limit, unit="bytes")
         # gRPC would unpack it before any check: a few kilobytes can become MESSAGE_BYTES. See SERVER_OPTIONS.
         if data.startswith(_COMPRESSED_PREFIXES):
             raise InvalidRequest(detail=f"the request to {method} is compressed. Turn off compression in the client")
         try:
             # An element takes at least one byte, so shorter requests need not be counted.
             if len(data) > REQUEST_ELEMENTS and shape is not None and shape.exceeds(data, REQUEST_ELEMENTS):
-                raise RequestTooLarge(method=method, limit=REQUEST_ELEMENTS, unit="elements")
+                raise reasons.request_too_large(method=method, limit=REQUEST_ELEMENTS, unit="elements")
             request = data if parse is None else parse(data)
         except (DecodeError, ValueError) as error:
             raise InvalidRequest(detail=f"the message is not a request to {method}: {error}") from None
         if len(data) > REQUEST_TEXT and method not in REQUEST_BYTES_BY_METHOD and isinstance(request, Message):
             for name, text in _iterate_string_fields(request):
                 if len(text) > REQUEST_TEXT:
-                    raise RequestTooLarge(method=method, limit=REQUEST_TEXT, unit=f"characters in `{name}`")
+                    raise reasons.request_too_large(method=method, limit=REQUEST_TEXT, unit=f"characters in `{name}`")
         return request
 
     return parse_within_limits

@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from quiesce.errors import TooManyLogIns
+from quiesce import reasons
+from quiesce.errors import is_error
 from quiesce_core.server.shares import Principal
 
 FAILURES_WITHOUT_DELAY = 3
@@ -60,11 +61,10 @@ class LogInDelays:
         self.check(source)
         try:
             yield
-        except TooManyLogIns:
-            # The password was not checked.
-            raise
-        except BaseException:
-            self.count_failure(source)
+        except BaseException as error:
+            # After this refusal, the password was not checked.
+            if not is_error(error, reasons.too_many_log_ins):
+                self.count_failure(source)
             raise
         self.forget_failures(source)
 
@@ -72,7 +72,7 @@ class LogInDelays:
         """Raise TooManyLogIns if it is too early for the next attempt."""
         by_client, client = self._find_failures(source)
         if client in by_client and (wait_s := by_client[client].allowed_at_s - self._monotonic()) > 0:
-            raise TooManyLogIns(retry_ms=max(1_000, int(wait_s * 1000) + 1))
+            raise reasons.too_many_log_ins(retry_ms=max(1_000, int(wait_s * 1000) + 1))
 
     def count_failure(self, source: LogInSource, *, is_counted: bool = False) -> None:
         """Count a wrong password, or one whose check has begun. If it `is_counted`, only its delay begins again."""

@@ -14,8 +14,8 @@ from grpc_health.v1._async import HealthServicer
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 from grpc_reflection.v1alpha._async import ReflectionServicer
 
+from quiesce import reasons
 from quiesce.addresses import split_address
-from quiesce.errors import AddressInUse
 from quiesce.limits import CONNECTIONS, OPEN_CALLS, RESERVED_FILES, SERVER_OPTIONS
 from quiesce_core.server import tls
 from quiesce_core.server.access import Authorizer
@@ -40,7 +40,7 @@ def open_listening_socket(address: str) -> socket.socket:
         listener.listen()
     except OSError as error:
         listener.close()
-        raise AddressInUse(address=address, detail=error.strerror or error) from None
+        raise reasons.address_in_use(address=address, detail=error.strerror or error) from None
     return listener
 
 
@@ -110,9 +110,9 @@ class RpcServer:
                     else self._server.add_secure_port(self.address, credentials)
                 )
             except RuntimeError as error:
-                raise AddressInUse(address=self.address, detail=str(error)) from error
+                raise reasons.address_in_use(address=self.address, detail=str(error)) from error
             if port == 0:
-                raise AddressInUse(address=self.address, detail="the bind was refused")
+                raise reasons.address_in_use(address=self.address, detail="the bind was refused")
             self._port = port
         return self._port
 

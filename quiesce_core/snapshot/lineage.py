@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from quiesce.errors import SeveralClusters, UnknownSnapshot
+from quiesce import reasons
+from quiesce.errors import UnknownSnapshot
 from quiesce_core.snapshot.manifest import MAX_ANCESTORS, Ancestor, Manifest
 
 if TYPE_CHECKING:
@@ -121,7 +122,7 @@ def find_latest_snapshot(manifests: Sequence[Manifest], selector: str, repositor
     )
     # The selector says that the user means the cluster as it is now, without the snapshots that it has abandoned.
     if not is_single_lineage or _find_reused_cluster_ids(current) or (len(current) < len(selected) and not selector):
-        raise SeveralClusters(
+        raise reasons.several_clusters(
             repository=repository, clusters=_format_lineage_choices(manifests, current, abandoned_ids)
         )
     complete = [manifest for manifest in current if manifest.complete]

@@ -11,7 +11,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from quiesce.errors import SnapshotTooLarge, SnapshotUnreadable
+from quiesce import reasons
 from quiesce.limits import DATABASES
 from quiesce_core.snapshot.containers import (
     MAX_PACK_BYTES,
@@ -296,11 +296,11 @@ def encode_manifest(manifest: Manifest) -> bytes:
     """
     data = seal_json(manifest)
     if len(data) > MAX_SEALED_BYTES:
-        raise SnapshotTooLarge(object="manifest", size=len(data), limit=MAX_SEALED_BYTES)
+        raise reasons.snapshot_too_large(object="manifest", size=len(data), limit=MAX_SEALED_BYTES)
     try:
         decode_manifest(data)
     except MalformedObject as error:
-        raise SnapshotUnreadable(object="manifest", detail=error) from error
+        raise reasons.snapshot_unreadable(object="manifest", detail=error) from error
     return data
 
 

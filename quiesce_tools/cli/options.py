@@ -210,11 +210,11 @@ def check_context_cluster_id(context_name: str, context: ClusterContext) -> None
     Raises:
         ContextOutdated: another cluster answers, for example a restored one.
     """
-    from quiesce.errors import ContextOutdated
+    from quiesce import reasons
 
     actual_id = fetch_cluster_id(context.cluster, find_credentials(context.cluster))
     if actual_id and actual_id != context.cluster_id:
-        raise ContextOutdated(
+        raise reasons.context_outdated(
             context=context_name, expected=context.cluster_id, actual=actual_id, addresses=context.cluster
         )
 

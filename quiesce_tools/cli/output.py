@@ -232,9 +232,9 @@ class Output:
             return
         if not (sys.stdin and sys.stdin.isatty() and self._err.isatty()):
             # Imported here, because the errors import gRPC, and `quiesce --help` must be quick.
-            from quiesce.errors import ConfirmationRequired
+            from quiesce import reasons
 
-            raise ConfirmationRequired(loss=text.partition("\n")[0])
+            raise reasons.confirmation_required(loss=text.partition("\n")[0])
         click.echo(escape_control_characters(text), file=self._err)
         try:
             agreed = click.confirm("Continue?", err=True)
@@ -299,9 +299,9 @@ class Output:
     def print_error(self, error: QuiesceError) -> None:
         """Print an error."""
         if self.json:
-            self.print_json_error(error.reason(), str(error), error.exit_code, error.fields)
+            self.print_json_error(error.reason, str(error), error.exit_code, error.fields)
         else:
-            line = f"quiesce: {type(error).__name__}: {escape_to_single_line(str(error))}"
+            line = f"quiesce: {error.name}: {escape_to_single_line(str(error))}"
             click.echo(_wrap_for_terminal(line, self._err), file=self._err)
 
     def print_json_error(self, reason: str, text: str, exit_code: int, fields: Mapping[str, str] | None = None) -> None:

@@ -63,7 +63,7 @@ def choose_passphrase(passphrase_file: Path | None, *, plain: bool, source_encry
     Raises:
         PassphraseRequired: the repository is encrypted, there is no terminal, and the user has chosen nothing.
     """
-    from quiesce.errors import PassphraseRequired
+    from quiesce import reasons
 
     if passphrase_file is not None:
         if plain:
@@ -72,9 +72,9 @@ def choose_passphrase(passphrase_file: Path | None, *, plain: bool, source_encry
     if plain or not source_encrypted:
         return ""
     if not can_prompt_password():
-        raise PassphraseRequired
+        raise reasons.passphrase_required()
     if not (passphrase := Output.prompt_password("New passphrase for the file", confirm=True).strip()):
-        raise PassphraseRequired
+        raise reasons.passphrase_required()
     return passphrase
 
 

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from quiesce.errors import DatabaseImporting
+from quiesce import reasons
 from quiesce.limits import PARQUET_COLUMNS
 from quiesce.sql.catalog import Catalog
 from quiesce.unicode import to_upper_case
@@ -65,7 +65,7 @@ def select_datasets(
     """
     database = catalog.database
     if database.state == DATABASE_STATE_IMPORTING:
-        raise DatabaseImporting(database=database.name)
+        raise reasons.database_importing(database=database.name)
     included = include_classes and {catalog.get_class(name).name for name in include_classes}
     excluded = {catalog.get_class(name).name for name in exclude_classes}
     datasets = [

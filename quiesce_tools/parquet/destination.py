@@ -16,7 +16,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from quiesce.errors import FileExists, FileUnusable, RepositoryFull, RepositoryUnusable
+from quiesce import reasons
+from quiesce.errors import FileUnusable, RepositoryFull, RepositoryUnusable
 from quiesce_core.base.atomic_file import build_write_error
 from quiesce_core.base.durable_files import fsync, write_user_file
 from quiesce_core.base.paths import Bucket
@@ -187,7 +188,7 @@ class ExportDestination:
                     raise FileUnusable(file=self.location, detail=detail)
                 names.add(name)
         if names and not self._may_overwrite:
-            raise FileExists(file=self.location)
+            raise reasons.file_exists(file=self.location)
         return names
 
     def _is_export_file(self, name: str) -> bool:

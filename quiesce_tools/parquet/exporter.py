@@ -11,7 +11,8 @@ from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime, time, tzinfo
 from typing import TYPE_CHECKING, Any
 
-from quiesce.errors import ExtraMissing, QuiesceError
+from quiesce import reasons
+from quiesce.errors import QuiesceError
 from quiesce.records.encoding import EPOCH, MILLISECOND
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.times import attach_time_zone
@@ -66,7 +67,9 @@ def require_pyarrow() -> None:
     try:
         importlib.import_module("pyarrow.parquet")
     except ImportError as error:
-        raise ExtraMissing(what="An export to Parquet", package="pyarrow", extra="parquet", detail=error) from None
+        raise reasons.extra_missing(
+            what="An export to Parquet", package="pyarrow", extra="parquet", detail=error
+        ) from None
 
 
 async def export_parquet(

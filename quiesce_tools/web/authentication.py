@@ -12,8 +12,9 @@ from dataclasses import replace
 
 from starlette.requests import Request
 
+from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.errors import LogInFailed
+from quiesce.errors import NotApplied, is_error
 from quiesce.limits import HTTP_IMPORT_EXPORT_S, HTTP_REQUEST_S, HTTP_STRANGER_S, HTTP_WAIT_S
 from quiesce_core.server.access import Caller
 from quiesce_core.server.log_in_delays import LogInDelays, LogInSource
@@ -122,7 +123,9 @@ class Authenticator:
                     return login
             try:
                 token = await self._client.users.log_in(source.name, password)
-            except LogInFailed:
+            except NotApplied as error:
+                if not is_error(error, reasons.log_in_failed):
+                    raise
                 # This delay must not end before that of the leader, or the next attempt would wait there.
                 self._delays.count_failure(source, is_counted=is_counted)
                 return None

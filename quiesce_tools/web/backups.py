@@ -10,8 +10,9 @@ from dataclasses import dataclass, field
 from typing import Any
 from zoneinfo import ZoneInfo
 
+from quiesce import reasons
 from quiesce.client import AsyncBackups, AsyncPolicies, AsyncRetention, AsyncSnapshots
-from quiesce.errors import QuiesceError, RepositoryMissing, build_error_from_reason
+from quiesce.errors import QuiesceError, RepositoryMissing
 from quiesce.limits import STATUS_JOBS, STATUS_POLICIES, STATUS_REQUEST_S, STATUS_SNAPSHOTS
 from quiesce.rpc.credentials import Credentials
 from quiesce.text import DAY_MS, clock_ms
@@ -261,7 +262,7 @@ class BackupReader:
     async def _add_to_inventory(self, inventory: SnapshotInventory, status: RepositoryStatus, last_job_id: str) -> None:
         if status.error_reason:
             # Do not ask again: the repository may hang.
-            status_error = build_error_from_reason(status.error_reason, dict(status.error_fields))
+            status_error = reasons.build_error_from_reason(status.error_reason, dict(status.error_fields))
             if isinstance(status_error, RepositoryMissing) and not status.expected.id:
                 # No backup has created it yet.
                 inventory.snapshots[status.name] = {}

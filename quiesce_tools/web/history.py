@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import shlex
 from collections.abc import Mapping
 from typing import Any
 
+from quiesce import reasons
 from quiesce.client import AsyncSnapshotRecords
-from quiesce.errors import ChangeLogOff, InvalidRequest, NoArchive, RepositoryMissing
+from quiesce.errors import InvalidRequest, RepositoryMissing, suppress_errors
 from quiesce.records.changes import format_statement_id
 from quiesce.v1.history_pb2 import GetHistoryResponse, StatementSummary
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
@@ -24,7 +24,7 @@ async def fetch_history(records: AsyncSnapshotRecords, database: str, options: M
         raise InvalidRequest(detail="`until_ms` and `min_records` must be whole numbers") from None
     # A user who may only read data cannot see which repository has the archive.
     for name in [options["repository"]] if options.get("repository") else await records.list_repositories():
-        with contextlib.suppress(ChangeLogOff, NoArchive, RepositoryMissing):
+        with suppress_errors(reasons.change_log_off, reasons.no_archive, RepositoryMissing):
             history = await records.get_history(database, user=options.get("user", ""), repository=name, **filters)
             return _history_to_json(history, name)
     remedy = "It needs a policy with `--continuous`: see `quiesce policies update --help`."

@@ -14,6 +14,7 @@ from starlette.datastructures import Headers, QueryParams
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
+from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.client.statements import StatementThread
 from quiesce.errors import (
@@ -21,21 +22,17 @@ from quiesce.errors import (
     DatabaseExists,
     DeadlineExceeded,
     DuplicateKey,
-    DuplicateKeyInExport,
+    ErrorKind,
     FileUnusable,
     InvalidStatement,
-    MalformedExport,
     NotAllowed,
     NotAuthenticated,
     QuiesceError,
-    RequestTooLarge,
     StaleVersion,
     StatementNotSupported,
-    StatementTooLarge,
-    TruncatedExport,
-    UnfitRecordInExport,
     UnknownDatabase,
     UnknownRecord,
+    is_error,
 )
 from quiesce.limits import (
     HTTP_BODY_BYTES,
@@ -158,7 +155,7 @@ class WebRequest:
             size_bytes += len(chunk)
             if size_bytes > max_bytes:
                 limit, unit = (max_bytes // MEBIBYTE, "MiB") if max_bytes >= MEBIBYTE else (max_bytes >> 10, "KiB")
-                raise RequestTooLarge(method=self._request.scope["path"][:100], limit=limit, unit=unit)
+                raise reasons.request_too_large(method=self._request.scope["path"][:100], limit=limit, unit=unit)
             yield chunk
 
     def reserve_memory(self, size_bytes: int) -> None:
@@ -232,7 +229,7 @@ class ResponseBuffer:
         """
         self._size += len(chunk)
         if self._size > HTTP_RESPONSE_BYTES:
-            raise StatementTooLarge(
+            raise reasons.statement_too_large(
                 limit=HTTP_RESPONSE_BYTES // MEBIBYTE, unit="MiB", purpose="the answer", remedy="add a LIMIT"
             )
         self._parts.append(chunk)
@@ -264,8 +261,15 @@ def build_json_response(
 # The HTTP status of an error that is not retryable, and OrientDB's class for it. Clients read the class from the
 # beginning of the text. The first match counts.
 _CORE = "com.orientechnologies.orient.core"
-_INVALID_EXPORT_ERRORS = (MalformedExport, TruncatedExport, FileUnusable, DuplicateKeyInExport, UnfitRecordInExport)
-_ERROR_MAPPINGS: list[tuple[tuple[type[QuiesceError], ...], HTTPStatus, str]] = [
+_INVALID_EXPORT_ERRORS = (
+    reasons.malformed_export,
+    reasons.orient_db_backup_file,
+    reasons.truncated_export,
+    FileUnusable,
+    reasons.duplicate_key_in_export,
+    reasons.unfit_record_in_export,
+)
+_ERROR_MAPPINGS: list[tuple[tuple[ErrorKind, ...], HTTPStatus, str]] = [
     ((NotAuthenticated, NotAllowed), HTTPStatus.UNAUTHORIZED, f"{_CORE}.exception.OSecurityAccessException"),
     ((StaleVersion,), HTTPStatus.CONFLICT, f"{_CORE}.exception.OConcurrentModificationException"),
     ((UnknownRecord,), HTTPStatus.NOT_FOUND, f"{_CORE}.exception.ORecordNotFoundException"),
@@ -275,7 +279,7 @@ _ERROR_MAPPINGS: list[tuple[tuple[type[QuiesceError], ...], HTTPStatus, str]] = 
     ((ConstraintViolated,), HTTPStatus.INTERNAL_SERVER_ERROR, f"{_CORE}.exception.OValidationException"),
     ((UnknownDatabase,), HTTPStatus.INTERNAL_SERVER_ERROR, f"{_CORE}.exception.OStorageException"),
     ((DatabaseExists,), HTTPStatus.CONFLICT, f"{_CORE}.exception.ODatabaseException"),
-    ((RequestTooLarge,), HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"{_CORE}.exception.ODatabaseException"),
+    ((reasons.request_too_large,), HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"{_CORE}.exception.ODatabaseException"),
     ((QuiesceError,), HTTPStatus.INTERNAL_SERVER_ERROR, f"{_CORE}.exception.OCommandExecutionException"),
 ]
 
@@ -285,9 +289,7 @@ def build_error_response(error: QuiesceError | HttpError) -> Response:
     if isinstance(error, HttpError):
         status, content, headers = error.status, error.content, error.headers
     else:
-        status, name = next(
-            (status, name) for error_types, status, name in _ERROR_MAPPINGS if isinstance(error, error_types)
-        )
+        status, name = next((status, name) for kinds, status, name in _ERROR_MAPPINGS if is_error(error, *kinds))
         if error.retryable:
             status, name = HTTPStatus.SERVICE_UNAVAILABLE, f"{_CORE}.exception.ODatabaseException"
         content, headers = f"{name}: {error.message()}", None

@@ -24,8 +24,9 @@ from starlette.responses import Response
 from coordinator.health.conditions import ConditionKind
 from coordinator.health.report import fetch_health
 from coordinator.health.state import NODE_STATUS_TIMEOUT_S
+from quiesce import reasons
 from quiesce.client import AsyncClient, AsyncServedDatabase, AsyncSnapshotRecords
-from quiesce.errors import InvalidDocument, InvalidRequest, NotAllowed, QuiesceError, RequestTooLarge
+from quiesce.errors import ErrorKind, InvalidDocument, InvalidRequest, NotAllowed, QuiesceError, is_error
 from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
 from quiesce.records.recovery_target import point_to_json
 from quiesce.sql.catalog import Catalog
@@ -282,10 +283,13 @@ def _build_error_response(status: HTTPStatus, reason: str, message: str) -> Resp
 
 def build_page_error_response(error: QuiesceError) -> Response:
     """Return an error in the form that the page reads."""
-    statuses = {NotAllowed: HTTPStatus.FORBIDDEN, RequestTooLarge: HTTPStatus.REQUEST_ENTITY_TOO_LARGE}
-    status = next((status for kind, status in statuses.items() if isinstance(error, kind)), HTTPStatus.BAD_REQUEST)
+    statuses: dict[ErrorKind, HTTPStatus] = {
+        NotAllowed: HTTPStatus.FORBIDDEN,
+        reasons.request_too_large: HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+    }
+    status = next((status for kind, status in statuses.items() if is_error(error, kind)), HTTPStatus.BAD_REQUEST)
     return _build_error_response(
-        HTTPStatus.SERVICE_UNAVAILABLE if error.retryable else status, error.reason(), error.message()
+        HTTPStatus.SERVICE_UNAVAILABLE if error.retryable else status, error.reason, error.message()
     )
 
 

@@ -10,7 +10,7 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from quiesce.errors import QuiesceError
+from quiesce.errors import ErrorKind
 from scripts.harness.daemon import SMALL_BALLAST, Daemon, named_error
 from scripts.harness.launcher import Forked
 from scripts.harness.paths import ROOT
@@ -24,12 +24,12 @@ class Answer:
     error: str
 
     @property
-    def failure(self) -> type[QuiesceError] | None:
+    def failure(self) -> ErrorKind | None:
         """The error that it ended with."""
         return named_error(self.error, self.code)
 
 
-def refused(answer: Answer, error: type[QuiesceError], *named: str) -> None:
+def refused(answer: Answer, error: ErrorKind, *named: str) -> None:
     """Check that a command failed with this error, and that its message has these words."""
     assert answer.failure is error, f"{answer.code}: {answer.error}"
     assert "Traceback" not in answer.error

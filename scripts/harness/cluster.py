@@ -17,9 +17,9 @@ from typing import Self
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from quiesce import Backups, Client, Snapshots
+from quiesce import Backups, Client, Snapshots, reasons
 from quiesce.addresses import INTERNAL_PORT_OFFSET
-from quiesce.errors import MembershipChangeRefused, QuiesceError
+from quiesce.errors import ErrorKind, QuiesceError, suppress_errors
 from quiesce.rpc import tls
 from quiesce.rpc.credentials import Credentials
 from quiesce.v1 import node_pb2
@@ -317,14 +317,14 @@ class Cluster(RunningCluster):
 
         def promoted() -> bool:
             self.check_alive()
-            with contextlib.suppress(MembershipChangeRefused):
+            with suppress_errors(reasons.membership_change_refused):
                 client.admin.promote_node(node)
                 return True
             return False
 
         until(promoted, timeout_s, f"node {node} has caught up")
 
-    def shrink(self, node: int, client: Client) -> type[QuiesceError] | None:
+    def shrink(self, node: int, client: Client) -> ErrorKind | None:
         """Remove a node that runs, and return the error with which it ended."""
         client.admin.remove_node(node)
         daemon = self.nodes.pop(node)

@@ -12,7 +12,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar
 
-from quiesce.errors import QuiesceError, list_error_classes
+from quiesce.errors import ErrorKind
+from quiesce.reasons import list_error_kinds
 from scripts.harness.launcher import Forked, Launcher, needs_own_session
 from scripts.harness.paths import ROOT
 from scripts.harness.waiting import until
@@ -96,7 +97,7 @@ class Daemon:
             )
 
     @property
-    def failure(self) -> type[QuiesceError] | None:
+    def failure(self) -> ErrorKind | None:
         """The error that it ended with."""
         return named_error(self.tail(), self.exit_code)
 
@@ -129,7 +130,7 @@ class Daemon:
         assert self._process is not None, "not started"
         return self._process.wait(timeout_s)
 
-    def wait_for_failure(self) -> type[QuiesceError] | None:
+    def wait_for_failure(self) -> ErrorKind | None:
         """Wait until it ends by itself, and return its error."""
         self.wait(60)
         return self.failure
@@ -154,10 +155,10 @@ class Daemon:
 _NAME = re.compile(r'^quiesce: (\w+): |"reason":"(\w+)"', re.MULTILINE)
 
 
-def named_error(text: str, code: int | None) -> type[QuiesceError] | None:
+def named_error(text: str, code: int | None) -> ErrorKind | None:
     """Return the last error that a process has printed, if the process ended with its exit code."""
     names = [max(found) for found in _NAME.findall(text)]
     return next(
-        (e for e in list_error_classes() if names and names[-1] in (e.__name__, e.reason()) and code == e.exit_code),
+        (e for e in list_error_kinds() if names and names[-1] in (e.name, e.reason) and code == e.exit_code),
         None,
     )

@@ -7,12 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import Client, errors
+from quiesce import Client, errors, reasons
 from quiesce.records import create, update
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED, SERVING_STATE_SERVING
 from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.waiting import until
 from tests.support.cluster import AnyCluster, InProcessCluster
+from tests.support.errors import raises_error
 
 CLUSTERS: dict[str, Callable[[Path], AnyCluster]] = {
     "in memory": lambda _: InProcessCluster(size=3),
@@ -61,7 +62,7 @@ def check_index_build(client: Client) -> None:
 
 
 def check_watch(client: Client) -> None:
-    with pytest.raises(errors.ChangeLogOff):
+    with raises_error(reasons.change_log_off):
         next(client.watch("shop"))
 
 

@@ -22,7 +22,8 @@ from coordinator.api.snapshots import MAX_LISTED_OTHERS
 from coordinator.jobs import runner
 from coordinator.jobs.backup import impact as impact_module
 from coordinator.policies import policies
-from quiesce.errors import MaxResponseBytesExceeded
+from quiesce import reasons
+from quiesce.errors import is_error
 from quiesce.indexing import MAX_KEY_BYTES
 from quiesce.limits import (
     ASSERTIONS,
@@ -225,7 +226,7 @@ async def test_no_handler_exceeds_what_its_caller_accepts(oversized: grpc.aio.Ch
     for method in (METHODS if EXHAUSTIVE else by_kind).values():
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await call(method, b"")
-        assert isinstance(from_rpc_error(refused.value, addresses="a"), MaxResponseBytesExceeded), method.name
+        assert is_error(from_rpc_error(refused.value, addresses="a"), reasons.max_response_bytes_exceeded), method.name
         if "max_response_bytes" in method.input_type.fields_by_name:
             allows: Any = message_factory.GetMessageClass(method.input_type)(max_response_bytes=5 << 20)
             assert len(await call(method, allows.SerializeToString())) > RESPONSE_BYTES

@@ -22,7 +22,8 @@ from coordinator.config import CoordinatorConfig, parse_coordinator_config
 from nodes.config import KEYS as NODE_KEYS
 from nodes.config import NodeConfig, parse_node_config
 from quiesce.client.connections import split_addresses
-from quiesce.errors import ExitCode, Scope, list_error_classes
+from quiesce.errors import ExitCode, Scope
+from quiesce.reasons import list_error_kinds
 from quiesce_core.daemon.configuration import read_toml
 from quiesce_tools.cli.commands.cluster.coordinator import start_coordinator
 from quiesce_tools.cli.commands.cluster.node import start_node
@@ -57,9 +58,7 @@ def test_a_unit_starts_its_daemon_with_its_file(project_root: Path, daemon: str)
 
 
 def test_a_node_is_not_restarted_if_an_operator_must_act_first() -> None:
-    final = {
-        error.__name__ for error in list_error_classes() if error.exit_code in (2, 8, 10) and error.scope is Scope.NODE
-    }
+    final = {error.name for error in list_error_kinds() if error.exit_code in (2, 8, 10) and error.scope is Scope.NODE}
     of_data = {"DamagedLog", "DamagedStore", "DiskFailed", "DirectoryNotEmpty", "DirectoryLost", "LogRolledBack"}
     of_data |= {"DatabaseNotRestored", "DataDirectoryTooOld"}
     assert final == {"InvalidConfiguration", "NodeBelowLevel", "NodeRemoved", "UpgradeRequired", *of_data}

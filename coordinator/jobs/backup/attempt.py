@@ -39,9 +39,9 @@ from coordinator.jobs.runner import JobCancelled, JobRunner
 from coordinator.repositories.access import Lane, Repositories, RepositoryHandle, SnapshotOrigin
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.state.jobs import JobStore
-from quiesce import errors
+from quiesce import errors, reasons
 from quiesce.client import AsyncAdmin
-from quiesce.errors import ClusterDegraded, DeadlineExceeded, LeaseLost, QuiesceError
+from quiesce.errors import ClusterDegraded, DeadlineExceeded, LeaseLost, QuiesceError, is_error
 from quiesce.text import clock_ms, format_duration
 from quiesce.v1.backup_pb2 import DRAIN_ALWAYS, PUBLICATION_DONE, PUBLICATION_IN_DOUBT, PUBLICATION_UNSPECIFIED
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
@@ -52,17 +52,16 @@ Result = TypeVar("Result")
 # What an election or the loss of any node causes. No replica is at fault.
 _CLUSTER_ERRORS = (errors.NoLeader, errors.NotLeader, errors.Unavailable, errors.OutcomeUnknown, DeadlineExceeded)
 _CLUSTER_STEPS = (BackupStep.CHECK, BackupStep.LEADERSHIP, BackupStep.ACQUIRE, BackupStep.PROPOSE, BackupStep.FENCE)
-_RESTART_ERRORS = (errors.Unavailable, errors.NoCheckpoint)
+_RESTART_ERRORS = (errors.Unavailable, reasons.no_checkpoint)
 _REPLICA_ERRORS = (
     *_RESTART_ERRORS,
     DeadlineExceeded,
-    errors.SnapshotWorkerFailed,
+    reasons.snapshot_worker_failed,
     errors.DiskFailed,
     errors.DamagedStore,
     errors.OutOfService,
-    errors.AwaitingRestore,
-    errors.ReplicaDiverged,
-    errors.ChecksumMismatch,
+    reasons.replica_diverged,
+    reasons.checksum_mismatch,
 )
 _REPLICA_STEPS = (BackupStep.DRAIN, BackupStep.CHECKPOINT, BackupStep.SNAPSHOT)
 # What may fail only because the coordinator was suspended: its calls time out, and its lease ends.
@@ -70,10 +69,10 @@ _SUSPENSION_ERRORS = (LeaseLost, DeadlineExceeded, *_RESTART_ERRORS)
 # After these errors the manifest was certainly not written. After any other error it may have been.
 _NOT_PUBLISHED_ERRORS = (
     LeaseLost,
-    errors.SnapshotExists,
+    reasons.snapshot_exists,
     errors.RepositoryFull,
-    errors.RepositoryChanged,
-    errors.RepositoryNotEncrypted,
+    reasons.repository_changed,
+    reasons.repository_not_encrypted,
 )
 _NOT_SETTLED = (
     "it is unknown whether the snapshot was published, because the repository does not answer. "
@@ -101,14 +100,14 @@ async def run_backup(runner: JobRunner, context: BackupContext) -> Job:
     while backup.publication != PUBLICATION_DONE:
         if backup.publication == PUBLICATION_IN_DOUBT:
             # Another attempt could give the job two snapshots.
-            raise errors.BackupFailed(step=BackupStep.PUBLISH, detail=_NOT_SETTLED)
+            raise reasons.backup_failed(step=BackupStep.PUBLISH, detail=_NOT_SETTLED)
         if (interruptions := job.attempts - backup.failed_attempts - 1) > timeouts.takeovers:
             detail = f"it was interrupted {interruptions} times: the coordinators failed repeatedly. See their logs"
-            raise errors.BackupFailed(step=job.step, detail=detail)
+            raise reasons.backup_failed(step=job.step, detail=detail)
         try:
             await BackupAttempt(runner, context).run()
         except JobCancelled:
-            return build_failure(errors.BackupCancelled(job_id=job.id), cancelled=True)
+            return build_failure(reasons.backup_cancelled(job_id=job.id), cancelled=True)
         except StepFailed as failed:
             # If no replica is left to choose, the failure of the previous attempt is the cause.
             failure = failure if failure and failed.step is BackupStep.CHOOSE else failed.build_job_error()
@@ -129,7 +128,7 @@ def _count_failure(job: Job, failed: StepFailed) -> bool:
     if is_replica_fault(step, error):
         backup.failed_nodes[:] = sorted({*backup.failed_nodes, backup.node_id})
         # A replica that the request names has no substitute, but it may only have restarted.
-        return not backup.request.node_id or isinstance(error, _RESTART_ERRORS)
+        return not backup.request.node_id or is_error(error, *_RESTART_ERRORS)
     if step in _CLUSTER_STEPS and isinstance(error, (ClusterDegraded, *_CLUSTER_ERRORS)):
         return True
     return isinstance(error, LeaseLost)
@@ -137,7 +136,7 @@ def _count_failure(job: Job, failed: StepFailed) -> bool:
 
 def is_replica_fault(step: BackupStep, error: QuiesceError) -> bool:
     """Return whether an error at a step is the fault of the replica, not of the repository or the request."""
-    return step in _REPLICA_STEPS and isinstance(error, _REPLICA_ERRORS)
+    return step in _REPLICA_STEPS and is_error(error, *_REPLICA_ERRORS)
 
 
 @dataclass(eq=False)
@@ -150,9 +149,9 @@ class StepFailed(Exception):
 
     def build_job_error(self) -> QuiesceError:
         """Return the error for callers. One about a node or the cluster says little without the step."""
-        if self.error.scope is errors.Scope.COMMAND and type(self.error) is not QuiesceError:
+        if self.error.scope is errors.Scope.COMMAND and self.error.kind is not QuiesceError:
             return self.error
-        return errors.BackupFailed(step=self.step, detail=self.error.message().removesuffix("."))
+        return reasons.backup_failed(step=self.step, detail=self.error.message().removesuffix("."))
 
 
 class BackupAttempt:
@@ -213,7 +212,7 @@ class BackupAttempt:
             is_timeout = round(self._runner.idle_s * 1000) >= timeout_ms
             cause = self._timeout_error if self._timeout_error and is_timeout else error
             self._runner.add_event(cause.message())
-            follows_suspension = self._runner.was_just_suspended and isinstance(cause, _SUSPENSION_ERRORS)
+            follows_suspension = self._runner.was_just_suspended and is_error(cause, *_SUSPENSION_ERRORS)
             if follows_suspension:
                 self._runner.add_event("the coordinator was suspended, so no replica is at fault")
             raise StepFailed(step, cause, follows_suspension) from error
@@ -362,7 +361,9 @@ class BackupAttempt:
         async with tracker.measure(self._backup.clients.CopyFrom):
             try:
                 draft, content = await upload_pages(runner, self._nodes, self._repository, stall_s)
-            except errors.ChecksumMismatch as error:
+            except QuiesceError as error:
+                if not is_error(error, reasons.checksum_mismatch):
+                    raise
                 # The other replicas show whether only this one is at fault.
                 draft, content, mismatch = b"", ReplicaContentId(self._backup.node_id, mismatched=True), error
             runner.report_progress()
@@ -399,8 +400,9 @@ class BackupAttempt:
             await self._repository.publish_snapshot(
                 draft, backup.epoch, impact, content_ids, origin, self._runner.report_progress
             )
-        except _NOT_PUBLISHED_ERRORS:
-            backup.publication = PUBLICATION_UNSPECIFIED
+        except QuiesceError as error:
+            if is_error(error, *_NOT_PUBLISHED_ERRORS):
+                backup.publication = PUBLICATION_UNSPECIFIED
             raise
         backup.publication = PUBLICATION_DONE
         self._runner.add_event(f"snapshot {job.snapshot_id} is published")

@@ -12,18 +12,9 @@ from statistics import median_low
 import structlog
 
 from coordinator.jobs.backup.replicas import ClusterSurvey, CurrentLease, ReplicaContentId, ReplicaStatus
+from quiesce import reasons
 from quiesce.client import AsyncAdmin
-from quiesce.errors import (
-    ChecksumMismatch,
-    DamagedStore,
-    NoCheckpoint,
-    NodeCannotWrite,
-    NodeRefusesRepository,
-    NoLeader,
-    QuiesceError,
-    Scope,
-    Unavailable,
-)
+from quiesce.errors import DamagedStore, NoLeader, QuiesceError, Scope, Unavailable, is_error
 from quiesce.v1.node_pb2 import (
     NODE_ROLE_LEADER,
     SERVING_STATE_CATCHING_UP,
@@ -74,7 +65,7 @@ async def read_majority_clock_ms(nodes: AsyncAdmin) -> int:
 
 async def find_nodes_without_access(
     nodes: AsyncAdmin, repository: str, protection: RepositoryProtection, node_id: int
-) -> list[tuple[int, NodeCannotWrite]]:
+) -> list[tuple[int, QuiesceError]]:
     """Return the nodes that cannot write to a repository, each with its error.
 
     `node_id` is the only node to ask; 0: all that may upload. A node counts only if it says so.
@@ -85,12 +76,12 @@ async def find_nodes_without_access(
         NodeRefusesRepository: a node finds the repository unprotected. Another node must not write there instead.
     """
 
-    async def check_node_access(node: int) -> NodeCannotWrite | None:
+    async def check_node_access(node: int) -> QuiesceError | None:
         try:
             await nodes.check_repository(node, repository, protection=protection)
-        except NodeCannotWrite as error:
-            return error
         except QuiesceError as error:
+            if is_error(error, reasons.node_cannot_write, reasons.node_refuses_repository):
+                return error
             log.info("it is unknown whether a node can write to the repository", node=node, error=error.message())
         return None
 
@@ -106,7 +97,7 @@ async def find_nodes_without_access(
     errors = await asyncio.gather(*map(check_node_access, node_ids))
     refused = [(node, error) for node, error in zip(node_ids, errors, strict=True) if error is not None]
     for _, error in refused:
-        if isinstance(error, NodeRefusesRepository):
+        if is_error(error, reasons.node_refuses_repository):
             raise error
     if refused and len(refused) == len(node_ids):
         raise refused[0][1]
@@ -133,7 +124,7 @@ def _build_replica_status(
     healthy = serving = transient = False
     if not isinstance(response, NodeStatus):
         detail = (
-            f"does not answer ({response.fields.get('detail', response.reason())})" if response else "is not known yet"
+            f"does not answer ({response.fields.get('detail', response.reason)})" if response else "is not known yet"
         )
     elif not is_leader and member.HasField("active") and not member.active:
         detail, transient = "answers, but the leader does not hear of it", True
@@ -209,7 +200,7 @@ async def await_checkpoint(
         if epoch in status.checkpoints:
             return True
         if status.applied_index >= index:
-            raise NoCheckpoint(node_id=node_id, epoch=epoch)
+            raise reasons.no_checkpoint(node_id=node_id, epoch=epoch)
         if status.applied_index > applied_index:
             applied_index = status.applied_index
             on_progress()
@@ -335,9 +326,9 @@ class ReplicaVerification:
                 return await self._read_content_id_stream(node_id)
             except DamagedStore as error:
                 return ReplicaContentId(node_id, reason=error.message(), damaged=True)
-            except ChecksumMismatch as error:
-                return ReplicaContentId(node_id, reason=error.message(), mismatched=True)
             except QuiesceError as error:
+                if is_error(error, reasons.checksum_mismatch):
+                    return ReplicaContentId(node_id, reason=error.message(), mismatched=True)
                 if not error.retryable or loop.time() >= deadline:
                     log.warning("verification of a replica failed", node=node_id, error=error.message())
                     return ReplicaContentId(node_id, reason=error.message())

@@ -10,7 +10,8 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 
-from quiesce.errors import ClusterDegraded, ReplicaDiverged, UnknownNode, build_lease_in_use_error
+from quiesce import reasons
+from quiesce.errors import ClusterDegraded, QuiesceError, build_lease_in_use_error
 from quiesce.text import format_node_ids
 from quiesce.v1.backup_pb2 import DRAIN_ALWAYS, DRAIN_AUTO, DRAIN_NEVER, Drain
 
@@ -136,7 +137,7 @@ def rank_candidates(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[Re
     """
     node_ids = {replica.node_id for replica in survey.replicas}
     if criteria.node_id and criteria.node_id not in node_ids:
-        raise UnknownNode(node_id=criteria.node_id, known=", ".join(map(str, sorted(node_ids))) or "none")
+        raise reasons.unknown_node(node_id=criteria.node_id, known=", ".join(map(str, sorted(node_ids))) or "none")
     if survey.lease is not None:
         raise build_lease_in_use_error(
             survey.lease.node_id, survey.lease.owner, survey.lease.reason, survey.lease.expires_ms
@@ -276,7 +277,7 @@ class ReplicaComparison:
         notes: lines for the job's event log.
     """
 
-    refusal: ReplicaDiverged | None
+    refusal: QuiesceError | None
     diverged: tuple[int, ...]
     agreeing: tuple[int, ...]
     notes: tuple[str, ...]
@@ -313,9 +314,9 @@ def compare_replicas(snapshot: ReplicaContentId, others: Sequence[ReplicaContent
     notes += [f"node {node} has diverged: {text}" for node, text in sorted(differences.items())]
     refusal = None
     if disputes:
-        refusal = ReplicaDiverged(node_id=node_id, detail=disputes[0])
+        refusal = reasons.replica_diverged(node_id=node_id, detail=disputes[0])
     elif content_id != majority_id:
-        refusal = ReplicaDiverged(node_id=node_id, detail=_format_digests_by_node(content_ids, majority_id))
+        refusal = reasons.replica_diverged(node_id=node_id, detail=_format_digests_by_node(content_ids, majority_id))
     elif len(content_ids) > 1:
         notes.append(f"{format_node_ids(agreeing)} confirm the content id {_shorten_digest(content_id)}")
     return ReplicaComparison(refusal, tuple(sorted(diverged)), () if refusal else tuple(sorted(agreeing)), tuple(notes))

@@ -9,8 +9,9 @@ from coordinator.jobs.backup.cluster import ReplicaVerification
 from coordinator.jobs.backup.replicas import ReplicaContentId, compare_replicas
 from coordinator.jobs.runner import JobRunner
 from coordinator.repositories.access import RepositoryHandle, decode_draft
+from quiesce import reasons
 from quiesce.client import AsyncAdmin
-from quiesce.errors import QuiesceError, ReplicaDiverged, SnapshotWorkerFailed
+from quiesce.errors import QuiesceError
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.text import format_node_ids, format_size
 from quiesce.v1.node_pb2 import SnapshotProgress, TakeSnapshotRequest
@@ -43,7 +44,7 @@ async def upload_pages(
             progress.ClearField("manifest_draft")
             runner.publish_progress(snapshot=progress)
     if not draft:
-        raise SnapshotWorkerFailed(node_id=backup.node_id, detail="it ended without a result")
+        raise reasons.snapshot_worker_failed(node_id=backup.node_id, detail="it ended without a result")
     manifest = decode_draft(draft)
     backup.data_bytes, backup.uploaded_bytes = manifest.totals.bytes_raw, manifest.totals.bytes_uploaded
     backup.reread_reason = manifest.reread_reason
@@ -74,7 +75,7 @@ async def confirm_with_replicas(
     index: int,
     stall_s: float,
     upload_s: float,
-) -> tuple[ReplicaDiverged | None, dict[int, str]]:
+) -> tuple[QuiesceError | None, dict[int, str]]:
     """Compare a snapshot with the other voters. Return why it must not be published, and the content ids by node."""
     backup = runner.job.backup
     verification = ReplicaVerification(

@@ -11,7 +11,8 @@ from collections.abc import Callable
 
 import msgspec
 
-from quiesce.errors import ChangesDoNotFit
+from quiesce import reasons
+from quiesce.errors import QuiesceError, is_error
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.base.paths import resolve_shared_repository
@@ -76,8 +77,8 @@ def prove_snapshot(repository: Repository, snapshot: Manifest, on_progress: Call
         while True:
             try:
                 _compare_with_snapshot(RecoveryPoint(repository, base, until=until, on_progress=on_progress), snapshot)
-            except ChangesDoNotFit:
-                if until == position:
+            except QuiesceError as error:
+                if not is_error(error, reasons.changes_do_not_fit) or until == position:
                     raise
             else:
                 return base.snapshot_id
@@ -105,7 +106,7 @@ def _compare_with_snapshot(point: RecoveryPoint, snapshot: Manifest) -> None:
     )
     if differing:
         detail = f"with them, database `{differing[0]}` is not as in the next snapshot, {snapshot.snapshot_id}"
-        raise ChangesDoNotFit(snapshot_id=point.snapshot.snapshot_id, detail=detail)
+        raise reasons.changes_do_not_fit(snapshot_id=point.snapshot.snapshot_id, detail=detail)
 
 
 def prove_archive(task: ProofTask, parent: Parent[ProofResult]) -> None:

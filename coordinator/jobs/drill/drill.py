@@ -25,14 +25,8 @@ from coordinator.jobs.drill.temporary_cluster import DrillCheckResult, Temporary
 from coordinator.jobs.results import build_failure
 from coordinator.jobs.runner import JobCancelled, JobRunner
 from coordinator.repositories.access import RepositoryHandle
-from quiesce import __version__
-from quiesce.errors import (
-    DamagedObject,
-    DatabaseNotRestored,
-    DrillFailed,
-    IndexNotRestored,
-    QuiesceError,
-)
+from quiesce import __version__, reasons
+from quiesce.errors import DamagedObject, QuiesceError, is_error
 from quiesce.limits import ASSERTION_S
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
@@ -104,9 +98,9 @@ class SnapshotRejected(Exception):
         self.error = error
 
 
-def build_step_error(job: Job, detail: str) -> DrillFailed:
+def build_step_error(job: Job, detail: str) -> QuiesceError:
     """Return an error for the current step of a drill."""
-    return DrillFailed(
+    return reasons.drill_failed(
         drill_id=job.id,
         snapshot_id=job.snapshot_id,
         repository=job.repository,
@@ -171,7 +165,9 @@ class RunningDrill:
                     address, protection, manifest.snapshot_id, lambda restore: self._report_progress(restore=restore)
                 ),
             )
-        except (DamagedObject, DatabaseNotRestored, IndexNotRestored) as error:
+        except QuiesceError as error:
+            if not is_error(error, DamagedObject, reasons.database_not_restored, reasons.index_not_restored):
+                raise
             raise SnapshotRejected(error) from error
         self._report.records, self._report.index_entries = restored.records, restored.index_entries
         expected_counts = {database.name: database.records for database in manifest.databases}
@@ -226,7 +222,7 @@ class RunningDrill:
         if difference := find_count_mismatch(expected_counts, await self._cluster.count()):
             raise build_step_error(self._job, f"at the end of the archive, {difference}")
 
-    async def _check_assertions(self) -> DrillFailed | None:
+    async def _check_assertions(self) -> QuiesceError | None:
         """Return the error if an assertion fails. The drill continues, because the snapshot may be damaged, too."""
         if not self._assertions:
             return None
@@ -318,6 +314,6 @@ def build_drill_record(job: Job, error: QuiesceError | None, started_ms: int) ->
         index_entries=drill.index_entries,
         links=drill.links,
         dangling_links=drill.dangling_links,
-        error=DrillError(error.reason(), error.message()) if error else None,
+        error=DrillError(error.reason, error.message()) if error else None,
         software=f"quiesce {__version__}",
     )

@@ -14,8 +14,9 @@ from coordinator.jobs.runner import JobRunner
 from coordinator.repositories.access import Repositories
 from coordinator.state.jobs import JobStore, is_running
 from coordinator.state.scratch import ScratchDirectory
+from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.errors import DrillRunning, QuiesceError
+from quiesce.errors import QuiesceError
 from quiesce.v1.drill_pb2 import DrillReport, RunDrillRequest
 from quiesce.v1.job_pb2 import JOB_KIND_DRILL, Job
 from quiesce_core.snapshot.lineage import Lineage
@@ -80,7 +81,7 @@ class DrillHandler(JobHandler):
     def admit(self, job: Job, jobs: Sequence[Job]) -> None:  # noqa: ARG002
         """Raise DrillRunning if another drill runs."""
         for other in filter(is_running, jobs):
-            raise DrillRunning(drill_id=other.id, snapshot_id=other.snapshot_id)
+            raise reasons.drill_running(drill_id=other.id, snapshot_id=other.snapshot_id)
 
     async def run(self, runner: JobRunner) -> Job:
         """Test the snapshot from the first step on."""

@@ -20,8 +20,9 @@ from coordinator.jobs.drill.assertion_process import ASSERTION_CHECK, AssertionT
 from coordinator.jobs.drill.assertions import DrillAssertion
 from coordinator.jobs.restore import check_awaiting_restore, restore_cluster
 from coordinator.state.scratch import ScratchDirectory
+from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.errors import AddressInUse, DeadlineExceeded, NoSpaceForDrill, Unavailable, build_disk_error
+from quiesce.errors import DeadlineExceeded, Unavailable, suppress_errors
 from quiesce.limits import ASSERTION_S
 from quiesce.text import format_size
 from quiesce.v1.change_pb2 import ChangePosition
@@ -99,14 +100,14 @@ class TemporaryCluster:
         needed_bytes = manifest.totals.bytes_raw * _STORE_SIZE_FACTOR + _EMPTY_NODE_BYTES + RESERVE_BYTES
         free_bytes = await self._create_directory()
         if free_bytes < needed_bytes:
-            raise NoSpaceForDrill(
+            raise reasons.no_space_for_drill(
                 snapshot_id=manifest.snapshot_id,
                 path=self._scratch.path,
                 needed=format_size(needed_bytes),
                 free=format_size(free_bytes),
             )
         for _ in range(_MAX_PORT_ATTEMPTS - 1):
-            with contextlib.suppress(AddressInUse):
+            with suppress_errors(reasons.address_in_use):
                 return await self._start_node()
         return await self._start_node()
 
@@ -221,7 +222,7 @@ class TemporaryCluster:
         try:
             return await asyncio.to_thread(read_free_bytes, self._directory)
         except OSError as error:
-            raise build_disk_error("statvfs", self._directory, error) from error
+            raise reasons.build_disk_error("statvfs", self._directory, error) from error
 
     async def _start_child(self, program: ChildProgram[Result], task: object, step_s: float | None) -> Child[Result]:
         child = run_child(program, task, silence_s=step_s and step_s * _SILENCE_FACTOR, directory=self._directory)

@@ -12,15 +12,9 @@ from pathlib import Path
 from coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from coordinator.jobs.results import build_failure
 from coordinator.state.jobs import decode_job, is_running
+from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.errors import (
-    InvalidDocument,
-    JobTakenOver,
-    QuiesceError,
-    RecoveryCancelled,
-    RecoveryTooLarge,
-    UnknownSnapshot,
-)
+from quiesce.errors import InvalidDocument, JobTakenOver, QuiesceError, UnknownSnapshot
 from quiesce.limits import RECOVERY_MEMORY_BYTES
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition
@@ -89,7 +83,7 @@ class _SupervisedAttempt(RecoveryAttempt):
         if job is None or not is_running(job) or job.attempts != self.number:
             raise JobTakenOver(job_id=self.job_id)
         if job.cancelling:
-            raise RecoveryCancelled(job_id=self.job_id)
+            raise reasons.recovery_cancelled(job_id=self.job_id)
         return job.recovery
 
 
@@ -145,7 +139,7 @@ async def run_recovery(task: RecoveryTask, parent: Parent[JobProgress]) -> None:
     try:
         result = Job(state=JOB_STATE_SUCCEEDED, recovery=Recovery(report=await _run_engine(task, job, parent)))
     except MemoryError:
-        error = RecoveryTooLarge(limit=f"{format_size(RECOVERY_MEMORY_BYTES)} of memory")
+        error = reasons.recovery_too_large(limit=f"{format_size(RECOVERY_MEMORY_BYTES)} of memory")
         result = build_failure(error)
     except QuiesceError as error:
         # Any error of a condition may quote the condition, or a value that it has met.

@@ -17,19 +17,10 @@ from coordinator.jobs.recovery.process import RecoveryProcesses
 from coordinator.jobs.results import build_failure, build_job_error
 from coordinator.jobs.runner import JobRunner
 from coordinator.state.jobs import JobStore, is_running
+from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.client.recoveries import RECOVERY_ID_PREFIX
-from quiesce.errors import (
-    FailedAfterChange,
-    QuiesceError,
-    RecoveryCancelled,
-    RecoveryInterrupted,
-    RecoveryRefused,
-    RecoveryTooLarge,
-    RecoveryUnfinished,
-    Scope,
-    WrongCluster,
-)
+from quiesce.errors import FailedAfterChange, NotApplied, QuiesceError, Scope, WrongCluster, is_error
 from quiesce.limits import RECOVERIES
 from quiesce.text import clock_ms
 from quiesce.v1.job_pb2 import JOB_KIND_RECOVERY, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, JOB_STATE_UNSPECIFIED, Job
@@ -96,7 +87,7 @@ class RecoveryHandler(JobHandler):
         database = get_target_database(job.recovery.request)
         for other in filter(is_running, jobs):
             if get_target_database(other.recovery.request) == database:
-                raise RecoveryRefused(detail=f"{other.id} writes database `{database}`")
+                raise reasons.recovery_refused(detail=f"{other.id} writes database `{database}`")
         _continue_unfinished_job(job.recovery, jobs)
 
     def hold_resources(self, job: Job, resources: contextlib.ExitStack) -> None:
@@ -146,7 +137,7 @@ class RecoveryHandler(JobHandler):
 
     async def _run_attempts(self, runner: JobRunner) -> Job:
         job = runner.job
-        result = build_failure(RecoveryInterrupted(detail=f"its coordinator has ended {MAX_ATTEMPTS} times"))
+        result = build_failure(reasons.recovery_interrupted(detail=f"its coordinator has ended {MAX_ATTEMPTS} times"))
         while (report := await self._settle(runner, job.attempts - 1)) is None:
             if job.cancelling or job.attempts > MAX_ATTEMPTS:
                 return _describe_failure(job, result)
@@ -198,8 +189,8 @@ class RecoveryHandler(JobHandler):
                 await asyncio.sleep(_RETRY_PAUSE_S)
 
 
-def _build_refusal(_pool: Pool, detail: str) -> RecoveryRefused:
-    return RecoveryRefused(detail=detail)
+def _build_refusal(_pool: Pool, detail: str) -> NotApplied:
+    return reasons.recovery_refused(detail=detail)
 
 
 def _continue_unfinished_job(recovery: Recovery, jobs: Sequence[Job]) -> None:
@@ -211,7 +202,7 @@ def _continue_unfinished_job(recovery: Recovery, jobs: Sequence[Job]) -> None:
     for job in (job for job in jobs if identify_part(job.recovery.request) == identify_part(recovery.request)):
         if job.state == JOB_STATE_SUCCEEDED:
             return
-        if job.error.reason in (RecoveryUnfinished.reason(), FailedAfterChange.reason()):
+        if job.error.reason in (reasons.recovery_unfinished.reason, FailedAfterChange.reason):
             earlier = job.recovery
             # Another rule asks for another result, unless it answers a conflict that has stopped the job.
             if earlier.request.on_conflict in (recovery.request.on_conflict, ON_CONFLICT_UNSPECIFIED, ON_CONFLICT_FAIL):
@@ -222,14 +213,18 @@ def _continue_unfinished_job(recovery: Recovery, jobs: Sequence[Job]) -> None:
 def _describe_failure(job: Job, result: Job) -> Job:
     """Return the end of a job that has failed or is cancelled. Its error says whether anything was changed."""
     error = build_job_error(result)
-    detail = error.fields["detail"] if isinstance(error, RecoveryInterrupted) else error.describe_as_cause().rstrip(".")
+    detail = (
+        error.fields["detail"]
+        if is_error(error, reasons.recovery_interrupted)
+        else error.describe_as_cause().rstrip(".")
+    )
     if job.recovery.writing and not is_whole_database(job.recovery.request):
         # Only an engine that ran from the start, and has ended by itself, knows what is written.
-        is_killed = isinstance(error, RecoveryInterrupted | RecoveryTooLarge)
+        is_killed = is_error(error, reasons.recovery_interrupted, reasons.recovery_too_large)
         if is_killed or error.scope is Scope.CLUSTER or job.cancelling or job.attempts > 1:
-            error = RecoveryUnfinished(job_id=job.id, detail="it was cancelled" if job.cancelling else detail)
+            error = reasons.recovery_unfinished(job_id=job.id, detail="it was cancelled" if job.cancelling else detail)
     elif job.cancelling:
-        error = RecoveryCancelled(job_id=job.id)
+        error = reasons.recovery_cancelled(job_id=job.id)
     elif error.scope is Scope.CLUSTER:
-        error = RecoveryInterrupted(detail=f"the cluster did not answer ({error.reason()})")
+        error = reasons.recovery_interrupted(detail=f"the cluster did not answer ({error.reason})")
     return build_failure(error, cancelled=job.cancelling, shows_records=result.error.shows_records)

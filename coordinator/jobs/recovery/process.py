@@ -16,7 +16,7 @@ from coordinator.repositories.lineage import LineageChecker
 from coordinator.repositories.statements import StatementSearch
 from coordinator.state.scratch import ScratchDirectory
 from coordinator.state.spool import Spool
-from quiesce.errors import PartOfOtherDatabase, RecoveryInterrupted, RecoveryTooLarge, SeveralClusters
+from quiesce import reasons
 from quiesce.limits import RECOVERY_MEMORY_BYTES, RECOVERY_S
 from quiesce.records import RID
 from quiesce.text import format_duration
@@ -113,7 +113,7 @@ class RecoveryProcesses:
             manifest, with_changes=request.HasField("at")
         ):
             detail = "the cluster was set back to a state before the snapshot"
-            raise PartOfOtherDatabase(database=request.database, detail=detail)
+            raise reasons.part_of_other_database(database=request.database, detail=detail)
         request.snapshot_id = manifest.snapshot_id
 
     async def _choose_latest_of_ancestor(
@@ -128,7 +128,7 @@ class RecoveryProcesses:
                 f"snapshot {restored.snapshot_id} (the last before the restore of this cluster), "
                 f"or snapshot {newest.snapshot_id} (the newest of the old cluster)"
             )
-            raise SeveralClusters(repository=repository.location, clusters=choices)
+            raise reasons.several_clusters(repository=repository.location, clusters=choices)
         return newest
 
     async def run(self, job: Job, document: RID | None, stop: asyncio.Future[str]) -> AsyncGenerator[JobProgress, None]:
@@ -157,9 +157,9 @@ class RecoveryProcesses:
                     if event.job.state != JOB_STATE_UNSPECIFIED:
                         return
                     if time.monotonic() >= deadline_s:
-                        raise RecoveryTooLarge(limit=format_duration(RECOVERY_S))
+                        raise reasons.recovery_too_large(limit=format_duration(RECOVERY_S))
             except ChildFailed as failure:
-                raise RecoveryInterrupted(detail=failure) from failure
+                raise reasons.recovery_interrupted(detail=failure) from failure
 
     @contextlib.asynccontextmanager
     async def _hold_source(self, job: Job) -> AsyncIterator[RecoverySource]:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from coordinator.jobs.recovery.model import RecoverySource
 from coordinator.state.spool import Spool, SpoolDirectory
-from quiesce.errors import UploadGone
+from quiesce import reasons
 
 
 @dataclass(slots=True)
@@ -51,7 +51,7 @@ class SnapshotUploads:
         """Return a file that a user has sent. Raises UploadGone."""
         upload = self._uploads.get(upload_id)
         if upload is None or upload.user != user:
-            raise UploadGone
+            raise reasons.upload_gone()
         return upload.source
 
     def hold_for_job(self, upload_id: str) -> Callable[[], None]:

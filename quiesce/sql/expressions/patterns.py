@@ -6,7 +6,8 @@ import re
 from collections.abc import Callable
 from functools import lru_cache
 
-from quiesce.errors import ServerDistributionMissing, UnfitValue
+from quiesce import reasons
+from quiesce.errors import UnfitValue
 from quiesce.limits import PATTERN_STEPS
 from quiesce.unicode import format_short_repr, to_lower_case
 
@@ -99,7 +100,7 @@ class RegexMatcher:
             # The only import from a higher layer. The engine is native code, which the client's wheel does not have.
             from quiesce_core.schema.patterns import build_pattern
         except ModuleNotFoundError:
-            raise ServerDistributionMissing from None
+            raise reasons.server_distribution_missing() from None
         result, steps = build_pattern(regex, _MAX_AUTOMATON_BYTES, self._remaining_steps)
         if steps > self._remaining_steps and self._tests:
             result = f"together with {len(self._tests):,} others in this query, it takes too long to compile"

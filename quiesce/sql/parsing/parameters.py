@@ -7,7 +7,7 @@ from datetime import date, datetime
 from decimal import Decimal
 from typing import Any
 
-from quiesce.errors import WrongParameters
+from quiesce import reasons
 from quiesce.records import RID, Document, EmbeddedSet, LinkBag, LinkList, LinkMap, LinkSet
 from quiesce.sql.expressions.conversion import is_collection
 from quiesce.sql.syntax import Expression, ListLiteral, Literal
@@ -34,7 +34,7 @@ class Parameters:
             WrongParameters: there is no such value, or it has no type of OrientDB.
         """
         if name not in self._named:
-            raise WrongParameters(detail=f"`:{name}` has no value")
+            raise reasons.wrong_parameters(detail=f"`:{name}` has no value")
         self._used.add(name)
         return _to_literal(f":{name}", self._named[name])
 
@@ -46,7 +46,7 @@ class Parameters:
         """
         self._positional_count += 1
         if self._positional_count > len(self._values):
-            raise WrongParameters(detail=f"`?` number {self._positional_count} has no value")
+            raise reasons.wrong_parameters(detail=f"`?` number {self._positional_count} has no value")
         return _to_literal("?", self._values[self._positional_count - 1])
 
     def check_all_used(self) -> None:
@@ -57,9 +57,11 @@ class Parameters:
         """
         unused = [f"`:{name}`" for name in self._named if name not in self._used]
         if unused:
-            raise WrongParameters(detail=f"the statement does not contain {', '.join(unused)}")
+            raise reasons.wrong_parameters(detail=f"the statement does not contain {', '.join(unused)}")
         if self._positional_count < len(self._values):
-            raise WrongParameters(detail=f"{len(self._values)} values were given for {self._positional_count} `?`")
+            raise reasons.wrong_parameters(
+                detail=f"{len(self._values)} values were given for {self._positional_count} `?`"
+            )
 
 
 def _to_literal(parameter: str, value: Any) -> Expression:
@@ -72,9 +74,9 @@ def _to_literal(parameter: str, value: Any) -> Expression:
 def _normalize_value(parameter: str, value: Any) -> Any:
     """Return a copy of a value in which records are replaced by their ids."""
     if isinstance(value, datetime) and value.tzinfo is None:
-        raise WrongParameters(detail=f"`{parameter}` is a datetime without a time zone")
+        raise reasons.wrong_parameters(detail=f"`{parameter}` is a datetime without a time zone")
     if isinstance(value, int) and abs(value) >= _INTEGER_BOUND:
-        raise WrongParameters(detail=f"`{parameter}` has more than 4,000 digits, which a record cannot hold")
+        raise reasons.wrong_parameters(detail=f"`{parameter}` has more than 4,000 digits, which a record cannot hold")
     if isinstance(value, str):
         # Without its own class, such as that of an enumeration.
         return str.__str__(value)
@@ -89,4 +91,6 @@ def _normalize_value(parameter: str, value: Any) -> Any:
     rid = getattr(value, "rid", None)
     if isinstance(rid, RID):
         return rid
-    raise WrongParameters(detail=f"`{parameter}` is of type {type(value).__name__}, which a record cannot hold")
+    raise reasons.wrong_parameters(
+        detail=f"`{parameter}` is of type {type(value).__name__}, which a record cannot hold"
+    )

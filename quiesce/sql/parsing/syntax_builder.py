@@ -11,7 +11,8 @@ from typing import Any, TypeVar, cast
 
 from lark import ParseTree, Token
 
-from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue, WrongParameters
+from quiesce import reasons
+from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Long
 from quiesce.records.types import MAX_CLUSTER_ID
 from quiesce.sql.expressions.conversion import RoundedDouble, parse_double
@@ -219,7 +220,7 @@ def _parse_row_count(number: Token | Expression) -> int:
     if isinstance(number, Token):
         return min(int(_parse_integer(number)), _MAX_ROW_COUNT)
     if not isinstance(number, Literal) or type(number.value) is not int:
-        raise WrongParameters(detail="SKIP and LIMIT take a whole number")
+        raise reasons.wrong_parameters(detail="SKIP and LIMIT take a whole number")
     return min(number.value, _MAX_ROW_COUNT)
 
 
@@ -364,7 +365,7 @@ class SyntaxBuilder:
         if len(values) == 1 and isinstance(values[0], str):
             return ClassTarget(values[0])
         if not all(isinstance(rid, RID) for rid in values):
-            raise WrongParameters(
+            raise reasons.wrong_parameters(
                 detail="the target of a statement is a record, a list of records, or the name of a class"
             )
         return RecordTarget(tuple(values))

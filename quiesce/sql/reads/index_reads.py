@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import TypeAlias
 
-from quiesce.errors import IndexNotBuilt, ReadTooLarge
+from quiesce import reasons
+from quiesce.errors import QuiesceError, ReadTooLarge, is_error
 from quiesce.indexing import AFTER_PREFIX, KeyField, KeyInterval, decode_key, encode_key
 from quiesce.limits import INDEX_CANDIDATES
 from quiesce.records import RID, Record
@@ -121,7 +122,9 @@ class ClassReader:
                 if max_entries < 0:
                     raise _IndexUnsuitable
                 yield page
-        except (ReadTooLarge, IndexNotBuilt):
+        except QuiesceError as error:
+            if not is_error(error, ReadTooLarge, reasons.index_not_built):
+                raise
             raise _IndexUnsuitable from None
 
     def _count_affordable_entries(self) -> int:

@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Container
 from dataclasses import replace
 
-from quiesce.errors import InvalidRequest, StatementTooLarge
+from quiesce import reasons
+from quiesce.errors import InvalidRequest
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
 from quiesce.sql.rows import ComputedRow
 from quiesce.sql.syntax import (
@@ -33,7 +34,7 @@ def check_query_steps(select: Select) -> None:
     """Check the size of a query with LET, UNWIND or `$parent`. Raises StatementTooLarge."""
     selects = (node for node in walk_syntax_tree(select) if isinstance(node, Select))
     if sum(1 + len(part.lets) + len(part.unwind) for part in selects) > MAX_QUERY_STEPS:
-        raise StatementTooLarge(
+        raise reasons.statement_too_large(
             limit=MAX_QUERY_STEPS, unit="steps", purpose="LET, UNWIND and subqueries", remedy="split it into a script"
         )
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TypeAlias
 
-from quiesce.errors import IndexNotInSnapshot, StatementNotSupported
+from quiesce import reasons
+from quiesce.errors import StatementNotSupported
 from quiesce.indexing import check_usable
 from quiesce.records import RID
 from quiesce.sql.catalog import Catalog
@@ -302,7 +303,7 @@ def _choose_source(target: Target, where: Expression | None, catalog: Catalog) -
         case IndexTarget(name):
             index = catalog.get_index(name)
             if not catalog.has_index_entries:
-                raise IndexNotInSnapshot(index=index.name)
+                raise reasons.index_not_in_snapshot(index=index.name)
             check_usable(index)
             return ReadIndex(index.name)
         case QueryTarget(select):

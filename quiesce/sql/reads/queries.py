@@ -10,7 +10,8 @@ from itertools import count, islice
 from operator import itemgetter
 from typing import Any, TypeAlias, TypeVar
 
-from quiesce.errors import StatementNotSupported, StatementTooLarge
+from quiesce import reasons
+from quiesce.errors import StatementNotSupported
 from quiesce.records import RID, Document, Long, Record
 from quiesce.sql.database_access import DatabaseView, decode_index_key
 from quiesce.sql.expressions.aggregates import AggregateExtractor, RowGroup, group_rows
@@ -98,14 +99,14 @@ class MemoryLimits:
             StatementTooLarge: a limit is exceeded.
         """
         if row_count > self.rows:
-            raise StatementTooLarge(
+            raise reasons.statement_too_large(
                 limit=f"{self.rows:,}",
                 unit="rows",
                 purpose=self.purpose,
                 remedy="add a LIMIT or a narrower WHERE",
             )
         if size_bytes > self.body_bytes:
-            raise StatementTooLarge(
+            raise reasons.statement_too_large(
                 limit=self.body_bytes >> 20,
                 unit="MiB of records",
                 purpose=self.purpose,

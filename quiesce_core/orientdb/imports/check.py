@@ -13,7 +13,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from quiesce.errors import DuplicateKeyInExport, InvalidDocument, UnfitRecordInExport
+from quiesce import reasons
+from quiesce.errors import DuplicateKey, InvalidDocument
 from quiesce.indexing import IndexPlan, build_index_entries, decode_key, fill_index_field_defaults, plan_index
 from quiesce.limits import GET_IDS, RECORD_BYTES
 from quiesce.unicode import to_lower_case
@@ -253,16 +254,16 @@ class ImportFaults:
     # Values that only OrientDB's import has problems with, by description. They never cause an error.
     fragile_values: Counter[str] = field(default_factory=Counter)
 
-    def build_error(self, file: Path) -> UnfitRecordInExport | DuplicateKeyInExport | None:
+    def build_error(self, file: Path) -> InvalidDocument | DuplicateKey | None:
         """Return the error that stops the import, unless these records are skipped."""
         if self.invalid_records:
             invalid = self.invalid_records[0]
-            return UnfitRecordInExport(
+            return reasons.unfit_record_in_export(
                 file=file, count=self.invalid_count, rid=invalid.record, byte=invalid.byte, detail=invalid.reason
             )
         if self.conflicts:
             conflict = self.conflicts[0]
-            return DuplicateKeyInExport(
+            return reasons.duplicate_key_in_export(
                 file=file,
                 count=self.conflict_count,
                 index=conflict.index,

@@ -16,22 +16,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from quiesce import reasons
 from quiesce.errors import (
     BatchTooLarge,
     DatabaseExists,
-    DatabaseImporting,
-    DatabaseNotEmpty,
     DuplicateKey,
-    DuplicateKeyInExport,
     FailedAfterChange,
-    ImportIncomplete,
-    ImportLeftBehind,
     InvalidDocument,
     OutcomeUnknown,
     QuiesceError,
-    RecordTooLarge,
-    UnfinishedImport,
     UnknownDatabase,
+    is_error,
 )
 from quiesce.limits import MEBIBYTE, RECORD_BYTES
 from quiesce.text import format_duration
@@ -152,14 +147,14 @@ class _Importer:
         if self.options.replace_empty:
             existing = await self.client.database(self._database)
             if any(cluster.records for cluster in existing.clusters):
-                raise DatabaseNotEmpty(database=self._database)
+                raise reasons.database_not_empty(database=self._database)
         for database in await self.client.list_databases(all=True):
             if database.name == self._hidden_name:
                 if database.state != DatabaseState.DATABASE_STATE_IMPORTING:
                     raise DatabaseExists(database=self._hidden_name)
                 # Users do not know the hidden name. So drop the remains of `replace_empty` without a question.
                 if not (self.options.discard_unfinished or self.options.replace_empty):
-                    raise UnfinishedImport(database=self._database)
+                    raise reasons.unfinished_import(database=self._database)
                 if not self.options.dry_run:
                     await self.client.drop_database(self._hidden_name)
         return None
@@ -167,10 +162,10 @@ class _Importer:
     async def _prepare_merge_target(self) -> Database:
         target = await self.client.database(self._database)
         if target.state == DatabaseState.DATABASE_STATE_IMPORTING:
-            raise DatabaseImporting(database=self._database)
+            raise reasons.database_importing(database=self._database)
         if has_unfinished_merge(target):
             if not self.options.discard_unfinished:
-                raise UnfinishedImport(database=self._database)
+                raise reasons.unfinished_import(database=self._database)
             if not self.options.dry_run:
                 target = await discard_merge(self.client, target)
         return target
@@ -250,7 +245,9 @@ class _Importer:
         converter = RecordConverter(plan)
         try:
             await RecordWriter(self.client, self._hidden_name, converter, self._progress).run(extra_records)
-        except (DuplicateKey, InvalidDocument, RecordTooLarge) as error:
+        except QuiesceError as error:
+            if not is_error(error, DuplicateKey, InvalidDocument, reasons.record_too_large):
+                raise
             await self._raise_with_all_faults(plan, error)
         await check_record_counts(self.client, self._hidden_name, expected_counts)
         reserved = reserve_dangling_ids(plan, converter.link_checker.max_dangling_positions)
@@ -327,7 +324,7 @@ class _Importer:
             detail = error if isinstance(error, QuiesceError) else type(error).__name__
             timeout_detail = f"no answer in {format_duration(CLEANUP_TIMEOUT_S)}"
             cleanup = failure if isinstance(failure, QuiesceError) else timeout_detail
-            raise ImportLeftBehind(database=self._database, detail=detail, cleanup=cleanup) from error
+            raise reasons.import_left_behind(database=self._database, detail=detail, cleanup=cleanup) from error
 
     # --- merge into an existing database
 
@@ -363,7 +360,9 @@ class _Importer:
             await self._roll_back(error, lambda: merge.drop_hidden_clusters(self.client))
             if isinstance(error, DuplicateKey):
                 # The key was written to the database in the meantime, or a new index also covers existing records.
-                raise DuplicateKeyInExport(**{**error.fields, "file": self._survey.path, "count": 1}) from error
+                raise reasons.duplicate_key_in_export(
+                    **{**error.fields, "file": self._survey.path, "count": 1}
+                ) from error
             raise
         return self._build_report(converter)
 
@@ -380,7 +379,7 @@ async def check_record_counts(client: ImportClient, database: str, expected_by_c
         actual = clusters[cluster_id].records if cluster_id in clusters else 0
         if actual != count:
             name = clusters[cluster_id].name if cluster_id in clusters else f"#{cluster_id}"
-            raise ImportIncomplete(database=database, cluster=name, actual=actual, expected=count)
+            raise reasons.import_incomplete(database=database, cluster=name, actual=actual, expected=count)
 
 
 BATCH_RECORDS = 1_000
@@ -397,7 +396,7 @@ def split_into_batches(records: Iterable[ExportedRecord]) -> Iterator[list[Expor
     for record in records:
         length = len(record.body)
         if length > RECORD_BYTES:
-            raise RecordTooLarge(size=length, limit=RECORD_BYTES)
+            raise reasons.record_too_large(size=length, limit=RECORD_BYTES)
         if batch and (len(batch) >= BATCH_RECORDS or size + length > BATCH_BYTES):
             yield batch
             batch, size = [], 0

@@ -13,7 +13,8 @@ from functools import cached_property
 
 import msgspec
 
-from quiesce.errors import ConstraintViolated, InvalidDocument, MergeConflict, QuiesceError
+from quiesce import reasons
+from quiesce.errors import ConstraintViolated, InvalidDocument, QuiesceError
 from quiesce.sql.times import TIME_ZONE_SECTION
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import (
@@ -117,7 +118,7 @@ class DatabaseMerge:
         if conflicts:
             more = f" and {len(conflicts) - MAX_CONFLICTS_SHOWN} more" if len(conflicts) > MAX_CONFLICTS_SHOWN else ""
             detail = "; ".join(conflicts[:MAX_CONFLICTS_SHOWN]) + more
-            raise MergeConflict(file=self._survey.path, database=self._target.name, detail=detail)
+            raise reasons.merge_conflict(file=self._survey.path, database=self._target.name, detail=detail)
         if harmless_differences:
             self._survey.notes.append(
                 f"defined otherwise in the database, which stays as it is: {', '.join(harmless_differences)}"

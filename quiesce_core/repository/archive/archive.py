@@ -20,15 +20,8 @@ from typing import TypeVar
 
 import msgspec
 
-from quiesce.errors import (
-    ArchiveAdvanced,
-    ArchiveDamaged,
-    ArchiveGap,
-    ChangesDoNotFit,
-    ChangesNotArchived,
-    DamagedObject,
-    ObjectArchived,
-)
+from quiesce import reasons
+from quiesce.errors import DamagedObject, ObjectArchived, QuiesceError, suppress_errors
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms, format_time
 from quiesce.v1.change_pb2 import Change
@@ -126,7 +119,7 @@ class Archive:
             ArchiveAdvanced: the archive has files. Continue after `read_end`.
         """
         if self.read_end() is not None:
-            raise ArchiveAdvanced(repository=self.repository.location, number=0)
+            raise reasons.archive_advanced(repository=self.repository.location, number=0)
         number = archive_format.list_group_numbers(self.read_first_group()).start
         self._delete_summaries_from(number)
         return self._write_file(ArchiveEnd(number - 1, position, time_ms, 0, ""), position, time_ms)
@@ -179,7 +172,7 @@ class Archive:
 
     def _prepare_append(self, end: ArchiveEnd) -> None:
         if abs(self._clock() - end.written_ms) > _MAX_WRITER_PAUSE_MS and (self.find_last_number() or 0) > end.number:
-            raise ArchiveAdvanced(repository=self.repository.location, number=end.number + 1)
+            raise reasons.archive_advanced(repository=self.repository.location, number=end.number + 1)
         if self._locked_number != end.number:
             # The writer of that file may have died before it locked the file.
             if self.has_file(end.number):
@@ -238,7 +231,7 @@ class Archive:
             changes_by_minute=archive_format.count_changes_by_minute(changes),
         )
         if not self.put_file(ChangeFile(header, data)):
-            raise ArchiveAdvanced(repository=self.repository.location, number=header.number)
+            raise reasons.archive_advanced(repository=self.repository.location, number=header.number)
         self.record_end(new_end := ArchiveEnd.from_header(header))
         return new_end
 
@@ -482,7 +475,7 @@ class Archive:
             numbers = self.find_files(ChangePosition(index - 1), ChangePosition(index))
             if not any(self.read_file_header(number).span.find_checkpoint(snapshot) for number in numbers):
                 detail = "the archive does not have its checkpoint, so it is of another timeline"
-                raise ChangesDoNotFit(snapshot_id=snapshot.snapshot_id, detail=detail)
+                raise reasons.changes_do_not_fit(snapshot_id=snapshot.snapshot_id, detail=detail)
 
     def read_file_header(self, number: int, size: int | None = None) -> ChangeFileHeader:
         """Return the header of a change file, as `read_header` does."""
@@ -497,14 +490,14 @@ class Archive:
             raise
         except DamagedObject as damage:
             position = ChangePosition(snapshot.log_position.index)
-            with contextlib.suppress(DamagedObject, ChangesNotArchived, ArchiveGap):
+            with suppress_errors(DamagedObject, reasons.changes_not_archived, reasons.archive_gap):
                 self.check_base(snapshot)
                 first = self.find_files(position, ChangePosition(position.log_index + 1, 0)).start
                 for file in self.read_files(range(first, (self.find_last_number() or 0) + 1)):
                     self.refuse_gap(file.header.span)
                     position = file.header.span.until
             command = format_restore_command(self.repository, snapshot, position)
-            raise ArchiveDamaged(**damage.fields, position=position, command=command) from damage
+            raise reasons.archive_damaged(**damage.fields, position=position, command=command) from damage
 
     def decode_changes(self, file: ChangeFile) -> Iterator[Change]:
         """Yield all changes of a file. Raises DamagedObject."""
@@ -530,7 +523,7 @@ class Archive:
             if archive_format.get_group(number) >= self.read_first_group():
                 raise
         target, detail = f"change file {number}", "retention has just deleted it. Try again"
-        raise ChangesNotArchived(repository=self.repository.location, target=target, detail=detail)
+        raise reasons.changes_not_archived(repository=self.repository.location, target=target, detail=detail)
 
     def check_chain(self, earlier: ChangeFileHeader, later: ChangeFileHeader) -> None:
         """Raise DamagedObject unless a file was written after the other one."""
@@ -541,7 +534,7 @@ class Archive:
     def refuse_gap(self, span: ArchiveSpan) -> None:
         """Raise ArchiveGap if the span is a gap."""
         if span.gap:
-            raise ArchiveGap(
+            raise reasons.archive_gap(
                 repository=self.repository.location,
                 start=f"{format_time(span.after_ms)} (position {span.after})",
                 end=f"{format_time(span.until_ms)} (position {span.until})",
@@ -644,7 +637,7 @@ class _FileSearch:
         span = self._archive.read_file_header(numbers[-1]).span
         raise self._build_error(target, f"it ends at {format_time(span.until_ms)} (position {span.until})")
 
-    def explain_absence(self, header: ChangeFileHeader, target: str) -> DamagedObject | ChangesNotArchived:
+    def explain_absence(self, header: ChangeFileHeader, target: str) -> DamagedObject | QuiesceError:
         """Return the error for a target that should be in the file before this one."""
         if header.number == self._numbers.start:
             span = header.span
@@ -666,5 +659,5 @@ class _FileSearch:
                         return self._archive.read_file_header(later_number)
         return None
 
-    def _build_error(self, target: str, detail: str) -> ChangesNotArchived:
-        return ChangesNotArchived(repository=self._archive.repository.location, target=target, detail=detail)
+    def _build_error(self, target: str, detail: str) -> QuiesceError:
+        return reasons.changes_not_archived(repository=self._archive.repository.location, target=target, detail=detail)

@@ -20,7 +20,8 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
-from quiesce.errors import DamagedObject, InvalidRequest, RepositoryKeyRequired, RepositoryUnusable
+from quiesce import reasons
+from quiesce.errors import DamagedObject, InvalidRequest, RepositoryUnusable
 from quiesce_core.base.paths import Bucket, parse_repository_address
 from quiesce_core.repository.keys.encrypted import ID_BYTES, EncryptedStore, Keyring, MasterKey
 from quiesce_core.repository.keys.key_files import (
@@ -140,7 +141,7 @@ def unlock_keyring(objects: ObjectStore, repository_id: str, key_file: KeyFile) 
         RepositoryKeyRequired: no key opens the repository.
     """
     if key_file.problem:
-        raise RepositoryKeyRequired(repository=objects.location, detail=key_file.problem)
+        raise reasons.repository_key_required(repository=objects.location, detail=key_file.problem)
     slots = read_key_slots(objects)
     keyring = open_key_slots(objects, repository_id, slots, key_file.keys)
     kit_repository = key_file.kit and key_file.kit.find_repository(repository_id)
@@ -158,7 +159,7 @@ def unlock_keyring(objects: ObjectStore, repository_id: str, key_file: KeyFile) 
             f"its key objects in `{KEYS}/` are missing or damaged, so only its recovery kit opens it. With the kit, "
             f"`{format_repair_command(objects.location)}` puts them back"
         )
-    raise RepositoryKeyRequired(repository=objects.location, detail=detail)
+    raise reasons.repository_key_required(repository=objects.location, detail=detail)
 
 
 def open_key_slots(

@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from quiesce.errors import build_disk_error
+from quiesce import reasons
 from quiesce.v1.change_pb2 import ClusterChange
 from quiesce_core._native import merge_segments
 from quiesce_core.snapshot.pages import PAGE_POSITIONS, SEGMENT_BYTES, STORED_HEADER
@@ -81,7 +81,7 @@ class SpillFile:
                 yield
         except OSError as error:
             directory = self._directory or tempfile.tempdir or "TMPDIR"
-            raise build_disk_error("sorting archived changes", directory, error) from error
+            raise reasons.build_disk_error("sorting archived changes", directory, error) from error
 
 
 class ChangedPages:

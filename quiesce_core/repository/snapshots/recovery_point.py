@@ -22,14 +22,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from quiesce.errors import (
-    ChangesDoNotFit,
-    DamagedObject,
-    DatabaseNotAtPoint,
-    DatabaseNotInSnapshot,
-    InvalidRequest,
-    SnapshotDeleted,
-)
+from quiesce import reasons
+from quiesce.errors import DamagedObject, InvalidRequest
 from quiesce.records.changes import ChangePosition
 from quiesce.records.point_database import PageSummary
 from quiesce.v1.database_pb2 import Database
@@ -210,7 +204,7 @@ class RecoveryPoint:
         try:
             definition = decode_database_page(encode_database_page(last_definition))
         except MalformedObject as error:
-            raise ChangesDoNotFit(snapshot_id=self.snapshot.snapshot_id, detail=error) from error
+            raise reasons.changes_do_not_fit(snapshot_id=self.snapshot.snapshot_id, detail=error) from error
         definition.id = changed.id
         definition.allocation.CopyFrom(get_id_allocation(last_definition))
         for cluster in definition.clusters:
@@ -266,8 +260,8 @@ class RecoveryPoint:
         """Return the rows in the page table of the database that has this name at the position."""
         if all(database.name != name for database in self.manifest.databases):
             if self.has_changes:
-                raise DatabaseNotAtPoint(database=name, position=self.position)
-            raise DatabaseNotInSnapshot(database=name, snapshot_id=self.snapshot.snapshot_id)
+                raise reasons.database_not_at_point(database=name, position=self.position)
+            raise reasons.database_not_in_snapshot(database=name, snapshot_id=self.snapshot.snapshot_id)
         name = self._changed[name].snapshot_name if name in self._changed else name
         number = next((n for n, database in enumerate(self.table.databases) if database.name == name), None)
         if number is None:
@@ -293,7 +287,7 @@ class RecoveryPoint:
         stated = {(changed.name, cluster): tally for cluster, tally in changed.tallies.items()}
         for difference in describe_differences(computed, stated):
             detail = f"at log position {self.position}, {difference}"
-            raise ChangesDoNotFit(snapshot_id=self.snapshot.snapshot_id, detail=detail)
+            raise reasons.changes_do_not_fit(snapshot_id=self.snapshot.snapshot_id, detail=detail)
         return rows
 
     def _merge_page(self, changes: ChangedPages, page: tuple[int, int], segments: Iterable[bytes]) -> list[SegmentRow]:
@@ -302,7 +296,7 @@ class RecoveryPoint:
         try:
             changes.merge_page(page[1], segments, lambda raw: rows.append(self._store_segment(page, len(rows), raw)))
         except ValueError as error:
-            raise ChangesDoNotFit(snapshot_id=self.snapshot.snapshot_id, detail=error) from error
+            raise reasons.changes_do_not_fit(snapshot_id=self.snapshot.snapshot_id, detail=error) from error
         return rows
 
     def _store_segment(self, page: tuple[int, int], number: int, raw: bytes) -> SegmentRow:
@@ -339,7 +333,7 @@ class RecoveryPoint:
     def check_not_deleted(self) -> None:
         """Raise SnapshotDeleted if the repository no longer has the snapshot."""
         if not has_snapshot(self.repository, self.manifest.snapshot_id):
-            raise SnapshotDeleted(snapshot_id=self.manifest.snapshot_id, repository=self.repository.location)
+            raise reasons.snapshot_deleted(snapshot_id=self.manifest.snapshot_id, repository=self.repository.location)
 
     def read_records(self, rows: Iterable[SegmentRow]) -> Iterator[Record]:
         """Yield the records in rows of the page table. Raises DamagedObject."""

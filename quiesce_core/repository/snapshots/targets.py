@@ -10,14 +10,8 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
 
-from quiesce.errors import (
-    DamagedObject,
-    InvalidRequest,
-    LaterChangesExist,
-    OutsideRecoveryWindow,
-    SeveralClusters,
-    UnknownSnapshot,
-)
+from quiesce import reasons
+from quiesce.errors import DamagedObject, InvalidRequest, QuiesceError, UnknownSnapshot
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.records.recovery_target import format_target
 from quiesce.text import DAY_MS, clock_ms, format_exact_time, format_time
@@ -174,7 +168,7 @@ def resolve_target(
 def check_no_later_changes(snapshot: Manifest, end: ResolvedTarget) -> None:
     """Raise LaterChangesExist if a restore of `latest` would lose changes. `end` is the end after that snapshot."""
     if ChangePosition.from_message(end.position) > get_snapshot_position(snapshot):
-        raise LaterChangesExist(time=format_time(end.time_ms), snapshot_id=snapshot.snapshot_id)
+        raise reasons.later_changes_exist(time=format_time(end.time_ms), snapshot_id=snapshot.snapshot_id)
 
 
 def _select_timelines(window: RecoveryWindow, selector: str) -> list[Timeline]:
@@ -402,13 +396,13 @@ def _describe_nearest(timelines: Sequence[Timeline], target: RecoveryTarget) -> 
     return ". ".join((reason, *nearest))
 
 
-def _build_window_error(repository: Repository, target: RecoveryTarget, detail: str) -> OutsideRecoveryWindow:
-    return OutsideRecoveryWindow(repository=repository.location, target=format_target(target), detail=detail)
+def _build_window_error(repository: Repository, target: RecoveryTarget, detail: str) -> QuiesceError:
+    return reasons.outside_recovery_window(repository=repository.location, target=format_target(target), detail=detail)
 
 
 def _build_choice_error(
     window: RecoveryWindow, timelines: Sequence[Timeline], base_ids: dict[Timeline, str] | None = None
-) -> SeveralClusters:
+) -> QuiesceError:
     """Return the error that says how to choose each timeline. `base_ids` are the snapshots that give the target."""
     choices = []
     for timeline in dict.fromkeys(timelines):
@@ -426,4 +420,4 @@ def _build_choice_error(
             facts += "".join(f", restored from {ancestor.cluster_id}" for ancestor in lineage.ancestors[:1])
             selector = build_exact_selector(window.manifests, lineage.cluster_id)
             choices.append(f"--source-cluster {selector} ({facts}, newest snapshot {snapshot_id})")
-    return SeveralClusters(repository=window.repository.location, clusters=", or ".join(choices))
+    return reasons.several_clusters(repository=window.repository.location, clusters=", or ".join(choices))

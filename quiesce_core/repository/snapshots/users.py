@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
-from quiesce.errors import SnapshotTooLarge
+from quiesce import reasons
 from quiesce.v1.change_pb2 import AccountChange
 from quiesce.v1.peer_pb2 import Account, UserTable
 from quiesce_core.repository.repository import Repository
@@ -45,7 +45,7 @@ def put_user_table(
         # Not random, so that the next snapshots find the same name.
         table.nonce = bytes.fromhex(digest)
     if len(data) > MAX_TABLE_BYTES:
-        raise SnapshotTooLarge(object="user table", size=len(data), limit=MAX_TABLE_BYTES)
+        raise reasons.snapshot_too_large(object="user table", size=len(data), limit=MAX_TABLE_BYTES)
     repository.put_content_addressed(storage.format_user_table_name(digest), data)
     return UserTableSummary(digest, len(data), len(table.accounts), _count_tokens(table.accounts), changes_logged=True)
 

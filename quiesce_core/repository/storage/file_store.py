@@ -17,14 +17,8 @@ from typing import Annotated, BinaryIO, NoReturn
 
 import msgspec
 
-from quiesce.errors import (
-    DamagedObject,
-    DamagedSnapshotFile,
-    FileUnusable,
-    OrientDbBackupFile,
-    RepositoryUnusable,
-    SnapshotTooLarge,
-)
+from quiesce import reasons
+from quiesce.errors import DamagedObject, FileUnusable, QuiesceError, RepositoryUnusable
 from quiesce_core.base.atomic_file import build_write_error
 from quiesce_core.repository.storage.storage import ObjectInfo, is_object_name, read_range
 from quiesce_core.snapshot.containers import MAX_SEALED_BYTES, MalformedObject, seal_json, unseal_json_as
@@ -83,7 +77,7 @@ class FileStore:
     def _check_magic(self) -> None:
         start = self._read(0, len(_MAGIC))
         if start == _ZIP_MAGIC:
-            raise OrientDbBackupFile(file=self.location)
+            raise reasons.orient_db_backup_file(file=self.location)
         if len(start) == len(_MAGIC) and start[:-1] == _MAGIC[:-1] and start != _MAGIC:
             detail = f"it has version {start[-1]} of the format, and this software knows {_MAGIC[-1]}. Upgrade Quiesce"
             raise FileUnusable(file=self.location, detail=detail)
@@ -113,9 +107,9 @@ class FileStore:
         if self._end != start:
             raise self.build_damage_error(f"its objects should end at byte {self._end:,}, but end at byte {start:,}")
 
-    def build_damage_error(self, detail: str) -> DamagedSnapshotFile:
+    def build_damage_error(self, detail: str) -> QuiesceError:
         """Return the error for this file."""
-        return DamagedSnapshotFile(file=self.location, detail=detail)
+        return reasons.damaged_snapshot_file(file=self.location, detail=detail)
 
     def to_stored_name(self, name: str) -> str:
         """Return the name."""
@@ -132,7 +126,9 @@ class FileStore:
         """Complete the file. Raises FileUnusable if it cannot be written."""
         directory = seal_json(_Directory([_DirectoryEntry(name, size) for name, (_, size) in self._objects.items()]))
         if len(directory) > MAX_SEALED_BYTES:
-            raise SnapshotTooLarge(object="directory of the file", size=len(directory), limit=MAX_SEALED_BYTES)
+            raise reasons.snapshot_too_large(
+                object="directory of the file", size=len(directory), limit=MAX_SEALED_BYTES
+            )
         self._append(directory + _TAIL.pack(len(directory), _TAIL_MAGIC))
         self._output = None
 

@@ -26,13 +26,14 @@ from typing import NamedTuple
 
 import msgspec
 
+from quiesce import reasons
 from quiesce.errors import (
-    ChangesNotArchived,
     DamagedObject,
     ObjectArchived,
     RepositoryFull,
     RepositoryUnusable,
     UnknownSnapshot,
+    suppress_errors,
 )
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import markers
@@ -129,7 +130,7 @@ def _list_needed_objects(window: RecoveryWindow) -> Iterator[_NeededObject]:
 
 def _read_change_file(archive: Archive, number: int) -> None:
     # Retention may just have deleted it.
-    with contextlib.suppress(ChangesNotArchived):
+    with suppress_errors(reasons.changes_not_archived):
         archive.read_unpruned_file(number)
 
 

@@ -6,20 +6,13 @@ plain target does not get the user table.
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
 
-from quiesce.errors import (
-    CopyLessProtected,
-    DamagedObject,
-    RepositoryMissing,
-    SnapshotBeingRemoved,
-    SnapshotObjectGone,
-    UnknownSnapshot,
-)
+from quiesce import reasons
+from quiesce.errors import DamagedObject, QuiesceError, RepositoryMissing, UnknownSnapshot, is_error, suppress_errors
 from quiesce.text import clock_ms
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import markers
@@ -69,7 +62,7 @@ def open_copy_target(
         inherited_protection = expected._replace(lock_days=max(expected.lock_days, lock_days))
         target = opener(address, create=create, expected=inherited_protection)
     if target.protection.lock_days < lock_days:
-        raise CopyLessProtected(
+        raise reasons.copy_less_protected(
             repository=address, actual=target.protection.lock_days, expected=lock_days, remedy=remedy
         )
     return target
@@ -127,8 +120,8 @@ def copy_snapshot(
                 try:
                     target.publish_manifest(manifest)
                     break
-                except SnapshotObjectGone:
-                    if attempt == _ATTEMPTS - 1:
+                except QuiesceError as error:
+                    if not is_error(error, reasons.snapshot_object_gone) or attempt == _ATTEMPTS - 1:
                         raise
                     time.sleep(_PAUSE_S)
         except BaseException:
@@ -155,7 +148,7 @@ def heal_copy(
         count += fill_holes(*archives, timeline.outline.lost_numbers, throttle)
     for snapshot_id in sorted({*copy.damaged_ids, *copy.damaged_manifests, *vanished_ids}, reverse=True):
         # The next window of the copy reports what stays damaged.
-        with contextlib.suppress(UnknownSnapshot, SnapshotBeingRemoved, DamagedObject):
+        with suppress_errors(UnknownSnapshot, reasons.snapshot_being_removed, DamagedObject):
             count += copy_snapshot(source, copy.repository, source.read_manifest(snapshot_id), progress, throttle)
     return count
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import closing
 
-from quiesce.errors import RepositoryUnusable, SnapshotNotLocked
+from quiesce import reasons
+from quiesce.errors import RepositoryUnusable
 from quiesce.text import DAY_MS, format_time
 from quiesce_core.repository.archive.window import compute_window, get_snapshot_position
 from quiesce_core.repository.repository import Repository, list_format_and_key_objects, list_snapshot_objects
@@ -43,7 +44,7 @@ def check_locks(repository: Repository, manifest: Manifest, progress: Callable[[
     with closing(BucketVersions(locking.bucket).iter_lock_ends(list(promises_ms))) as lock_ends:
         for name, until_ms in lock_ends:
             if until_ms < promises_ms[name]:
-                raise SnapshotNotLocked(
+                raise reasons.snapshot_not_locked(
                     snapshot_id=manifest.snapshot_id,
                     repository=repository.location,
                     object=name,

@@ -10,7 +10,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from quiesce.errors import CheckFailed, InvalidDocument
+from quiesce import reasons
+from quiesce.errors import InvalidDocument
 from quiesce.records import RID, Document, Record, RecordKind
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.expressions.conversion import is_collection
@@ -75,7 +76,7 @@ def check_database(session: ConsoleSession, output: Output) -> None:
     checked = f"{format_amount(state.record_count, 'records')}, {format_amount(state.link_count, 'links')}"
     output.print_result(json_form, f"Database `{session.database_name}` is {verdict}: {checked}.")
     if state.problem_count:
-        raise CheckFailed(database=session.database_name, problems=state.problem_count)
+        raise reasons.check_failed(database=session.database_name, problems=state.problem_count)
 
 
 def _check_links(session: ConsoleSession, catalog: Catalog, state: _CheckState) -> None:

@@ -17,16 +17,9 @@ from typing import Any, TypeVar, assert_never, cast, get_args
 
 import click
 
+from quiesce import reasons
 from quiesce.client import Backups, Client
-from quiesce.errors import (
-    InvalidRequest,
-    InvalidTransaction,
-    QuiesceError,
-    StatementNotSupported,
-    UnfitValue,
-    UnknownRecord,
-    UnreadableScript,
-)
+from quiesce.errors import InvalidRequest, QuiesceError, StatementNotSupported, UnfitValue, UnknownRecord
 from quiesce.sql.catalog import Catalog
 from quiesce.sql.execution import CommandResult
 from quiesce.sql.parsing.console_statements import (
@@ -452,7 +445,9 @@ def _check_allowed_in_transaction(statement: Statement) -> None:
     if isinstance(statement, SchemaStatement):
         raise build_schema_statement_error()
     if isinstance(statement, Connect | Disconnect | CreateDatabase | DropDatabase | UtilityStatement):
-        raise InvalidTransaction(detail="this command cannot run inside a transaction. COMMIT or ROLLBACK first")
+        raise reasons.invalid_transaction(
+            detail="this command cannot run inside a transaction. COMMIT or ROLLBACK first"
+        )
 
 
 def run_schema_statement(statement: SchemaStatement, session: ConsoleSession, output: Output) -> None:
@@ -678,12 +673,12 @@ def read_script(path: Path | None) -> str:
             with path.open("rb") as file:
                 content = file.read(MAX_SCRIPT_BYTES + 1)
         if len(content) > MAX_SCRIPT_BYTES:
-            raise UnreadableScript(path=name, detail=f"it has over {MAX_SCRIPT_BYTES >> 20} MiB")
+            raise reasons.unreadable_script(path=name, detail=f"it has over {MAX_SCRIPT_BYTES >> 20} MiB")
         return content.decode()
     except OSError as error:
-        raise UnreadableScript(path=name, detail=error.strerror or error) from None
+        raise reasons.unreadable_script(path=name, detail=error.strerror or error) from None
     except UnicodeDecodeError as error:
-        raise UnreadableScript(path=name, detail=f"byte {error.start} is not valid UTF-8") from None
+        raise reasons.unreadable_script(path=name, detail=f"byte {error.start} is not valid UTF-8") from None
 
 
 def run_script(script: str, session: ConsoleSession, output: Output) -> None:

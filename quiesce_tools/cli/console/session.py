@@ -10,8 +10,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
 
+from quiesce import reasons
 from quiesce.client import Client
-from quiesce.errors import NoDatabaseChosen, SnapshotReadOnly, StatementNotSupported
+from quiesce.errors import StatementNotSupported
 from quiesce.records.changes import ChangePosition
 from quiesce.records.point_database import PointDatabase
 from quiesce.sql.catalog import Catalog
@@ -87,7 +88,7 @@ class ConsoleSession:
             NoDatabaseChosen: no database is open.
         """
         if self.database is None:
-            raise NoDatabaseChosen
+            raise reasons.no_database_chosen()
         return self.database
 
     @property
@@ -158,7 +159,7 @@ class SnapshotSession(ConsoleSession):
 
     def _get_point_database(self) -> PointDatabase:
         if self.database is None:
-            raise NoDatabaseChosen
+            raise reasons.no_database_chosen()
         return self.snapshot.database
 
     @property
@@ -173,7 +174,7 @@ class SnapshotSession(ConsoleSession):
         check_read_only(statement, name)
         match statement:
             case CreateDatabase() | DropDatabase() | UtilityStatement(verb="IMPORT" | "RESTORE"):
-                raise SnapshotReadOnly(database=name)
+                raise reasons.snapshot_read_only(database=name)
             case UtilityStatement(subject=subject) if subject != "RECORD":
                 raise _build_needs_cluster_error()
             case Connect(address) if address.cluster:

@@ -20,8 +20,9 @@ from itertools import chain
 from pathlib import Path
 from statistics import median
 
+from quiesce import reasons
 from quiesce.addresses import is_loopback, split_address, to_client_address, to_internal_address
-from quiesce.errors import AddressInUse, FileUnusable, InvalidConfiguration, NotAuthenticated
+from quiesce.errors import FileUnusable, InvalidConfiguration, NotAuthenticated, QuiesceError, is_error
 from quiesce.limits import CONNECTIONS, RESERVED_FILES
 from quiesce.rpc.tls import DNS_NAME, read_file
 from quiesce.text import clock_ms, format_duration, format_size, format_time
@@ -137,7 +138,9 @@ def check_ports(daemon: HostedDaemon) -> Iterator[Problem]:
     for address in daemon.listen_addresses:
         try:
             check_address_free(address)
-        except AddressInUse as error:
+        except QuiesceError as error:
+            if not is_error(error, reasons.address_in_use):
+                raise
             if not daemon.node_id and is_service_reachable(address, "quiesce.v1.Backups"):
                 # It is the coordinator itself.
                 return

@@ -8,7 +8,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from quiesce.errors import NodeBelowLevel
+from quiesce import reasons
 from tests.compat.upgrade.builds import (
     Build,
 )
@@ -119,7 +119,7 @@ class Upgrade:
         self._field.cluster.nodes[node].stop()
         older = build.daemon(self._field.cluster.nodes[node])
         older.start()
-        if (found := older.wait_for_failure()) is not NodeBelowLevel:
+        if (found := older.wait_for_failure()) is not reasons.node_below_level:
             raise InvariantViolated(f"node {node} of version {build.name} ended with {found}:\n{older.tail()}")
         print(f"  version {build.name} is refused with NodeBelowLevel", flush=True)
         self._exchange(node, own)

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from nodes.data_directory import require_identity
-from quiesce import Client, create
+from quiesce import Client, create, reasons
 from quiesce.addresses import to_client_address
-from quiesce.errors import LogInFailed, NotAllowed
+from quiesce.errors import NotAllowed
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_READER, ROLE_WRITER
 from quiesce_core.base import failpoints
@@ -27,6 +27,7 @@ from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, make_database, person
 from tests.support.e2e.users import is_accepted, run_json
+from tests.support.errors import raises_error
 from tests.support.nodes.accounts import read_accounts
 
 OLD_PASSWORD, NEW_PASSWORD = "correct horse", "battery staple"
@@ -101,7 +102,7 @@ def test_restore_at_end_has_the_last_users_passwords_and_revocations(source: Sou
             with pytest.raises(NotAllowed):
                 client.write(DATABASE, [create(person(11), class_name="Person")])
             client.users.log_in("ada", NEW_PASSWORD)
-            with pytest.raises(LogInFailed):
+            with raises_error(reasons.log_in_failed):
                 client.users.log_in("ada", OLD_PASSWORD)
 
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import Client, Policies
-from quiesce.errors import ChangeLogOff, ContinuousPolicyExists, InvalidRequest
+from quiesce import Client, Policies, reasons
+from quiesce.errors import InvalidRequest
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.health_pb2 import HealthReport
@@ -23,6 +23,7 @@ from scripts.harness.waiting import until
 from tests.robustness.deaths.archive_crashes import check_archive
 from tests.support.e2e.metrics import scrape, value
 from tests.support.e2e.people import DATABASE, make_database, person
+from tests.support.errors import raises_error
 
 pytestmark = pytest.mark.timeout(600)
 _NUMBERS = itertools.count(1_000)
@@ -64,7 +65,7 @@ def test_policy_turns_the_archive_on_and_off(archived: Cluster) -> None:
             policies.create(other)
         assert len(turn_on(cluster).snapshots_ms) == 1
         other.ClearField("databases")
-        with pytest.raises(ContinuousPolicyExists):
+        with raises_error(reasons.continuous_policy_exists):
             policies.create(other)
         write_person(client)
         status = wait_until_restorable(cluster)
@@ -93,7 +94,7 @@ def test_policy_turns_the_archive_on_and_off(archived: Cluster) -> None:
         policies.update(CONTINUOUS_POLICY, PolicySpec(), ["continuous_ms"])
         until(lambda: not is_change_log_on(client), 60, "the change log is off")
         assert not any(map(find_archiver, cluster.coordinators))
-        with pytest.raises(ChangeLogOff):
+        with raises_error(reasons.change_log_off):
             next(client.watch(DATABASE))
         write_person(client)
         policies.update(CONTINUOUS_POLICY, PolicySpec(continuous_ms=60_000), ["continuous_ms"])

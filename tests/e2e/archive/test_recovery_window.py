@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import errors
+from quiesce import errors, reasons
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.window import compute_window
@@ -88,11 +88,13 @@ def test_jump_of_all_clocks_gives_no_wrong_state_and_deletes_nothing(
         shop.wait_for_status(lambda status: "window-short" in str(status))
         refused(
             shop.try_run("recover", "--at", after, "--database", "shop", "--replace", "--yes"),
-            errors.OutsideRecoveryWindow,
+            reasons.outside_recovery_window,
         )
     assert shop.read_tags("--at", before, "--repository", shop.address) == "a"
     for wrong_time in (during, after):
-        refused(answer := shop.restore("--at", wrong_time), errors.OutsideRecoveryWindow, "clocks", "Give a position")
+        refused(
+            answer := shop.restore("--at", wrong_time), reasons.outside_recovery_window, "clocks", "Give a position"
+        )
     earlier, later = (
         shop.read_tags("--at", position, "--repository", shop.address)
         for position in re.findall("`--at (.*?)`", answer.error)
@@ -122,7 +124,7 @@ def test_trial_restore_is_named_and_never_chosen_silently(tmp_path: Path) -> Non
             shop.cluster.kill()
             trial.insert("x")
     for source in (["latest"], ["--at", "end"]):
-        refused(shop.restore(*source), errors.SeveralClusters, status["cluster_id"], paused["cluster_id"])
+        refused(shop.restore(*source), reasons.several_clusters, status["cluster_id"], paused["cluster_id"])
     assert (
         shop.read_tags("--at", "end", "--repository", shop.address, "--source-cluster", f"id:{status['cluster_id']}")
         == "ab"
@@ -142,7 +144,7 @@ def test_lost_file_of_a_summarized_group_raises_an_alarm_and_starts_a_snapshot(
         until(lambda: list(tmp_path.rglob(f"{lost.parent.name}.summary")), 30, "its group has a summary")
         shop.cluster.coordinator.kill()
         lost.unlink()
-        refused(answer := shop.restore("--at", "end"), errors.OutsideRecoveryWindow, "last good position")
+        refused(answer := shop.restore("--at", "end"), reasons.outside_recovery_window, "last good position")
         assert "1 record," in shop.run_offered_restore(answer.error)
         shop.cluster.start()
         shop.wait_for_conditions("warning archive-gap")
@@ -188,16 +190,16 @@ def test_copy_fills_its_holes_and_damage_costs_only_what_depends_on_it(tmp_path:
 
     # No check has seen this damage.
     flip_bit(newest := find_change_file(first, "c"))
-    refused(answer := shop.restore("--at", "end"), errors.ArchiveDamaged, "last good position")
+    refused(answer := shop.restore("--at", "end"), reasons.archive_damaged, "last good position")
     assert "2 records" in shop.run_offered_restore(answer.error)
     for path in (path for path in newest.parent.iterdir() if path >= newest):
         path.unlink()
-    refused(shop.restore("--at", "end"), errors.OutsideRecoveryWindow, "last good position")
+    refused(shop.restore("--at", "end"), reasons.outside_recovery_window, "last good position")
     for _ in range(2):
         refused(
             shop.try_run("repository", "copy", str(first), str(tmp_path / "third")), errors.DamagedObject, "incomplete"
         )
-    refused(shop.restore("--at", "end", "--repository", str(tmp_path / "third")), errors.OutsideRecoveryWindow)
+    refused(shop.restore("--at", "end", "--repository", str(tmp_path / "third")), reasons.outside_recovery_window)
     flip_bit(max(offsite.glob("tables/*/*"), key=lambda path: path.stat().st_size))
     refused(answer := shop.restore("--at", "end", "--repository", str(offsite)), errors.DamagedObject)
     assert (
@@ -249,7 +251,7 @@ def test_disks_that_were_set_back_stop_backups_until_a_new_history_begins(
         shop.insert("y")
         shop.wait_for_conditions()
         assert (shop.read_tags("--at", "end"), shop.read_tags("--at", lost_time)) == ("xy", "a")
-    refused(shop.restore("--at", "end"), errors.SeveralClusters, end.snapshot_id, status["archive"]["snapshot_id"])
+    refused(shop.restore("--at", "end"), reasons.several_clusters, end.snapshot_id, status["archive"]["snapshot_id"])
     assert shop.read_tags("--snapshot", end.snapshot_id, "--at", "end", "--repository", shop.address) == "ab"
 
 

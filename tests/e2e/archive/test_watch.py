@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import RID, Client, create, delete, update
-from quiesce.errors import ChangeLogOff, ChangesTrimmed, NotAllowed, NotAuthenticated, OutcomeUnknown
+from quiesce import RID, Client, create, delete, reasons, update
+from quiesce.errors import ChangesTrimmed, NotAllowed, NotAuthenticated, OutcomeUnknown
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.v1.node_pb2 import NodeStatus
 from scripts.harness.cli import refused
@@ -19,6 +19,7 @@ from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, contents, make_database, person
 from tests.support.e2e.production import open_empty_site, turn_on_in_production
+from tests.support.errors import raises_error
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -73,7 +74,7 @@ def test_scan_then_watch_loses_nothing_under_drains_and_kills(tmp_path: Path) ->
     with Cluster(tmp_path) as cluster, cluster.client(timeout_s=90) as client, ThreadPoolExecutor(2) as threads:
         counter = make_database(client, people=50)[0]
         assert client.scan(DATABASE).watch_token is None
-        with pytest.raises(ChangeLogOff):
+        with raises_error(reasons.change_log_off):
             next(client.watch(DATABASE))
         turn_on_change_log(client)
         try:
@@ -137,7 +138,7 @@ def test_change_log_stays_within_the_lowest_limit_without_a_coordinator(tmp_path
 def test_watch_names_users_and_statements_and_needs_the_right(tmp_path: Path) -> None:
     with open_empty_site(tmp_path) as site:
         site.create()
-        refused(site.try_run("watch", "--database", DATABASE), ChangeLogOff, "--continuous")
+        refused(site.try_run("watch", "--database", DATABASE), reasons.change_log_off, "--continuous")
         turn_on_in_production(site)
         site.run("users", "create", "auditor", "--role", "reader", "--database", "orders", "--no-password")
         limited_token = site.run("users", "token", "auditor").strip()

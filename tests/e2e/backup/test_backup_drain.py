@@ -10,16 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.errors import (
-    BackupCancelled,
-    InvalidRequest,
-    LeaseInUse,
-    NotAwaitingRestore,
-    QuiesceError,
-    UnknownJob,
-    UnknownNode,
-    UnknownRepository,
-)
+from quiesce import reasons
+from quiesce.errors import InvalidRequest, LeaseInUse, QuiesceError, is_error
 from quiesce.records import create
 from quiesce.v1 import job_pb2, node_pb2
 from quiesce_core.repository import open_repository
@@ -28,6 +20,7 @@ from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.waiting import until
 from tests.support.e2e.backup import PEOPLE, SLOW, Backup, read_until, serving, wait_until_drainable
 from tests.support.e2e.people import DATABASE, Writer, contents, make_database, person
+from tests.support.errors import raises_error
 
 
 @pytest.fixture(scope="module")
@@ -123,7 +116,7 @@ def test_excluded_node_is_backed_up_only_on_request(cluster: Cluster) -> None:
         jobs = len(backups.list())
         assert Backup(cluster, node_id=alone).end().state == job_pb2.JOB_STATE_SUCCEEDED
         assert len(backups.list()) == jobs + 1
-    assert quiesce(*preview, "--node", "9").failure is UnknownNode
+    assert quiesce(*preview, "--node", "9").failure is reasons.unknown_node
 
 
 def test_a_second_backup_is_refused_and_the_first_can_be_cancelled(cluster: Cluster) -> None:
@@ -146,7 +139,7 @@ def test_a_second_backup_is_refused_and_the_first_can_be_cancelled(cluster: Clus
         cancelled = backups.cancel(job.id)
         assert cancelled.state == job_pb2.JOB_STATE_CANCELLED
         first.end()
-        assert isinstance(first.error, BackupCancelled)
+        assert is_error(first.error, reasons.backup_cancelled)
         until(serving(cluster, job.backup.node_id), 5, "the replica back in rotation")
         assert snapshots.list("fresh") == []
         with cluster.client() as client:
@@ -157,19 +150,19 @@ def test_invalid_requests_touch_no_node(cluster: Cluster, tmp_path: Path) -> Non
     with cluster.backups() as backups, cluster.snapshots() as snapshots:
         # Callers cannot make the daemons open other places than the repositories in the configuration.
         for place in ("nowhere", str(tmp_path), "s3://bucket/of-a-stranger"):
-            with pytest.raises(UnknownRepository, match="default, fresh"):
+            with raises_error(reasons.unknown_repository, match="default, fresh"):
                 list(backups.create(repository=place))
-            with pytest.raises(UnknownRepository):
+            with raises_error(reasons.unknown_repository):
                 snapshots.list(place)
-            with pytest.raises(UnknownRepository):
+            with raises_error(reasons.unknown_repository):
                 list(snapshots.restore("latest", cluster.members, repository=place))
         assert list(tmp_path.iterdir()) == []
         with pytest.raises(InvalidRequest):
             list(backups.create(lease_ms=10))
-        with pytest.raises(UnknownJob):
+        with raises_error(reasons.unknown_job):
             backups.cancel("job-of-nobody")
         latest = snapshots.list()[-1].id
-        with pytest.raises(NotAwaitingRestore):
+        with raises_error(reasons.not_awaiting_restore):
             list(snapshots.restore(latest, cluster.members))
         with pytest.raises(InvalidRequest):
             list(snapshots.restore(latest, {}))

@@ -14,8 +14,7 @@ from typing import Any
 
 import pytest
 
-from quiesce import Client
-from quiesce.errors import ChecksumMismatch, LineageConflict
+from quiesce import Client, reasons
 from quiesce.records import create, delete, update
 from quiesce_core.repository import open_repository
 from scripts.harness.cli import Answer, quiesce
@@ -73,7 +72,7 @@ def test_snapshot_with_missing_page_is_not_published(tmp_path: Path) -> None:
     with cluster_with(tmp_path, leave_out_page) as cluster, cluster.client() as client:
         make_database(client, 2_100)
         answer, _ = backup(cluster)
-        assert answer.failure is ChecksumMismatch, answer.error
+        assert answer.failure is reasons.checksum_mismatch, answer.error
         assert f"quiesce check {tmp_path}/node-" in answer.error
         assert not open_repository(cluster.repository).list_snapshots()
         # No replica differs from the others, so all of them serve.
@@ -102,7 +101,7 @@ def test_rolled_back_directory_gives_correct_snapshot(tmp_path: Path) -> None:
             for number in range(10_000, 10_200):
                 add_people(client, number, 1)
             answer, job = backup(cluster)
-            if answer.code == LineageConflict.exit_code:
+            if answer.code == reasons.lineage_conflict.exit_code:
                 # The id stays the same, so the old snapshot remains a possible base.
                 confirmed = quiesce("snapshots", "new-lineage", "--yes", "--coordinator", cluster.coordinator_address)
                 assert confirmed.code == 0, confirmed.error

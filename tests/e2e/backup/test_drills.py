@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import Drills
-from quiesce.errors import DamagedObject, Unavailable, UnknownPolicy, UnknownSnapshot
+from quiesce import Drills, reasons
+from quiesce.errors import DamagedObject, Unavailable, UnknownSnapshot
 from quiesce.records import RID, create
 from quiesce_core.base import failpoints
 from scripts.harness.cli import Answer, quiesce
@@ -112,7 +112,7 @@ def test_good_snapshot_is_verified_and_drill_cleans_up(cluster: Cluster) -> None
     assert json.loads(alone.output)["verified_ms"] == verified_ms(cluster, snapshot_id)
     assert json.loads(drills(cluster, "list", "--output", "json").output)["drills"][0]["id"] == found["id"]
     assert drills(cluster, "run", "nobody").failure is UnknownSnapshot
-    assert drills(cluster, "run", "--policy", "nobody").failure is UnknownPolicy
+    assert drills(cluster, "run", "--policy", "nobody").failure is reasons.unknown_policy
 
 
 @pytest.mark.promise("P8", fault="a pack is damaged")

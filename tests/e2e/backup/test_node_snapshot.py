@@ -8,13 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.errors import AwaitingRestore, LeaseLost, NotAwaitingRestore, SnapshotWorkerFailed, Unavailable
+from quiesce import reasons
+from quiesce.errors import LeaseLost, Unavailable, is_error
 from quiesce.v1 import database_pb2, node_pb2, record_pb2
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot import decode_manifest
 from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.waiting import async_until
 from tests.support.e2e.raw import collected, leader_of, raw_nodes, refusal, typed, wait_until_all_serve
+from tests.support.errors import raises_error
 
 SERVING, DRAINED = node_pb2.SERVING_STATE_SERVING, node_pb2.SERVING_STATE_DRAINED
 BODIES = [b"%d" % number * 100 for number in range(3_000)]
@@ -99,7 +101,7 @@ async def test_a_worker_ends_with_its_caller_its_lease_and_its_daemon(cluster, n
 
     _, reading, workers = await slowly(cluster, nodes, out_id, epoch, "superseded")
     _, second, others = await slowly(cluster, nodes, out_id, epoch, "superseding")
-    with pytest.raises(SnapshotWorkerFailed, match="replaced this one"):
+    with raises_error(reasons.snapshot_worker_failed, match="replaced this one"):
         await reading
     await nobody(set(workers) - set(children(cluster.nodes[out_id].pid)))
 
@@ -147,7 +149,7 @@ async def test_nodes_restored_from_snapshot_form_new_cluster(cluster, nodes, tmp
             for node in new.values():
                 await node.is_in(node_pb2.SERVING_STATE_AWAITING_RESTORE)
                 get = node.records.Get(record_pb2.GetRequest(database="moved"), timeout=10)
-                assert isinstance(await refusal(get), AwaitingRestore)
+                assert is_error(await refusal(get), reasons.awaiting_restore)
             members = [node_pb2.Member(node_id=n, address=a) for n, a in restored.members.items()]
             restore = node_pb2.RestoreNodeRequest(
                 repository=str(cluster.repository), snapshot_id="s-1", cluster_id="new", members=members
@@ -161,7 +163,7 @@ async def test_nodes_restored_from_snapshot_form_new_cluster(cluster, nodes, tmp
                 scan = record_pb2.ScanRequest(database="moved", whole_database=True)
                 messages = await collected(node.records.Scan(scan, timeout=30))
                 assert [record.body for message in messages for record in message.records] == BODIES
-                with pytest.raises(NotAwaitingRestore):
+                with raises_error(reasons.not_awaiting_restore):
                     await collected(node.node.Restore(restore, timeout=10))
             # Started again with the same words it is a node like any other.
             restored.nodes[1].kill()

@@ -9,7 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from quiesce.errors import ConfirmationRequired, InvalidRequest, PolicyExists, Unavailable, UnknownPolicy
+from quiesce import reasons
+from quiesce.errors import InvalidRequest, Unavailable
 from quiesce.v1 import job_pb2
 from quiesce_core.repository import open_repository
 from scripts.harness.cli import Answer, quiesce
@@ -59,10 +60,10 @@ def test_policy_lifecycle(cluster: Cluster) -> None:
     # No run is due during the test.
     answer = policies(cluster, "create", "nightly", "--cron", "30 2 29 2 *", "--zone", "Europe/Berlin")
     assert answer.code == 0, answer.error
-    assert policies(cluster, "create", "nightly", "--every", "1h").failure is PolicyExists
+    assert policies(cluster, "create", "nightly", "--every", "1h").failure is reasons.policy_exists
     assert policies(cluster, "create", "other", "--cron", "at noon").failure is InvalidRequest
     assert policies(cluster, "create", "other", "--cron", "0 2 * * *", "--every", "1h").code == 2
-    assert policies(cluster, "show", "nobody").failure is UnknownPolicy
+    assert policies(cluster, "show", "nobody").failure is reasons.unknown_policy
     runs = json.loads(policies(cluster, "next", "nightly", "--count", "3", "--output", "json").output)["runs"]
     assert len(runs) == 3
     assert all(later["at_ms"] > earlier["at_ms"] for earlier, later in itertools.pairwise(runs))
@@ -84,7 +85,7 @@ def test_policy_lifecycle(cluster: Cluster) -> None:
     assert json.loads(policies(cluster, "next", "--output", "json").output)["runs"] == []
     assert policies(cluster, "resume", "nightly").code == 0
     refused = policies(cluster, "delete", "nightly")
-    assert refused.code == ConfirmationRequired.exit_code
+    assert refused.code == reasons.confirmation_required.exit_code
     assert "30 2 29 2 * Europe/Berlin" in refused.error
     assert policies(cluster, "delete", "nightly", "--yes").code == 0
     assert json.loads(policies(cluster, "list", "--output", "json").output)["policies"] == []

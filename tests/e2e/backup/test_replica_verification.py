@@ -12,8 +12,8 @@ import pytest
 from nodes.store.engine import RECORDS, Engine
 from nodes.store.keys import RECORD, get_database_range
 from nodes.store.store import StoreFileSystem, find_current_directory
-from quiesce import RID, Client
-from quiesce.errors import DamagedStore, LeaseLost, NoCheckpoint, NodesDiverged, NotServing
+from quiesce import RID, Client, reasons
+from quiesce.errors import DamagedStore, LeaseLost
 from quiesce.records import update
 from quiesce.v1 import node_pb2, verify_pb2
 from quiesce.v1.record_pb2 import READ_CONSISTENCY_STALE, GetRequest
@@ -27,6 +27,7 @@ from tests.support.e2e.metrics import value
 from tests.support.e2e.people import DATABASE, contents, make_database, person, write_people
 from tests.support.e2e.raw import blocking_channel
 from tests.support.e2e.replicas import ask_coordinator, backup, flip_silently, reconnect_coordinator
+from tests.support.errors import raises_error
 
 PEOPLE = 3_000
 
@@ -80,7 +81,7 @@ def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster,
     assert len(held[out]) == 64
 
     admin.delete_checkpoint(out, lease.epoch)
-    with pytest.raises(NoCheckpoint):
+    with raises_error(reasons.no_checkpoint):
         list(admin.compute_content_id(out, request))
     cluster.nodes[out].kill()
     cluster.nodes[out].start()
@@ -123,7 +124,7 @@ def back_up_diverged_replica(cluster: Cluster) -> tuple[int, list[RID]]:
     preview = ask_coordinator(cluster, "--output", "json", "backup", "--dry-run")
     assert json.loads(preview.output)["node_id"] == chosen
     answer, second = backup(cluster)
-    assert answer.failure is NodesDiverged, answer.error
+    assert answer.failure is reasons.nodes_diverged, answer.error
     assert f"node {chosen} had different data" in answer.error
     assert second["diverged_nodes"] == [chosen]
     assert second["node_id"] not in (0, chosen)
@@ -159,12 +160,12 @@ def test_diverged_replica_stays_out_of_service_until_it_agrees(cluster: Cluster,
     # Each backup reports it again, and drains no further replica.
     reconnect_coordinator(cluster)
     answer, third = backup(cluster)
-    assert answer.failure is NodesDiverged
+    assert answer.failure is reasons.nodes_diverged
     assert (third["diverged_nodes"], third["drained"]) == ([chosen], False)
     listed = ask_coordinator(cluster, "jobs", "list")
     assert f"diverged: node {chosen}" in listed.output
     until(lambda: shown_as_diverged(cluster, chosen) == 1, 30, "the metric that names it")
-    until(lambda: health(cluster) == NotServing.exit_code, 30, "the health that says so")
+    until(lambda: health(cluster) == reasons.not_serving.exit_code, 30, "the health that says so")
 
     # If no other node may be used, there is no snapshot.
     before = len(repository.list_snapshots())

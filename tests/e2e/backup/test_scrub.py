@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.health.conditions import ConditionKind
-from quiesce import Client
-from quiesce.errors import NodesDiverged
+from quiesce import Client, reasons
 from quiesce.records import update
 from quiesce.v1.health_pb2 import HealthReport
 from scripts.harness.archiving import turn_on, wait_for_report, wait_until_restorable
@@ -66,7 +65,7 @@ def test_damage_that_a_state_transfer_spreads_reaches_no_snapshot(tmp_path: Path
         client.write(DATABASE, [update(people[7], {"@class": "Person", **person(7, seen=1)})])
         wait_until_drainable(cluster)
         answer, job = backup(cluster, "--node", "2")
-        assert (answer.failure, job["diverged_nodes"]) == (NodesDiverged, [1, 3]), answer.error
+        assert (answer.failure, job["diverged_nodes"]) == (reasons.nodes_diverged, [1, 3]), answer.error
         assert restored_contents(cluster, str(job["snapshot_id"])) == contents(client)
 
 
@@ -105,7 +104,7 @@ def test_scrub_names_the_damaged_replica_and_no_other(tmp_path: Path) -> None:
         assert (shown.code, "Qerson" in shown.output, "seen" in shown.output) == (0, False, True), shown.error
         assert backup(cluster, "--node", "2")[0].code == 8
         answer, job = backup(cluster)
-        assert (answer.failure, job["node_id"]) == (NodesDiverged, 1), answer.error
+        assert (answer.failure, job["node_id"]) == (reasons.nodes_diverged, 1), answer.error
         assert restored_contents(cluster, str(job["snapshot_id"])) == contents(client)
 
         # After a repair, the scrub and then a backup return the nodes to service.

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.errors import PolicyExists
+from quiesce import reasons
 from scripts.harness.cli import quiesce, user_environment
 from scripts.harness.cluster import Cluster
 from scripts.harness.paths import program
@@ -76,7 +76,10 @@ def shell(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shell]:
 def test_tab_completes_commands_names_and_ids(cluster: Cluster, shell: Shell) -> None:
     coordinator = ("--coordinator", cluster.coordinator_address)
     # The test runs once for each shell.
-    assert quiesce("policies", "create", "nightly", "--every", "1d", *coordinator).code in (0, PolicyExists.exit_code)
+    assert quiesce("policies", "create", "nightly", "--every", "1d", *coordinator).code in (
+        0,
+        reasons.policy_exists.exit_code,
+    )
     shell.completed("quiesce datab", "ases ")
     shell.completed("quiesce databases list --al", "l ")
     # Bash splits words at colons.

@@ -15,7 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import errors
+from quiesce import errors, reasons
+from quiesce.errors import ErrorKind
 from quiesce_core.orientdb import ExportReader
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import Cluster
@@ -106,7 +107,7 @@ def test_a_transaction_of_the_console_is_applied_completely_or_not_at_all(cluste
     assert "is consistent: 3 records" in printed
     for ending in ("", "USE people; COMMIT"):
         answer = console(cluster, "--database", "pair", "-c", pair + ending)
-        assert answer.code == errors.InvalidTransaction.exit_code, answer.error
+        assert answer.code == reasons.invalid_transaction.exit_code, answer.error
     assert rows(cluster, "SELECT count(*) AS n FROM Person", "pair") == [{"n": 2}]
     run(cluster, "-c", "DROP DATABASE pair")
 
@@ -117,7 +118,7 @@ def test_check_reports_inconsistencies(cluster: Cluster) -> None:
         "CREATE EDGE Knows FROM #6:0 TO #6:1; DELETE FROM #6:1 UNSAFE; INSERT INTO Knows SET out = #6:0",
     )  # fmt: skip
     answer = console(cluster, "--database", "bad", "-c", "CHECK DATABASE")
-    assert answer.failure is errors.CheckFailed
+    assert answer.failure is reasons.check_failed
     for problem in (
         "#7:0: `in` leads to #6:1, which does not exist",
         "#7:1: its end #6:0 does not name the edge",
@@ -135,7 +136,7 @@ def test_export_and_import_round_trip(cluster: Cluster, tmp_path: Path) -> None:
     with ExportReader(target) as reader:
         assert reader is not None
     answer = console(cluster, "--database", "people", "-c", f"IMPORT DATABASE {target}")
-    assert (answer.failure, "holds records" in answer.error) == (errors.DatabaseNotEmpty, True)
+    assert (answer.failure, "holds records" in answer.error) == (reasons.database_not_empty, True)
     run(cluster, "-c", f"CREATE DATABASE copy; IMPORT DATABASE {target}")
     assert rows(cluster, "SELECT count(*) AS n FROM Person", "copy") == [{"n": 2000}]
     # In OrientDB's spelling; and once more beside the first, with other ids.
@@ -143,11 +144,11 @@ def test_export_and_import_round_trip(cluster: Cluster, tmp_path: Path) -> None:
     run(cluster, "--database", "copy", "-c", again)
     assert rows(cluster, "SELECT count(*) AS n FROM Person", "copy") == [{"n": 4000}]
     answer = console(cluster, "--database", "copy", "-c", f"IMPORT DATABASE {target} -marge=true")
-    assert (answer.failure, "-marge=true" in answer.error) == (errors.InvalidOption, True)
+    assert (answer.failure, "-marge=true" in answer.error) == (reasons.invalid_option, True)
     # An import that fails leaves the database as it was.
     target.write_text("nothing")
     answer = console(cluster, "-c", f"CREATE DATABASE again; CREATE CLASS Mine; IMPORT DATABASE {target}")
-    assert answer.failure is errors.MalformedExport
+    assert answer.failure is reasons.malformed_export
     run(cluster, "-c", "USE again; INFO CLASS Mine; DROP DATABASE; DROP DATABASE copy")
 
 
@@ -175,9 +176,7 @@ def test_backup_runs_from_console(cluster: Cluster) -> None:
         ("HELP frobnicate", errors.InvalidRequest, "FROBNICATE"),
     ],
 )
-def test_invalid_statements_report_errors(
-    cluster: Cluster, statement: str, error: type[errors.QuiesceError], words: str
-) -> None:
+def test_invalid_statements_report_errors(cluster: Cluster, statement: str, error: ErrorKind, words: str) -> None:
     answer = console(cluster, "--database", "people", "-c", f"{statement}; CREATE CLASS Never")
     assert answer.failure is error, answer.error
     assert words in answer.error
@@ -187,19 +186,19 @@ def test_invalid_statements_report_errors(
 
 
 def test_unreadable_script_is_rejected(cluster: Cluster, tmp_path: Path) -> None:
-    assert console(cluster, str(tmp_path / "none.sql")).failure is errors.UnreadableScript
+    assert console(cluster, str(tmp_path / "none.sql")).failure is reasons.unreadable_script
     (tmp_path / "latin.sql").write_bytes(b"SELECT '\xe4'")
     answer = console(cluster, str(tmp_path / "latin.sql"))
-    assert (answer.failure, "byte 8" in answer.error) == (errors.UnreadableScript, True)
+    assert (answer.failure, "byte 8" in answer.error) == (reasons.unreadable_script, True)
     answer = console(cluster, script="SELECT FROM Person")
-    assert answer.failure is errors.NoDatabaseChosen
+    assert answer.failure is reasons.no_database_chosen
 
 
 def test_a_destructive_script_without_yes_does_nothing_at_all(cluster: Cluster) -> None:
     answer = quiesce(
         *to_console(cluster, "--database", "people"), script="CREATE CLASS Never\nDROP CLASS Person UNSAFE"
     )
-    assert answer.code == errors.ConfirmationRequired.exit_code
+    assert answer.code == reasons.confirmation_required.exit_code
     assert "Line 2 destroys data" in answer.error
     assert "Never" not in run(cluster, "--database", "people", "-c", "LIST CLASSES")
 

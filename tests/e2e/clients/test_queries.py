@@ -12,13 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import AsyncClient
-from quiesce.errors import NoAnswer, OutOfService, QuiesceError, ScanStalled, UnknownClass, WrongParameters
+from quiesce import AsyncClient, reasons
+from quiesce.errors import NoAnswer, OutOfService, QuiesceError, UnknownClass, is_error
 from quiesce.records import create, update
 from quiesce.sql.rows import Row
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
 from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
+from tests.support.errors import raises_error
 
 pytestmark = [pytest.mark.usefixtures("fixed_window")]
 # A scan needs two messages for so many accounts.
@@ -227,12 +228,12 @@ def test_slow_query_continues_and_stalled_query_ends(tmp_path: Path) -> None:
         next(rows)
         # This query waits for the only place for a scan, until the node has ended the other one.
         assert next(client.query("bank", "SELECT count(*) AS n FROM Person"))["n"] == PEOPLE
-        assert type(rest(rows)) is ScanStalled
+        assert is_error(rest(rows), reasons.scan_stalled)
 
 
 def test_wrong_queries_get_typed_errors(cluster: Cluster) -> None:
     with cluster.client() as client:
-        with pytest.raises(WrongParameters, match="`:name` has no value"):
+        with raises_error(reasons.wrong_parameters, match="`:name` has no value"):
             client.query("bank", "SELECT FROM Person WHERE name = :name", nmae="Ada")
         with pytest.raises(UnknownClass):
             next(client.query("bank", "SELECT FROM Nobody"))

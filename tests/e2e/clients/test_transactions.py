@@ -10,14 +10,15 @@ from typing import Any
 
 import pytest
 
-from quiesce import AsyncClient, Client
+from quiesce import AsyncClient, Client, reasons
 from quiesce.client import WriteResult
-from quiesce.errors import DatabaseReplaced, InvalidTransaction, QuiesceError, StaleVersion, TransactionAborted
+from quiesce.errors import QuiesceError, StaleVersion, TransactionAborted
 from quiesce.records import RID
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.v1.record_pb2 import Operation
 from quiesce_tools.cli.console.session import ConsoleSession
 from scripts.harness.cluster import Cluster
+from tests.support.errors import raises_error
 
 CLIENTS = 8
 
@@ -46,7 +47,7 @@ def test_a_block_commits_at_its_end_and_rolls_back_after_an_error(client: Client
     assert temporary_id is not None
     assert tx.get_final_id(temporary_id) == ada.rid != temporary_id
     assert [row.rid for row in client.query("graph", "SELECT expand(out()) FROM :ada", ada=ada)] == [bob.rid]
-    with pytest.raises(InvalidTransaction):
+    with raises_error(reasons.invalid_transaction):
         tx.command("DELETE VERTEX V")
 
     def delete_all(interference: str) -> None:
@@ -71,7 +72,7 @@ def test_a_transaction_does_not_commit_to_another_database_of_its_name(client: C
             client.command("graph", "CREATE VERTEX SET name = 'new'")
 
     client.command("graph", "CREATE VERTEX SET name = 'old'")
-    with pytest.raises(DatabaseReplaced):
+    with raises_error(reasons.database_replaced):
         overwrite_after_replacement()
     assert [row["name"] for row in client.query("graph", "SELECT FROM V")] == ["new"]
 
@@ -86,7 +87,7 @@ def test_the_console_follows_the_name_unless_it_has_variables(cluster: Cluster, 
 
     run_and_replace_database("CREATE VERTEX")
     run_and_replace_database("LET a = CREATE VERTEX")
-    with pytest.raises(DatabaseReplaced):
+    with raises_error(reasons.database_replaced):
         run_and_replace_database("DELETE VERTEX $a")
     console.use_database("graph")
     run_and_replace_database("CREATE VERTEX")

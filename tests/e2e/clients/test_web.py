@@ -101,7 +101,7 @@ def test_sql_over_grpc_has_the_rights_of_its_token(web: Web, cluster: Cluster) -
         ):
             with pytest.raises(grpc.RpcError) as refused:
                 call()
-            assert from_rpc_error(refused.value, addresses="web").reason() == reason
+            assert from_rpc_error(refused.value, addresses="web").reason == reason
         assert command(ada, "DELETE FROM Counter WHERE at IS NOT NULL OR text IS NOT NULL").count == 101
     with cluster.client() as client:
         for name, token in zip(("ada", "bob"), tokens, strict=True):

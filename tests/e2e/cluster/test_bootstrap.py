@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import errors
+from quiesce import reasons
 from quiesce.v1.node_pb2 import SERVING_STATE_CATCHING_UP
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import Daemon
@@ -73,7 +73,7 @@ def test_node_with_lost_directory_is_not_treated_as_new(cluster: Cluster) -> Non
         make_database(client, 10)
     wipe(cluster, 3)
     cluster.nodes[3].start()
-    assert cluster.nodes[3].wait_for_failure() is errors.DirectoryLost
+    assert cluster.nodes[3].wait_for_failure() is reasons.directory_lost
     assert "quiesce nodes remove 3" in cluster.nodes[3].tail()
     assert [entry.name for entry in cluster.data(3).iterdir()] == ["lock"]
     with cluster.client() as client:
@@ -97,5 +97,5 @@ def test_two_nodes_with_lost_directories_do_not_bootstrap_new_cluster(cluster: C
     nobody_leads(cluster, 2, 3)
     cluster.nodes[1].start()
     for node in (2, 3):
-        assert cluster.nodes[node].wait_for_failure() is errors.DirectoryLost
+        assert cluster.nodes[node].wait_for_failure() is reasons.directory_lost
     assert cluster.nodes[1].running

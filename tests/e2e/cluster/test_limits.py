@@ -11,7 +11,8 @@ from google.rpc import error_details_pb2
 from grpc_status import rpc_status
 
 from nodes.serving.calls import CLUSTER_ID_KEY
-from quiesce.errors import DatabaseExists, DeadlineExceeded, NodeOverloaded, NotLeader, ScanStalled, WrongCluster
+from quiesce import reasons
+from quiesce.errors import DatabaseExists, DeadlineExceeded, NotLeader, WrongCluster, is_error, suppress_errors
 from quiesce.rpc import from_rpc_error
 from quiesce.v1 import database_pb2, node_pb2, record_pb2
 from scripts.harness.cluster import STABLE_LEADER, Cluster
@@ -97,7 +98,7 @@ async def test_write_is_applied_once_across_leader_change_and_full_restart(nodes
     acknowledged = write_request(b"twice", session_id=opened.session_id, sequence=2, acknowledged_through=1)
     await write(nodes, acknowledged)
     error = await refusal(nodes[await leader_of(nodes)].records.Write(request, timeout=10))
-    assert error.reason() == "OUTCOME_FORGOTTEN"
+    assert error.reason == "OUTCOME_FORGOTTEN"
     assert await records(nodes) == before + 2
 
 
@@ -162,17 +163,17 @@ async def test_excess_scan_is_rejected_and_idle_scans_expire(nodes):
     with pytest.raises(grpc.aio.AioRpcError) as failed:
         await one_more.read()
     assert failed.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-    assert isinstance(from_rpc_error(failed.value, addresses="-"), NodeOverloaded)
+    assert is_error(from_rpc_error(failed.value, addresses="-"), reasons.node_overloaded, reasons.user_throttled)
     retry = error_details_pb2.RetryInfo()
     assert any(detail.Unpack(retry) for detail in rpc_status.from_call(failed.value).details)
     assert retry.retry_delay.ToMilliseconds() > 0
 
     # Scans that their clients do not read end long before their deadlines. Then new scans are accepted.
     async def room():
-        with contextlib.suppress(NodeOverloaded):
+        with suppress_errors(reasons.node_overloaded, reasons.user_throttled):
             return await collected(leader.records.Scan(request, timeout=30))
         return None
 
     assert sum(len(message.records) for message in await async_until(room, 30, "room for a scan")) >= 8
     for scan in unread:
-        assert isinstance(await refusal(read_to_end(scan)), ScanStalled)
+        assert is_error(await refusal(read_to_end(scan)), reasons.scan_stalled)

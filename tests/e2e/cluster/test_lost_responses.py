@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from quiesce import Client
+from quiesce import Client, reasons
 from quiesce.client.writes import ClientSession
-from quiesce.errors import NotApplied, OutcomeUnknown, SequenceReused, Unavailable
+from quiesce.errors import NotApplied, OutcomeUnknown, Unavailable, suppress_errors
 from quiesce.records import create
 from quiesce.text import clock_ms
 from quiesce.v1 import record_pb2
@@ -44,7 +43,7 @@ def arrive_late(cluster: Cluster, request: record_pb2.WriteRequest) -> None:
 
     async def send() -> None:
         async with RawNode(cluster.members[cluster.leader()]) as leader:
-            with contextlib.suppress(SequenceReused):
+            with suppress_errors(reasons.sequence_reused):
                 await typed(leader.records.Write(request, timeout=10))
 
     asyncio.run(send())

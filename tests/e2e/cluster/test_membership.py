@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.errors import NodeRemoved
+from quiesce import reasons
 from scripts.harness.cluster import Cluster
 from tests.support.e2e.people import check_all, contents, hammer, make_database
 
@@ -47,13 +47,13 @@ def test_every_node_is_replaced_one_by_one_under_writers(tmp_path: Path) -> None
         # The leader hands leadership on before it goes, and goes for good.
         cluster.grow(5, client)
         gone = cluster.nodes[leader]
-        assert cluster.shrink(leader, client) is NodeRemoved
+        assert cluster.shrink(leader, client) is reasons.node_removed
         gone.start()
-        assert gone.wait_for_failure() is NodeRemoved
+        assert gone.wait_for_failure() is reasons.node_removed
         assert "was removed from cluster" in gone.tail()
         last = next(node for node in (1, 2, 3) if node not in (lost, leader))
         cluster.grow(6, client)
-        assert cluster.shrink(last, client) is NodeRemoved
+        assert cluster.shrink(last, client) is reasons.node_removed
         cluster.wait_until_serving()
         for writer in writers:
             writer.end()

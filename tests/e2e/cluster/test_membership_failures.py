@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import Client, errors
-from quiesce.errors import NodeRemoved
+from quiesce import Client, errors, reasons
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING
 from scripts.harness.cli import Answer, quiesce, refused
 from scripts.harness.cluster import STABLE_LEADER, Cluster, free_ports
 from scripts.harness.waiting import until
 from tests.support.e2e.people import contents, make_database
+from tests.support.errors import raises_error
 
 
 @pytest.fixture(scope="module")
@@ -39,13 +39,13 @@ def members(cluster: Cluster) -> tuple[dict[int, str], list[int]]:
 def test_invalid_membership_changes_are_refused(cluster: Cluster) -> None:
     before = members(cluster)
     first = cluster.members[1]
-    refused(nodes(cluster, "add", "2=127.0.0.1:9"), errors.NodeIdTaken, "id 2", cluster.members[2])
-    refused(nodes(cluster, "add", f"9={first}"), errors.MembershipChangeRefused, first)
-    refused(nodes(cluster, "promote", "9"), errors.UnknownNode, "9", "1, 2, 3")
-    refused(nodes(cluster, "remove", "9", "--yes"), errors.UnknownNode, "9")
-    refused(nodes(cluster, "address", "9=127.0.0.1:9"), errors.UnknownNode, "9")
-    refused(nodes(cluster, "address", f"2={first}"), errors.MembershipChangeRefused, first)
-    refused(nodes(cluster, "address", "2=127.0.0.1:9"), errors.MembershipChangeRefused, "does not answer")
+    refused(nodes(cluster, "add", "2=127.0.0.1:9"), reasons.node_id_taken, "id 2", cluster.members[2])
+    refused(nodes(cluster, "add", f"9={first}"), reasons.membership_change_refused, first)
+    refused(nodes(cluster, "promote", "9"), reasons.unknown_node, "9", "1, 2, 3")
+    refused(nodes(cluster, "remove", "9", "--yes"), reasons.unknown_node, "9")
+    refused(nodes(cluster, "address", "9=127.0.0.1:9"), reasons.unknown_node, "9")
+    refused(nodes(cluster, "address", f"2={first}"), reasons.membership_change_refused, first)
+    refused(nodes(cluster, "address", "2=127.0.0.1:9"), reasons.membership_change_refused, "does not answer")
     assert nodes(cluster, "add", "4").code == 2
     assert members(cluster) == before
 
@@ -55,12 +55,12 @@ def test_cluster_is_limited_to_nine_nodes(cluster: Cluster) -> None:
     with cluster.client() as client:
         for node in more:
             client.admin.add_node(node, f"127.0.0.1:{node}")
-        refused(nodes(cluster, "add", "17=127.0.0.1:17"), errors.MembershipChangeRefused, "9 nodes at most")
+        refused(nodes(cluster, "add", "17=127.0.0.1:17"), reasons.membership_change_refused, "9 nodes at most")
         # The new nodes do not run. This blocks nothing, and they cannot get a vote.
-        refused(nodes(cluster, "promote", "11"), errors.MembershipChangeRefused, "node 11 does not answer")
+        refused(nodes(cluster, "promote", "11"), reasons.membership_change_refused, "node 11 does not answer")
         for node in more:
             client.admin.remove_node(node)
-    refused(nodes(cluster, "add", "11=127.0.0.1:11"), errors.NodeIdTaken, "removed")
+    refused(nodes(cluster, "add", "11=127.0.0.1:11"), reasons.node_id_taken, "removed")
     shown = json.loads(nodes(cluster, "list", "--output", "json").output)
     assert ([node["id"] for node in shown["nodes"]], shown["removed"]) == ([1, 2, 3], list(more))
     assert not any(node["learner"] for node in shown["nodes"])
@@ -77,7 +77,7 @@ def test_join_with_wrong_address_or_removed_id_is_refused(cluster: Cluster) -> N
         assert f"it is 127.0.0.1:{port}, but node 4 was added at 127.0.0.1:9" in joiner.tail()
         client.admin.remove_node(4)
     joiner.start()
-    assert joiner.wait_for_failure() is NodeRemoved
+    assert joiner.wait_for_failure() is reasons.node_removed
     assert not (cluster.data(4) / "raft").exists()
 
 
@@ -89,17 +89,17 @@ def test_degraded_cluster_and_lost_node_refuse_unsafe_changes(cluster: Cluster) 
         client.admin.members()
         cluster.nodes[lost].kill()
         # Immediately, before the leader notices the failure by itself.
-        with pytest.raises(errors.MembershipChangeRefused):
+        with raises_error(reasons.membership_change_refused):
             client.admin.remove_node(other, force=True)
     answer = nodes(cluster, "remove", str(other), "--yes", "--force")
-    refused(answer, errors.MembershipChangeRefused, f"do not answer: {lost}")
+    refused(answer, reasons.membership_change_refused, f"do not answer: {lost}")
     assert members(cluster) == before
     # Its directory is lost: it has forgotten for whom it voted, and must not come back under its id.
     kept = cluster.data(lost).rename(cluster.directory / "kept")
     at = arguments.index("--cluster-name")
     cluster.nodes[lost].arguments = [*arguments[:at], *arguments[at + 4 :], "--join", cluster.members[other]]
     cluster.nodes[lost].start()
-    assert cluster.nodes[lost].wait_for_failure() is errors.NodeIdTaken
+    assert cluster.nodes[lost].wait_for_failure() is reasons.node_id_taken
     assert f"quiesce nodes remove {lost}" in cluster.nodes[lost].tail()
     shutil.rmtree(cluster.data(lost))
     kept.rename(cluster.data(lost))
@@ -110,8 +110,8 @@ def test_degraded_cluster_and_lost_node_refuse_unsafe_changes(cluster: Cluster) 
 def test_a_running_node_that_the_cluster_needs_is_removed_only_by_force(cluster: Cluster) -> None:
     before = members(cluster)
     for node in (cluster.followers()[0], cluster.leader()):
-        refused(nodes(cluster, "remove", str(node)), errors.ConfirmationRequired, "None of them may fail")
-        refused(nodes(cluster, "remove", str(node), "--yes"), errors.MembershipChangeRefused, f"node {node} runs")
+        refused(nodes(cluster, "remove", str(node)), reasons.confirmation_required, "None of them may fail")
+        refused(nodes(cluster, "remove", str(node), "--yes"), reasons.membership_change_refused, f"node {node} runs")
     assert members(cluster) == before
 
 
@@ -126,7 +126,7 @@ def test_node_removed_while_offline(cluster: Cluster) -> None:
         term = client.admin.status(leader).term
         for _ in range(2):
             daemon.start()
-            assert daemon.wait_for_failure() is NodeRemoved
+            assert daemon.wait_for_failure() is reasons.node_removed
             assert json.loads((cluster.data(gone) / "identity.json").read_text())["removed"] is True
         # It has asked for votes in vain. The leader and the term are the same.
         assert (client.admin.members().leader_id, client.admin.status(leader).term) == (leader, term)

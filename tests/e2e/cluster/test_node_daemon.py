@@ -9,19 +9,17 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from quiesce import reasons
 from quiesce.errors import (
     BatchTooLarge,
     ClusterDegraded,
     LeaseInUse,
     LeaseLost,
-    NoCheckpoint,
-    NotAwaitingRestore,
     NotLeader,
     OutOfService,
-    RecordTooLarge,
     UnknownDatabase,
-    UnknownNode,
     WrongCluster,
+    is_error,
 )
 from quiesce.rpc import open_channel
 from quiesce.v1 import database_pb2, node_pb2, record_pb2
@@ -37,6 +35,7 @@ from tests.support.e2e.raw import (
     typed,
     wait_until_all_serve,
 )
+from tests.support.errors import raises_error
 
 SERVING, DRAINED = node_pb2.SERVING_STATE_SERVING, node_pb2.SERVING_STATE_DRAINED
 OUT = (node_pb2.SERVING_STATE_DRAINING, DRAINED)
@@ -113,11 +112,11 @@ async def test_invalid_requests_get_typed_errors(nodes):
         await get(leader, "nowhere", [])
     with pytest.raises(WrongCluster):
         await get(leader, "edge", [], **{"quiesce-cluster-id": "another"})
-    with pytest.raises(RecordTooLarge):
+    with raises_error(reasons.record_too_large):
         await put(leader, "edge", bytes(9 << 20))
     with pytest.raises(BatchTooLarge):
         await put(leader, "edge", *[b"x"] * 10_001)
-    with pytest.raises(NotAwaitingRestore):
+    with raises_error(reasons.not_awaiting_restore):
         await collected(leader.node.Restore(node_pb2.RestoreNodeRequest(), timeout=10))
 
 
@@ -145,7 +144,7 @@ async def test_drained_node_redirects_reads_and_catches_up(nodes):
 
     other_id = next(node_id for node_id in nodes if node_id not in (leader_id, out_id))
     assert isinstance(await refusal(leader.node.AcquireLease(drain(other_id), timeout=10)), LeaseInUse)
-    assert isinstance(await refusal(leader.node.AcquireLease(drain(9), timeout=10)), UnknownNode)
+    assert is_error(await refusal(leader.node.AcquireLease(drain(9), timeout=10)), reasons.unknown_node)
     assert isinstance(await refusal(out.node.AcquireLease(drain(other_id), timeout=10)), NotLeader)
 
     renewed = await typed(
@@ -175,7 +174,7 @@ async def test_snapshot_uses_only_checkpoint_of_lease(nodes, cluster):
     lease = await typed(leader.node.AcquireLease(drain(out_id), timeout=10))
     await out.is_in(DRAINED)
     request = node_pb2.TakeSnapshotRequest(epoch=lease.epoch, snapshot_id="s-1", repository=str(cluster.repository))
-    with pytest.raises(NoCheckpoint):
+    with raises_error(reasons.no_checkpoint):
         await collected(out.node.TakeSnapshot(request, timeout=30))
     log_position = await typed(leader.node.Checkpoint(node_pb2.CheckpointRequest(epoch=lease.epoch), timeout=10))
     assert log_position.epoch == lease.epoch
@@ -190,7 +189,7 @@ async def test_snapshot_uses_only_checkpoint_of_lease(nodes, cluster):
     with pytest.raises(LeaseLost):
         await collected(out.node.TakeSnapshot(wrong, timeout=30))
     await typed(out.node.DeleteCheckpoint(node_pb2.DeleteCheckpointRequest(epoch=lease.epoch), timeout=10))
-    with pytest.raises(NoCheckpoint):
+    with raises_error(reasons.no_checkpoint):
         await collected(out.node.TakeSnapshot(request, timeout=30))
     await give_back(nodes, lease.epoch)
     await out.is_in(SERVING)

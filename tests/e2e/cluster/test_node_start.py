@@ -8,14 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.errors import (
-    AddressInUse,
-    DamagedLog,
-    DirectoryInUse,
-    DirectoryNotEmpty,
-    InvalidConfiguration,
-    PeersUnreachable,
-)
+from quiesce import reasons
+from quiesce.errors import InvalidConfiguration
 from scripts.harness.cluster import free_ports
 from scripts.harness.daemon import Daemon
 from scripts.harness.waiting import until
@@ -56,7 +50,7 @@ def test_a_port_in_use_is_found_before_anything_is_written(start):
         taken.bind(("127.0.0.1", start.port))
         taken.listen()
         daemon = start()
-        assert daemon.wait_for_failure() is AddressInUse
+        assert daemon.wait_for_failure() is reasons.address_in_use
     assert f"Cannot listen on 127.0.0.1:{start.port}" in daemon.tail()
     assert not start.data.exists()
 
@@ -78,7 +72,7 @@ def test_a_wrong_configuration_names_the_key(start, arguments, new, words):
 
 def test_start_with_unreachable_peers(start):
     daemon = start("--require-leader-within=1s")
-    assert daemon.wait_for_failure() is PeersUnreachable
+    assert daemon.wait_for_failure() is reasons.peers_unreachable
     assert "Start the other nodes" in daemon.tail()
     assert "Traceback" not in daemon.log.read_text()
 
@@ -87,7 +81,7 @@ def test_data_directory_is_locked_and_keeps_its_identity(start, tmp_path):
     first = start()
     until(lambda: "listening" in first.tail(), 20, "the first daemon listens")
     second = start(f"--listen=127.0.0.1:{free_ports(3)[2]}")
-    assert second.wait_for_failure() is DirectoryInUse
+    assert second.wait_for_failure() is reasons.directory_in_use
     assert str(start.data) in second.tail()
     assert first.stop() == 0
 
@@ -104,7 +98,7 @@ def test_foreign_directory_is_not_modified(start):
     start.data.mkdir()
     (start.data / "photo.jpg").write_bytes(b"x")
     daemon = start()
-    assert daemon.wait_for_failure() is DirectoryNotEmpty
+    assert daemon.wait_for_failure() is reasons.directory_not_empty
     assert sorted(entry.name for entry in start.data.iterdir()) == ["photo.jpg"]
 
 
@@ -132,5 +126,5 @@ def test_damaged_log_is_reported(start):
     content[20] ^= 0xFF
     log.write_bytes(content)
     daemon = start(alone=True)
-    assert daemon.wait_for_failure() is DamagedLog
+    assert daemon.wait_for_failure() is reasons.damaged_log
     assert str(log) in daemon.tail()

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import create
-from quiesce.errors import ExitCode, NodeRemoved, NotAuthenticated
+from quiesce import create, reasons
+from quiesce.errors import ExitCode, NotAuthenticated
 from scripts.harness.cli import refused
 from scripts.harness.cluster import CREDENTIAL_VARIABLES, STABLE_LEADER, free_port_range
 from scripts.harness.daemon import Daemon
@@ -266,7 +266,7 @@ def chapter(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     [
         ("quickstart", {0, 130}),
         ("command-line", {0, 130}),
-        ("membership", {0, NodeRemoved.exit_code}),
+        ("membership", {0, reasons.node_removed.exit_code}),
         ("upgrades", {0, 130}),
         ("disks", {-signal.SIGKILL}),
         ("schedules", {0, 130}),

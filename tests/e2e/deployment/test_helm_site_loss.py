@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.errors import NotAuthenticated, RepositoryKeyRequired
+from quiesce import reasons
+from quiesce.errors import NotAuthenticated
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from scripts.harness.daemon import Daemon
 from scripts.harness.waiting import until
@@ -129,7 +130,7 @@ def test_empty_volumes_wait_for_restore_without_recovery_values(site: HelmSite) 
     # Without the key, a node cannot know whether there are snapshots.
     site.create_pods(NAME, "--set", "keySecret=missing")
     site.nodes[0].daemon.start()
-    assert site.nodes[0].daemon.wait_for_failure() is RepositoryKeyRequired
+    assert site.nodes[0].daemon.wait_for_failure() is reasons.repository_key_required
 
     site.deploy(NAME)
     wait_until_nodes_await_restore(site)

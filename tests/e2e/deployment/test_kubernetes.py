@@ -13,14 +13,14 @@ from urllib.request import urlopen
 
 import pytest
 
-from quiesce import Backups, Client
-from quiesce.errors import MembershipChangeRefused, NodeRemoved
+from quiesce import Backups, Client, reasons
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED
 from scripts.harness.cluster import free_ports
 from scripts.harness.daemon import Daemon
 from scripts.harness.waiting import until
 from tests.support.e2e.backup import SLOW
 from tests.support.e2e.people import make_database
+from tests.support.errors import raises_error
 from tests.support.kubernetes import COORDINATORS, MANIFESTS, NODE_SET, get_container, render_chart, resolve_process
 
 # The pods that make the cluster.
@@ -122,7 +122,7 @@ def pods(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pods]:
 def test_a_pod_that_lost_its_volume_gets_a_new_node(pods: Pods) -> None:
     volume, old, new = (pods.directory / name for name in ("quiesce-2", "old", "new"))
     with pods.client() as client:
-        with pytest.raises(MembershipChangeRefused, match="node 3 runs"):
+        with raises_error(reasons.membership_change_refused, match="node 3 runs"):
             client.admin.add_node(0, pods.nodes[3])
         pods.running["quiesce-2"].kill()
         volume.rename(old)
@@ -137,7 +137,7 @@ def test_a_pod_that_lost_its_volume_gets_a_new_node(pods: Pods) -> None:
     pods.running["quiesce-2"].kill()
     volume.rename(new)
     old.rename(volume)
-    assert pods.start_node(3).wait_for_failure() is NodeRemoved
+    assert pods.start_node(3).wait_for_failure() is reasons.node_removed
     shutil.rmtree(volume)
     new.rename(volume)
     pods.start_node(3)

@@ -11,8 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import Client
-from quiesce.errors import DirectoryInUse
+from quiesce import Client, reasons
 from quiesce.v1.node_pb2 import NodeStatus
 from scripts.harness.cluster import free_port_range, without_test_certificate
 from scripts.harness.daemon import Daemon
@@ -61,7 +60,7 @@ def test_cluster_starts_and_stops_with_up_command(tmp_path: Path, up: Daemon) ->
     members = list(first["members"].values())
 
     second = subprocess.run([sys.executable, "-m", "quiesce_tools", *up.arguments], capture_output=True, check=False)
-    assert second.returncode == DirectoryInUse.exit_code
+    assert second.returncode == reasons.directory_in_use.exit_code
 
     with Client(members, timeout_s=20) as client:
         client.create_database("kept")

@@ -24,13 +24,13 @@ PACKAGES = {"quiesce": ("quiesce",), "quiesce_server": ("quiesce_core", "nodes",
 _PROJECT_FILES = {"quiesce/pyproject.toml", "quiesce/LICENSE", "quiesce/NOTICE"}
 _MATCHES_PROGRAM = """
 from quiesce import Client
-from quiesce.errors import ServerDistributionMissing
+from quiesce.errors import NotApplied
 
 with Client("127.0.0.1:7101") as client:
     assert len(list(client.query("shop", "SELECT FROM Person WHERE name LIKE 'a?%'"))) == 1
     try:
         list(client.query("shop", "SELECT FROM Person WHERE name MATCHES 'A.*'"))
-    except ServerDistributionMissing as error:
+    except NotApplied as error:
         print(error)
 """
 

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.errors import FileUnusable, InvalidOption, UnknownClass
+from quiesce import reasons
+from quiesce.errors import FileUnusable, UnknownClass
 from quiesce_core.orientdb import survey_export
 from scripts.harness.cli import quiesce, user_environment
 from scripts.harness.cluster import Cluster
@@ -110,7 +111,7 @@ def test_export_targets_older_engine_version(cluster: Cluster, tmp_path: Path) -
 
 
 def test_unknown_class_or_section_is_rejected(cluster: Cluster, tmp_path: Path) -> None:
-    for error, options in ((UnknownClass, ["--include-class", "Dgo"]), (InvalidOption, ["--only", "record"])):
+    for error, options in ((UnknownClass, ["--include-class", "Dgo"]), (reasons.invalid_option, ["--only", "record"])):
         answer = quiesce("export", "petshop", str(tmp_path / "x"), *options, "--cluster", cluster.addresses)
         assert answer.failure is error
     assert list(tmp_path.iterdir()) == []

@@ -39,7 +39,7 @@ def refused(cluster: Cluster, error: type[QuiesceError], *arguments: str) -> dic
     answer = quiesce(*arguments, "--cluster", cluster.addresses, "--output", "json", timeout_s=300)
     assert answer.failure is error, answer.error
     found = last(answer.error)
-    assert found["reason"] == error.reason()
+    assert found["reason"] == error.reason
     return dict(found["fields"])
 
 

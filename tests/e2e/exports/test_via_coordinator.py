@@ -12,22 +12,16 @@ from pathlib import Path
 
 import pytest
 
+from quiesce import reasons
 from quiesce.client import AsyncOrientDbFiles
-from quiesce.errors import (
-    DuplicateKeyInExport,
-    MalformedExport,
-    QuiesceError,
-    SpoolFull,
-    Unavailable,
-    UnfinishedImport,
-    UnknownDatabase,
-)
+from quiesce.errors import ErrorKind, Unavailable, UnknownDatabase
 from quiesce_core.orientdb import survey_export
 from scripts.harness.cli import Answer, quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.daemon import Daemon
 from scripts.harness.paths import WORLD
 from scripts.harness.waiting import until
+from tests.support.errors import raises_error
 
 LIMIT = 40 << 20
 
@@ -101,21 +95,26 @@ def test_import_and_export_without_shared_file_system(cluster: Cluster, tmp_path
 
 
 @pytest.mark.parametrize(
-    "error", [MalformedExport, pytest.param(DuplicateKeyInExport, marks=pytest.mark.long), SpoolFull]
+    "error",
+    [
+        reasons.malformed_export,
+        pytest.param(reasons.duplicate_key_in_export, marks=pytest.mark.long),
+        reasons.spool_full,
+    ],
 )
-def test_transfer_errors_reach_caller_unchanged(cluster: Cluster, tmp_path: Path, error: type[QuiesceError]) -> None:
+def test_transfer_errors_reach_caller_unchanged(cluster: Cluster, tmp_path: Path, error: ErrorKind) -> None:
     path = tmp_path / "bad.json.gz"
     text = gzip.decompress(WORLD.read_bytes())
-    if error is MalformedExport:
+    if error is reasons.malformed_export:
         at = text.index(b"{", 1_000_000)
         path.write_bytes(gzip.compress(text[:at] + b"?" + text[at + 1 :], 1))
-    elif error is DuplicateKeyInExport:
+    elif error is reasons.duplicate_key_in_export:
         path.write_bytes(gzip.compress(text.replace(b'"iso":"AF"', b'"iso":"AD"'), 1))
     else:
         path.write_bytes(bytes(LIMIT + 1))
     answer = imported(cluster, path, "bad", "--include-class=Country")
     assert answer.failure is error, answer.error
-    if error is not SpoolFull:
+    if error is not reasons.spool_full:
         assert str(path) in answer.error
     until(lambda: not spooled(cluster), 60, "the spool is empty")
     assert "bad" not in names(cluster)
@@ -175,7 +174,7 @@ def test_concurrent_transfers_are_limited(cluster: Cluster) -> None:
         async with AsyncOrientDbFiles(cluster.coordinator_address) as orientdb_files:
             streams = [orientdb_files.import_file(WORLD, f"many{number}") for number in range(3)]
             await asyncio.gather(*(anext(stream) for stream in streams[:2]))
-            with pytest.raises(SpoolFull):
+            with raises_error(reasons.spool_full):
                 await anext(streams[2])
             for stream in streams:
                 await stream.aclose()
@@ -196,9 +195,9 @@ def test_next_import_discards_leftovers_of_killed_coordinator(cluster: Cluster, 
         assert "half" not in [one.name for one in client.list_databases()]
     deadline = time.monotonic() + 60
     answer = imported(cluster, WORLD, "half", "--include-class=Country")
-    while reason(answer) == Unavailable.reason() and time.monotonic() < deadline:
+    while reason(answer) == Unavailable.reason and time.monotonic() < deadline:
         answer = imported(cluster, WORLD, "half", "--include-class=Country")
-    assert answer.failure is UnfinishedImport, answer.error
+    assert answer.failure is reasons.unfinished_import, answer.error
     answer = imported(cluster, WORLD, "half", "--include-class=Country", "--discard-unfinished")
     assert answer.code == 0, answer.error
     assert records(cluster, "half") == 252

@@ -10,8 +10,9 @@ import pytest
 
 from coordinator.health.metrics import build_metrics
 from coordinator.health.state import HealthState
+from quiesce import reasons
 from quiesce.client import Policies
-from quiesce.errors import AddressInUse, InvalidConfiguration
+from quiesce.errors import InvalidConfiguration
 from quiesce.v1 import policy_pb2
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster, free_ports
@@ -95,5 +96,5 @@ def test_invalid_or_used_metrics_address_is_refused(tmp_path: Path) -> None:
         answer = quiesce(
             *("coordinator", "--listen", listen, "--cluster", cluster.addresses, "--metrics", cluster.addresses)
         )
-        assert answer.failure is AddressInUse
+        assert answer.failure is reasons.address_in_use
         assert cluster.addresses in answer.error

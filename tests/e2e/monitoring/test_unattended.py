@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from coordinator.health.state import HealthState, fetch_node_state
+from quiesce import reasons
 from quiesce.addresses import format_members, to_client_address
 from quiesce.client import AsyncClient
-from quiesce.errors import ClusterAwaitsRestore
 from quiesce.v1 import job_pb2
 from scripts.harness.cli import refused
 from scripts.harness.cluster import Cluster
@@ -67,7 +67,7 @@ def test_status_says_that_the_nodes_await_a_restore(production: Production) -> N
     for command in ("status", "doctor"):
         until(lambda: "quiesce restore --at end" in production.try_run(command).output, 30, command)  # noqa: B023
     for command in ("policies", "jobs", "backup", "databases"):
-        refused(production.try_run(command), ClusterAwaitsRestore)
+        refused(production.try_run(command), reasons.cluster_awaits_restore)
     production.run("restore", "latest")
     production.run("policies", "resume", POLICY)
 

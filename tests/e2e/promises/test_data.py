@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
-from quiesce import Client, errors
+from quiesce import Client, reasons
 from quiesce.records.changes import format_statement_id
 from quiesce.text import clock_ms, format_exact_time
 from scripts.harness.cli import refused
@@ -47,7 +47,7 @@ def test_time_between_two_writes_restores_exactly(site: Production, application:
 
     site.run("recover", "--at", good_time, "--database", database, "--as", "past", "--yes")
     assert contents(application, "past") == good_records
-    refused(site.try_run("diff", "--at", "1 day ago", "--database", database), errors.OutsideRecoveryWindow)
+    refused(site.try_run("diff", "--at", "1 day ago", "--database", database), reasons.outside_recovery_window)
 
 
 @pytest.mark.promise("P20")
@@ -57,7 +57,7 @@ def test_undo_keeps_later_writes_and_names_conflicts(site: Production, applicati
     application.command(database, "UPDATE Person SET name = 'corrected' WHERE number = 0")
     application.command(database, "UPDATE Person SET visits = 0")
     undo = ("undo", format_statement_id(mistake), "--yes")
-    refused(site.try_run(*undo), errors.UndoConflict, "`name`")
+    refused(site.try_run(*undo), reasons.undo_conflict, "`name`")
 
     visits = [0] * len(names)
     with ThreadPoolExecutor(1) as threads:

@@ -8,7 +8,7 @@ from typing import Any
 import grpc
 import pytest
 
-from quiesce import Client, create, errors
+from quiesce import Client, create, errors, reasons
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.v1.record_pb2 import OpenViewRequest, Operation, WriteRequest
 from quiesce_core.orientdb.compare import compare_exports
@@ -38,7 +38,7 @@ def test_bad_input_is_named_and_leaves_nothing_behind(site: Production, applicat
     assert contents(application, database) == before
 
     (site.operator / "cut.json.gz").write_bytes((EXAMPLES / "all-types-3.2.34.json.gz").read_bytes()[:-200])
-    refused(site.try_run("import", "cut.json.gz", "--database", "cut"), errors.TruncatedExport, "cut.json.gz")
+    refused(site.try_run("import", "cut.json.gz", "--database", "cut"), reasons.truncated_export, "cut.json.gz")
     application.create_database("cut")
 
 

@@ -16,8 +16,8 @@ import pytest
 from nodes.data_directory import read_identity
 from nodes.offline.salvage import Survivor, read_survivor
 from nodes.store.store import Store
-from quiesce import Client
-from quiesce.errors import ClusterAlive, DirectoryInUse, DirectoryNotEmpty, FileUnusable, LogRolledBack, WrongCluster
+from quiesce import Client, reasons
+from quiesce.errors import FileUnusable, WrongCluster
 from quiesce.v1.peer_pb2 import LogEntry
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster, free_ports
@@ -85,7 +85,7 @@ def test_salvage_recovers_from_loss_of_majority_under_load(tmp_path: Path, daemo
         survivor, kept, burnt = sorted(cluster.nodes, key=lambda node_id: (node_id == leader, node_id))
         old, address = cluster.data(survivor), cluster.members[survivor]
         refused = quiesce("salvage", str(old), "--data", str(new), "--yes")
-        assert refused.failure is DirectoryInUse, refused
+        assert refused.failure is reasons.directory_in_use, refused
         for lost in (burnt, kept):
             cluster.nodes[lost].kill()
         shutil.rmtree(cluster.data(burnt))
@@ -140,7 +140,7 @@ def test_salvage_survives_kill_and_rejects_live_cluster(tmp_path: Path, daemons:
         cluster.nodes[away].kill()
         old, new = cluster.data(away), tmp_path / "new"
         refused = quiesce("salvage", str(old), "--data", str(new), "--yes")
-        assert refused.failure is ClusterAlive, refused
+        assert refused.failure is reasons.cluster_alive, refused
         assert not new.exists()
     command = [sys.executable, "-m", "quiesce_tools", "salvage", str(old), "--data", str(new), "--yes"]
     for pause_s in (0.6, 0.8, 1.0, 1.2):
@@ -153,7 +153,7 @@ def test_salvage_survives_kill_and_rejects_live_cluster(tmp_path: Path, daemons:
         done = quiesce(*command[3:])
         assert done.code == 0, done.error
     again = quiesce(*command[3:])
-    assert again.failure is DirectoryNotEmpty, again
+    assert again.failure is reasons.directory_not_empty, again
     node(daemons, new, away, cluster.members[away])
     with Client(cluster.members[away], timeout_s=30) as client:
         assert people_of(client) == set(range(200))
@@ -182,13 +182,13 @@ def test_rolled_back_directory_is_detected_and_excluded(tmp_path: Path) -> None:
         shutil.rmtree(data)
         shutil.move(tmp_path / "copy", data)
         put_back.start()
-        assert put_back.wait_for_failure() is LogRolledBack, put_back.tail()
+        assert put_back.wait_for_failure() is reasons.log_rolled_back, put_back.tail()
         # Nor does it come back under a leader who does not remember.
         cluster.nodes[leader].kill()
         cluster.nodes[leader].start()
         client.create_database("after")
         put_back.start()
-        assert put_back.wait_for_failure() is LogRolledBack
+        assert put_back.wait_for_failure() is reasons.log_rolled_back
         assert f"quiesce nodes remove {follower}" in put_back.tail()
         assert len(contents(client, "later")) == 1000
 

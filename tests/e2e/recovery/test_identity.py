@@ -9,14 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import Recoveries, create
-from quiesce.errors import LineageConflict, PartOfOtherDatabase, SeveralClusters, WrongCluster
+from quiesce import Recoveries, create, reasons
+from quiesce.errors import WrongCluster
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
 from tests.support.e2e.production import DAILY
+from tests.support.errors import raises_error
 
 
 def run(cluster: Cluster, *arguments: str) -> str:
@@ -61,7 +62,10 @@ def restart_refusing_coordinator(cluster: Cluster, refusals: int) -> None:
 
 
 def check_no_part_is_recovered(cluster: Cluster, snapshot_id: str) -> None:
-    with Recoveries(cluster.coordinator_address) as recoveries, pytest.raises(PartOfOtherDatabase, match="set back"):
+    with (
+        Recoveries(cluster.coordinator_address) as recoveries,
+        raises_error(reasons.part_of_other_database, match="set back"),
+    ):
         list(recoveries.run(snapshot_id, "lost", classes=["V"], dry_run=True))
 
 
@@ -80,14 +84,14 @@ def test_an_empty_cluster_with_the_same_name_backs_up_only_after_a_confirmation(
         cluster.start()
         with pytest.raises(WrongCluster):
             old_client.list_databases()
-        with pytest.raises(LineageConflict, match=old) as refusal:
+        with raises_error(reasons.lineage_conflict, match=old) as refusal:
             back_up(cluster)
         [remedy] = re.findall(r"`quiesce (snapshots new-lineage .*?)`", refusal.value.message())
         run(cluster, *shlex.split(remedy), "--yes")
         new = back_up(cluster)
     repository = open_repository(cluster.repository)
     assert repository.list_snapshot_ids() == {old, new}
-    with pytest.raises(SeveralClusters):
+    with raises_error(reasons.several_clusters):
         find_snapshot(repository, "latest")
 
 
@@ -166,7 +170,7 @@ def test_rolled_back_cluster_is_rejected_even_after_its_log_grows(tmp_path: Path
         cluster.start()
         for number in range(40):
             write(cluster, f"later{number}")
-        with pytest.raises(LineageConflict, match=abandoned):
+        with raises_error(reasons.lineage_conflict, match=abandoned):
             back_up(cluster)
         check_no_part_is_recovered(cluster, abandoned)
         run(cluster, "snapshots", "new-lineage", "--yes")

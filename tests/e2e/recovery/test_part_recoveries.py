@@ -10,15 +10,8 @@ from typing import Any
 
 import pytest
 
-from quiesce import RID, Client, create
-from quiesce.errors import (
-    ConfirmationRequired,
-    DrillFailed,
-    NotAllowed,
-    PartOfOtherDatabase,
-    QuiesceError,
-    RecordsConflict,
-)
+from quiesce import RID, Client, create, reasons
+from quiesce.errors import NotAllowed, QuiesceError
 from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Operation, Put
 from quiesce_core.base import failpoints
 from scripts.harness.cli import refused
@@ -91,13 +84,15 @@ def test_parts_come_back_while_others_serve(production: Production) -> None:
         site.back_up()
         site.run(*RECOVER, "--as", "copy", "--yes")
         assert contents(client, "copy") == contents(client, DATABASE)
-        refused(site.try_run(*RECOVER, "--as", "copy", "--class", "Person", "--yes"), PartOfOtherDatabase, "--as")
+        refused(
+            site.try_run(*RECOVER, "--as", "copy", "--class", "Person", "--yes"), reasons.part_of_other_database, "--as"
+        )
 
 
 def check_deleted_vertex(site: Production, client: Client, hub: RID, cities: list[RID]) -> None:
     old_hub, old_roads = client.get(DATABASE, [hub])[hub], read_documents(client, "Road")
     client.command(DATABASE, f"DELETE VERTEX {hub}")
-    refused(site.try_run(*RECOVER, "--record", str(hub)), ConfirmationRequired, "2,001 records")
+    refused(site.try_run(*RECOVER, "--record", str(hub)), reasons.confirmation_required, "2,001 records")
     assert site.run(*RECOVER, "--record", str(hub), "--dry-run").count("\nrelink ") == EDGES
     with keep_adding_edges(client, cities[0], cities[1]) as newer_edges:
         result = site.run_json(*RECOVER, "--record", str(hub).removeprefix("#"), "--yes")
@@ -113,7 +108,7 @@ def check_wrong_update(site: Production, client: Client) -> None:
     operator, old = create_token(site, "olga", "operator"), read_documents(client, "Person")
     client.command(DATABASE, "UPDATE Person SET name = 'secret'")
     part, overwrite = ("--class", "Person"), ("--on-conflict", "overwrite", "--yes")
-    refused(site.try_run(*RECOVER, *part, "--yes"), RecordsConflict, "20 records")
+    refused(site.try_run(*RECOVER, *part, "--yes"), reasons.records_conflict, "20 records")
     assert 'name: "secret" -> "Person 3"' in site.try_run(*RECOVER, *part, "--dry-run").output
     site.run(*RECOVER, *part, "--where", "number < 5", *overwrite)
     assert sum(document == old[rid] for rid, document in read_documents(client, "Person").items()) == 5
@@ -183,11 +178,11 @@ def test_drills_check_the_assertions_of_their_policy(production: Production) -> 
         client.command(DATABASE, "DELETE FROM Person")
     site.restart()
     snapshot_id = site.back_up()
-    refused(site.try_run("drills", "run", "--policy", POLICY, **operator), DrillFailed, "it is false")
+    refused(site.try_run("drills", "run", "--policy", POLICY, **operator), reasons.drill_failed, "it is false")
     until(lambda: "ALARM" in site.run("policies"), 30, "the policy raises its alarm")
     assert "Verified: never" in " ".join(site.run("snapshots", "show", snapshot_id).split())
 
     queries = ("name.asInteger() + name.charAt(name) > 0 FROM Person", "name FROM Person", "true FROM V")
     answer = site.try_run("drills", "run", *(f"--assert=people:SELECT {query}" for query in queries))
-    refused(answer, DrillFailed, "3 of 3 assertions")
+    refused(answer, reasons.drill_failed, "3 of 3 assertions")
     assert "Person 0" not in answer.error + site.run("drills", "--output", "json", **operator)

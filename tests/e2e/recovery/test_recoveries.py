@@ -13,20 +13,8 @@ from typing import Any
 
 import pytest
 
-from quiesce import RID, Client, Recoveries, create, update
-from quiesce.errors import (
-    ConfirmationRequired,
-    DamagedSnapshotFile,
-    DatabaseNotInSnapshot,
-    InvalidRequest,
-    NotAllowed,
-    RecoveryTargetExists,
-    SnapshotFileLocked,
-    StaleVersion,
-    UnknownJob,
-    UploadGone,
-    WrongCluster,
-)
+from quiesce import RID, Client, Recoveries, create, reasons, update
+from quiesce.errors import InvalidRequest, NotAllowed, StaleVersion, WrongCluster
 from quiesce.v1.database_pb2 import PublishRecoveredRequest
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED
 from scripts.harness.cli import quiesce, refused
@@ -35,6 +23,7 @@ from scripts.harness.paths import ROOT
 from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, person
 from tests.support.e2e.production import NAME, Production, turn_on_in_production
+from tests.support.errors import raises_error
 
 
 def connect_as(site: Production, user: str, *options: str) -> Recoveries:
@@ -58,8 +47,12 @@ def test_whole_database_comes_back_while_others_serve(production: Production) ->
 
         [(newest, _)] = client.write("orders", [create(person(100), class_name="Person")])
         client.drop_database("orders")
-        refused(site.try_run("recover", "latest", "--database", "orders"), ConfirmationRequired, snapshot_id)
-        refused(site.try_run("recover", "latest", "--database", "none", "--yes"), DatabaseNotInSnapshot, snapshot_id)
+        refused(site.try_run("recover", "latest", "--database", "orders"), reasons.confirmation_required, snapshot_id)
+        refused(
+            site.try_run("recover", "latest", "--database", "none", "--yes"),
+            reasons.database_not_in_snapshot,
+            snapshot_id,
+        )
         assert "20 records" in site.run("recover", "latest", "--database", "orders", "--dry-run")
         assert [database.name for database in client.list_databases()] == ["people"]
         first = site.run_json("recover", "latest", "--database", "orders", "--yes")
@@ -67,7 +60,11 @@ def test_whole_database_comes_back_while_others_serve(production: Production) ->
         assert contents(client, "orders") == original
         [(following, _)] = client.write("orders", [create(person(100), class_name="Person")])
         assert following.position == newest.position + 1
-        refused(site.try_run("recover", "latest", "--database", "orders", "--yes"), RecoveryTargetExists, "--replace")
+        refused(
+            site.try_run("recover", "latest", "--database", "orders", "--yes"),
+            reasons.recovery_target_exists,
+            "--replace",
+        )
 
         replaced = site.run_json("recover", "latest", "--database", "orders", "--replace", "--yes")["replaced_database"]
         assert len(contents(client, replaced)) == 21
@@ -105,7 +102,7 @@ def check_rights(site: Production, client: Client, foreign_job_id: str) -> None:
             list(recoveries.run("latest", "people", where="name = 'Ada'", dry_run=True))
         with pytest.raises(InvalidRequest, match="whole"):
             list(recoveries.run("latest", "people", classes=["Person"], replace=True))
-        with pytest.raises(UnknownJob):
+        with raises_error(reasons.unknown_job):
             recoveries.cancel(foreign_job_id)
         job = list(recoveries.run("latest", "people", target_database="copy"))[-1].job
         assert (job.state, job.user) == (JOB_STATE_SUCCEEDED, "olga")
@@ -227,7 +224,9 @@ def test_console_saves_a_file_and_restores_it(cluster: Cluster, people: Client, 
     console = ("console", *addresses, "--database", DATABASE, "--passphrase-file", str(passphrase))
     saved = quiesce(*console, "--yes", "-c", f"BACKUP DATABASE {file}; DELETE FROM Person")
     assert saved.code == 0, saved.error
-    refused(quiesce(*console, "-c", f"RESTORE DATABASE {file}; LIST CLASSES"), ConfirmationRequired, "replaces")
+    refused(
+        quiesce(*console, "-c", f"RESTORE DATABASE {file}; LIST CLASSES"), reasons.confirmation_required, "replaces"
+    )
     restored = quiesce(*console, "--yes", "-c", f"RESTORE DATABASE {file}; CHECK DATABASE")
     assert restored.code == 0, restored.error
     assert read_bodies(people, DATABASE) == original
@@ -236,14 +235,14 @@ def test_console_saves_a_file_and_restores_it(cluster: Cluster, people: Client, 
     cut, names = tmp_path / "cut.snapshot", [database.name for database in people.list_databases(all=True)]
     cut.write_bytes(file.read_bytes()[:100_000])
     with Recoveries(cluster.coordinator_address) as recoveries:
-        for path, error in ((file, SnapshotFileLocked), (cut, DamagedSnapshotFile)):
+        for path, error in ((file, reasons.snapshot_file_locked), (cut, reasons.damaged_snapshot_file)):
             responses = recoveries.upload(path, passphrase=passphrase.read_text().upper())
             upload_id = next(response.upload_id for response in responses if response.upload_id)
             with pytest.raises(WrongCluster):
                 list(recoveries.run("", DATABASE, upload_id=upload_id, expected_cluster_id="another"))
-            with pytest.raises(error, match=path.name):
+            with raises_error(error, match=path.name):
                 list(recoveries.run("", DATABASE, upload_id=upload_id, replace=True))
             assert list(responses) == []
-            with pytest.raises(UploadGone):
+            with raises_error(reasons.upload_gone):
                 list(recoveries.run("", DATABASE, upload_id=upload_id, dry_run=True))
     assert [database.name for database in people.list_databases(all=True)] == names

@@ -9,16 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import Client
-from quiesce.errors import (
-    DirectoryLost,
-    NotAuthenticated,
-    NotAwaitingRestore,
-    QuiesceError,
-    Unavailable,
-    UnknownRepository,
-    UnknownSnapshot,
-)
+from quiesce import Client, reasons
+from quiesce.errors import NotAuthenticated, QuiesceError, Unavailable, UnknownSnapshot
 from scripts.harness.cli import refused
 from scripts.harness.daemon import Daemon
 from scripts.harness.s3_server import LOCKED_BUCKET
@@ -57,7 +49,7 @@ def check_recovered_cluster(production: Production, *host_numbers: int) -> None:
 @pytest.mark.timeout(400)
 def test_nodes_without_data_wait_for_restore_and_keep_users(production: Production) -> None:
     expected = write_and_back_up(production, 100)
-    refused(production.try_run("restore", "latest"), NotAwaitingRestore)
+    refused(production.try_run("restore", "latest"), reasons.not_awaiting_restore)
     plan = production.run_json("snapshots", "prune", "--policy", POLICY, "--dry-run")["snapshots"]
     assert [decision["repository"] for decision in plan] == ["default", "offsite"]
     assert production.run_json("jobs", "show", "latest")["snapshot_id"] == plan[0]["id"]
@@ -66,7 +58,7 @@ def test_nodes_without_data_wait_for_restore_and_keep_users(production: Producti
     first.daemons["node"].kill()
     shutil.rmtree(first.data)
     first.daemons["node"].start()
-    assert first.daemons["node"].wait_for_failure() is DirectoryLost
+    assert first.daemons["node"].wait_for_failure() is reasons.directory_lost
 
     for host in others:
         host.daemons["node"].kill()
@@ -156,7 +148,7 @@ def test_staging_shares_data_but_no_credentials(production: Production) -> None:
             read_databases(client)
 
     # Its policy cannot reach the repositories of production.
-    refused(production.try_run("policies", "resume", POLICY), UnknownRepository, "offsite")
+    refused(production.try_run("policies", "resume", POLICY), reasons.unknown_repository, "offsite")
     production.run("policies", "update", POLICY, "--no-copies")
     production.run("policies", "resume", POLICY)
     production.run("policies", "run", POLICY, "--wait")

@@ -11,17 +11,14 @@ from random import Random
 
 import pytest
 
-from quiesce import RID, Client, SnapshotRecords
+from quiesce import RID, Client, SnapshotRecords, reasons
 from quiesce.errors import (
+    ErrorKind,
     InvalidStatement,
     NotAllowed,
     NotAuthenticated,
-    PassphraseRequired,
-    QuiesceError,
-    SnapshotDeleted,
     StatementNotSupported,
     UnfitValue,
-    UnknownRepository,
 )
 from quiesce.sql.point_queries import query_point_database
 from quiesce.sql.rows import Row
@@ -37,6 +34,7 @@ from tests.compat.interop.sql_pair import create_engine_records
 from tests.compat.interop.sql_rows import format_row
 from tests.support.e2e.people import write_people
 from tests.support.e2e.production import Production
+from tests.support.errors import raises_error
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 QUERY_COUNT = int(os.environ.get("QUERIES") or 500)
@@ -54,11 +52,11 @@ def fill_generated_database(client: Client, seed: int) -> list[RID]:
     )
 
 
-def run_or_refuse(query: Callable[[str], Iterable[Row]], text: str) -> list[str] | type[QuiesceError]:
+def run_or_refuse(query: Callable[[str], Iterable[Row]], text: str) -> list[str] | ErrorKind:
     try:
         return list(map(format_row, query(text)))
     except (InvalidStatement, StatementNotSupported, UnfitValue) as error:
-        return type(error)
+        return error.kind
 
 
 def test_generated_queries_give_the_rows_of_a_restored_cluster(tmp_path: Path) -> None:
@@ -130,7 +128,7 @@ def test_users_read_only_their_databases_and_are_audited(production: Production)
     assert site.try_run("diff", "latest", "--database", "orders", **analyst).code == 0
 
     save = ("snapshots", "save", first_id, "orders.snapshot")
-    refused(site.try_run(*save, **analyst), PassphraseRequired, "--plain")
+    refused(site.try_run(*save, **analyst), reasons.passphrase_required, "--plain")
     refused(site.try_run(*save, "--plain", "--database", "people", **analyst), NotAllowed, "people")
     refused(site.try_run(*save, "--plain", QUIESCE_TOKEN=tokens["night"]), NotAllowed, "read")
     assert "Databases: orders. 20,000 records" in site.run(*save, "--plain", **analyst)
@@ -142,7 +140,7 @@ def test_users_read_only_their_databases_and_are_audited(production: Production)
 
     with SnapshotRecords(addresses, ca=site.application_ca, token=tokens["analyst"]) as records:
         assert [list(snapshot.databases) for snapshot in records.list()] == [["orders"]] * 2
-        with pytest.raises(UnknownRepository):
+        with raises_error(reasons.unknown_repository):
             records.open("latest", "orders", repository=site.s3.address("foreign"))
         orders = records.open(first_id, "orders")
         for position in range(30):
@@ -168,7 +166,7 @@ def test_users_read_only_their_databases_and_are_audited(production: Production)
         site.wait_for_coordinator()
 
         site.run("snapshots", "delete", first_id, "--yes")
-        with pytest.raises(SnapshotDeleted):
+        with raises_error(reasons.snapshot_deleted):
             list(orders.query("SELECT FROM #6:30"))
         orders = records.open("latest", "orders")
         site.run("users", "revoke", "analyst")

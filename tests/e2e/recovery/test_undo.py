@@ -9,16 +9,8 @@ from typing import Any
 
 import pytest
 
-from quiesce import Client, create
-from quiesce.errors import (
-    ChangeLogOff,
-    ConfirmationRequired,
-    InvalidRequest,
-    NotAllowed,
-    SchemaChangeNotUndone,
-    UndoConflict,
-    UnknownStatement,
-)
+from quiesce import Client, create, reasons
+from quiesce.errors import InvalidRequest, NotAllowed
 from quiesce_core.base import failpoints
 from scripts.harness.cli import refused
 from scripts.harness.waiting import until
@@ -39,8 +31,8 @@ def find_last_statement(site: Production, *filters: str) -> Any:
 @pytest.mark.promise("P20", fault="the coordinator is killed between two steps")
 def test_statements_are_found_and_undone_while_others_serve(production: Production) -> None:
     site = production
-    refused(site.try_run(*HISTORY), ChangeLogOff, "--continuous")
-    refused(site.try_run("undo", "1" * 16, "--yes"), ChangeLogOff, "--continuous")
+    refused(site.try_run(*HISTORY), reasons.change_log_off, "--continuous")
+    refused(site.try_run("undo", "1" * 16, "--yes"), reasons.change_log_off, "--continuous")
     turn_on_in_production(site)
     with site.connect_application() as client:
         writers = hammer(client, 1)
@@ -80,12 +72,12 @@ def check_wrong_update(site: Production, client: Client) -> None:
     assert '"secret" -> "corrected"' in site.run(*HISTORY, "--record", str(second))
     for token in (operator, stranger):
         refused(site.try_run(*HISTORY, **token), NotAllowed, "read")
-    refused(site.try_run("undo", wrong["id"], "--dry-run", **stranger), UnknownStatement)
+    refused(site.try_run("undo", wrong["id"], "--dry-run", **stranger), reasons.unknown_statement)
     refused(site.try_run("backup", **stranger), NotAllowed, "in all databases")
     refused(site.try_run("undo", wrong["id"], "--yes", QUIESCE_TOKEN=site.application_token), NotAllowed, "restore")
-    refused(site.try_run("undo", wrong["id"], "--yes"), UndoConflict, str(second), "`name`")
+    refused(site.try_run("undo", wrong["id"], "--yes"), reasons.undo_conflict, str(second), "`name`")
     undo = ("undo", wrong["id"], "--on-conflict", "skip")
-    refused(site.try_run(*undo), ConfirmationRequired, "1,199 reverted")
+    refused(site.try_run(*undo), reasons.confirmation_required, "1,199 reverted")
 
     # An operator can undo, but learns nothing about the values.
     answer = site.try_run(*undo, "--yes", **operator)
@@ -146,7 +138,7 @@ def check_dropped_class(site: Production, client: Client) -> None:
     old = read_documents(client, "Person")
     client.drop_class(DATABASE, "Person")
     answer = site.try_run("undo", find_last_statement(site, "--class", "Person")["id"], "--yes")
-    refused(answer, SchemaChangeNotUndone)
+    refused(answer, reasons.schema_change_not_undone)
     [command] = re.findall(r"`quiesce (recover [^`]*)`", answer.error)
     site.run(*shlex.split(command), "--yes")
     assert read_documents(client, "Person") == old

@@ -45,7 +45,7 @@ def flood(send: Callable[[], object], callers: int) -> Iterator[Counter[str]]:
                 send()
                 results["ok"] += 1
             except QuiesceError as error:
-                results[type(error).__name__] += 1
+                results[error.name] += 1
 
     with ThreadPoolExecutor(callers) as threads:
         writers = [threads.submit(write_until_stopped) for _ in range(callers)]

@@ -12,8 +12,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from quiesce import Client, errors
-from quiesce.errors import QuiesceError
+from quiesce import Client, errors, reasons
+from quiesce.errors import ErrorKind
 from quiesce.limits import RECORD_BYTES
 from quiesce.records import create, update
 from quiesce.v1 import record_pb2, record_pb2_grpc
@@ -22,6 +22,7 @@ from scripts.harness.cluster import STABLE_LEADER, Cluster, free_ports
 from scripts.harness.paths import WORLD
 from tests.support.e2e.people import DATABASE, contents, make_database, person
 from tests.support.e2e.raw import blocking_channel
+from tests.support.errors import raises_error
 
 
 @pytest.fixture(scope="module")
@@ -59,8 +60,8 @@ def test_an_unknown_class(client: Client) -> None:
 
 
 def test_an_unknown_node(cluster: Cluster) -> None:
-    refused(quiesce("backup", "--node", "9", "--coordinator", cluster.coordinator_address), errors.UnknownNode, "9")
-    refused(quiesce("nodes", "drain", "9", "--for", "10s", "--cluster", cluster.addresses), errors.UnknownNode, "9")
+    refused(quiesce("backup", "--node", "9", "--coordinator", cluster.coordinator_address), reasons.unknown_node, "9")
+    refused(quiesce("nodes", "drain", "9", "--for", "10s", "--cluster", cluster.addresses), reasons.unknown_node, "9")
 
 
 def test_an_unknown_snapshot(cluster: Cluster, tmp_path: Path) -> None:
@@ -88,7 +89,7 @@ def test_a_duplicate_key_refuses_the_whole_batch(client: Client) -> None:
 def test_a_record_of_100_mebibytes(cluster: Cluster, client: Client) -> None:
     before = contents(client)
     large = b'{"@class":"Person","number":900,"text":"' + b"x" * (100 << 20) + b'"}'
-    with pytest.raises(errors.RecordTooLarge, match=str(RECORD_BYTES)):
+    with raises_error(reasons.record_too_large, match=str(RECORD_BYTES)):
         client.write(DATABASE, [create(large, class_name="Person")])
     # One that does not use the client library is stopped at the door.
     request = record_pb2.WriteRequest(database=DATABASE, operations=[create(large, class_name="Person")])
@@ -110,7 +111,7 @@ def test_a_record_of_100_mebibytes(cluster: Cluster, client: Client) -> None:
 def test_a_damaged_export_leaves_nothing_behind(cluster: Cluster, client: Client, tmp_path: Path, damage: str) -> None:
     file = tmp_path / "world.json.gz"
     text = gzip.decompress(WORLD.read_bytes())
-    expected: type[QuiesceError] = errors.TruncatedExport
+    expected: ErrorKind = reasons.truncated_export
     if damage == "cut in the compressed stream":
         file.write_bytes(WORLD.read_bytes()[: 1 << 20])
     elif damage == "cut in the text":
@@ -118,7 +119,7 @@ def test_a_damaged_export_leaves_nothing_behind(cluster: Cluster, client: Client
     elif damage == "not JSON":
         middle = text.index(b'"@rid"', len(text) // 4)
         file.write_bytes(gzip.compress(text[:middle] + b"}}]" + text[middle:], 1))
-        expected = errors.MalformedExport
+        expected = reasons.malformed_export
     else:
         expected = errors.FileUnusable
     answer = quiesce("import", str(file), "--database", "broken", "--cluster", cluster.addresses)
@@ -176,10 +177,10 @@ def test_a_port_in_use(tmp_path: Path) -> None:
             "--members",
             f"1={address}",
         )
-        refused(quiesce("node", "--listen", address, *arguments), errors.AddressInUse, address)
+        refused(quiesce("node", "--listen", address, *arguments), reasons.address_in_use, address)
         refused(
             quiesce("coordinator", "--listen", address, "--cluster", address, "--repository", str(tmp_path / "r")),
-            errors.AddressInUse,
+            reasons.address_in_use,
             address,
         )
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import create
-from quiesce.errors import NodeRefusesRepository, RepositoryChanged, RepositoryMissing, RepositoryNotEncrypted
+from quiesce import create, reasons
+from quiesce.errors import RepositoryMissing
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.snapshots.targets import find_snapshot
@@ -19,6 +19,7 @@ from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, PLAIN_
 from quiesce_tools.cli.main import run
 from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
+from tests.support.errors import raises_error
 
 
 @pytest.mark.promise("P14", fault="the repository loses its encryption")
@@ -61,7 +62,7 @@ def test_a_cluster_keeps_its_encryption_through_attack_loss_and_restart(
         with pytest.raises(RepositoryMissing) as lost:
             back_up()
         shutil.copytree(plain, cluster.repository)
-        with pytest.raises(RepositoryNotEncrypted):
+        with raises_error(reasons.repository_not_encrypted):
             back_up()
         until(lambda: is_diagnosed("error +repositories +Repository default cannot be used"))
 
@@ -69,10 +70,10 @@ def test_a_cluster_keeps_its_encryption_through_attack_loss_and_restart(
         with monkeypatch.context() as patch:
             patch.delenv(KEY_FILE_VARIABLE)
             restart_coordinator()
-        with pytest.raises(RepositoryChanged):
+        with raises_error(reasons.repository_changed):
             back_up()
         assert run(["repository", "accept", "default", "--yes"]) == 0
-        with pytest.raises(NodeRefusesRepository, match=PLAIN_VARIABLE):
+        with raises_error(reasons.node_refuses_repository, match=PLAIN_VARIABLE):
             back_up()
         assert [path.name for path in cluster.repository.iterdir()] == ["format.json"]
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from quiesce import Client, create
-from quiesce.errors import DuplicateKey, LogInFailed, NotAllowed, NotAuthenticated, QuiesceError, TooManyLogIns
+from quiesce import Client, create, reasons
+from quiesce.errors import DuplicateKey, NotAllowed, NotAuthenticated, QuiesceError
 from quiesce.v1.access_pb2 import RIGHT_CONNECT, RIGHT_PUBLIC, ROLE_READER, ROLE_WRITER
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce_core.server.access import get_required_right
@@ -23,6 +23,7 @@ from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
 from tests.support.e2e.people import contents, make_database
 from tests.support.e2e.users import channel_to, refusal
+from tests.support.errors import raises_error
 
 PASSWORD = "correct horse"  # noqa: S105
 OF_COORDINATOR = (
@@ -120,14 +121,14 @@ def test_password_guessing_is_throttled(cluster: Cluster) -> None:
         cluster.client(timeout_s=3) as guesser,
     ):
         client.users.create("mallory", password=PASSWORD)
-        with pytest.raises(LogInFailed):
+        with raises_error(reasons.log_in_failed):
             client.users.log_in("mallory", "a guess")
 
         def is_throttled() -> bool:
             # The client repeats an attempt that came too early, until its time is over.
             with pytest.raises(QuiesceError) as refusal:
                 guesser.users.log_in("mallory", "a guess")
-            return refusal.type is TooManyLogIns
+            return refusal.value.kind is reasons.too_many_log_ins
 
         until(is_throttled, 90, "the guesses are throttled")
 

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import Client, create
+from quiesce import Client, create, reasons
 from quiesce.addresses import INTERNAL_PORT_OFFSET
-from quiesce.errors import QuiesceError, WrongCertificate
+from quiesce.errors import QuiesceError
 from quiesce.rpc import tls
 from quiesce_core.base.durable_files import write_durably
 from quiesce_core.repository.keys.keys import create_repository, generate_key
@@ -90,7 +90,7 @@ def test_a_node_with_the_certificate_of_another_authority_or_node_is_refused(clu
     node.kill()
     node.arguments[option] = str(tmp_path / "node-2")
     node.start()
-    assert node.wait_for_failure() is WrongCertificate
+    assert node.wait_for_failure() is reasons.wrong_certificate
     node.arguments[option] = right
     node.start()
     cluster.wait_until_serving()

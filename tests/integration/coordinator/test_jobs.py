@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -18,7 +17,8 @@ from coordinator.jobs.drill.drill import DrillTimeouts
 from coordinator.jobs.drill.jobs import DrillHandler, build_drill_job
 from coordinator.jobs.recovery.jobs import RecoveryHandler, build_recovery_job
 from coordinator.state.leadership import run_while_leading
-from quiesce import errors
+from quiesce import errors, reasons
+from quiesce.errors import suppress_errors
 from quiesce.v1.access_pb2 import ROLE_BACKUP, ROLE_MONITOR, ROLE_OPERATOR, User
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
@@ -30,6 +30,7 @@ from scripts.harness.waiting import async_until
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.drills import FakeTemporaryCluster, put_snapshot
 from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, new_repository
+from tests.support.errors import raises_error
 
 VIRTUAL_TIME = True
 every_kind = pytest.mark.parametrize("kind", ["backup", "recovery", "undo", "drill"])
@@ -50,7 +51,7 @@ class Site:
     async def run_recovery(self, _job: Job, _document: object, stop: asyncio.Future[str]) -> AsyncIterator[JobProgress]:
         await async_until(lambda: stop.done() or self.gate.is_set())
         if stop.done():
-            raise errors.RecoveryInterrupted(detail="killed")
+            raise reasons.recovery_interrupted(detail="killed")
         yield JobProgress(job=Job(state=JOB_STATE_SUCCEEDED))
 
     async def start_coordinator(self, **options: Any) -> LeadingJobs:
@@ -93,7 +94,7 @@ async def test_next_coordinator_takes_over(tmp_path: Path, kind: str, end: str) 
         await getattr(old, end)()
     new = await site.start_coordinator(name="two")
     assert await new.jobs.start(build_job(kind)) == job_id
-    with pytest.raises(errors.RequestIdReused):
+    with raises_error(reasons.request_id_reused):
         await new.jobs.start(build_job(kind, repository="other"))
     if runner := old.jobs.find_runner(job_id):
         runner.cancel("it must neither end the job nor take it back")
@@ -128,12 +129,12 @@ async def test_each_kind_has_its_rights(
     if kind in ("recovery", "undo") and databases == ["other"]:
         assert not listed
         for call in (service.Get(request, None), anext(service.Watch(request, None))):
-            with pytest.raises(errors.UnknownJob):
+            with raises_error(reasons.unknown_job):
                 await call
     else:
         for job in (listed[0], await service.Get(request, None), (await anext(service.Watch(request, None))).job):
             assert ("secret" in str(job), job.request_digest) == (False, b"")
-    with contextlib.suppress(errors.NotAllowed, errors.UnknownJob, errors.InvalidRequest):
+    with suppress_errors(errors.NotAllowed, reasons.unknown_job, errors.InvalidRequest):
         caller.authorize_request(request, get_required_right("/quiesce.v1.Jobs/Cancel"))
         assert (await service.Cancel(request, None)).state == JOB_STATE_CANCELLED
     assert (await jobs.find_job(request.job_id)).cancelling == (kind in cancels)

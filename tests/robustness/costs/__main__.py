@@ -92,7 +92,7 @@ async def _read_case(replica: Replica, case: Case) -> Measurement:
     try:
         await getattr(service, method)(request, FakeCallContext())
     except QuiesceError as error:
-        reason = error.reason()
+        reason = error.reason
     except OutOfPatience:
         reason = "given up"
     return Measurement(case, time.thread_time() - started_s, 0, reason)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from quiesce import Policies
+from quiesce import Policies, reasons
 from quiesce.client import Drills
-from quiesce.errors import PolicyExists, QuiesceError
+from quiesce.errors import QuiesceError, is_error
 from quiesce.v1 import policy_pb2
 from quiesce.v1.drill_pb2 import Assertion
 from quiesce_core.repository import open_repository, verify_snapshot
@@ -67,7 +67,9 @@ class MaintenanceCrashes:
         with Policies(self._field.cluster.coordinator_address) as policies:
             try:
                 policies.create(spec)
-            except PolicyExists:
+            except QuiesceError as error:
+                if not is_error(error, reasons.policy_exists):
+                    raise
                 return
 
     def _run(self) -> None:

@@ -10,8 +10,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from quiesce import RID, Client, Recoveries, SnapshotRecords
-from quiesce.errors import CoordinatorNotLeader, QuiesceError, RecoveryUnfinished, Scope
+from quiesce import RID, Client, Recoveries, SnapshotRecords, reasons
+from quiesce.errors import CoordinatorNotLeader, QuiesceError, Scope
 from quiesce.limits import BATCH_OPERATIONS
 from quiesce.records import create, delete
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING
@@ -118,7 +118,9 @@ class RecoveryCrashes:
         if job.state == JOB_STATE_SUCCEEDED:
             if victim in (CHILD_DIES, CANCELLED):
                 raise InvariantViolated(f"an interrupted recovery looks finished: {job}")
-        elif victim in (COORDINATOR_DIES, COORDINATOR_REPLACED) or job.error.reason != RecoveryUnfinished.reason():
+        elif (
+            victim in (COORDINATOR_DIES, COORDINATOR_REPLACED) or job.error.reason != reasons.recovery_unfinished.reason
+        ):
             raise InvariantViolated(f"the job has ended wrongly: {job}")
         else:
             self._field.restart(self._field.cluster.coordinator)
@@ -228,7 +230,7 @@ class RecoveryCrashes:
         else:
             # On a slow machine, a client may give up before the next coordinator leads.
             lost_coordinator = victim in (COORDINATOR_DIES, COORDINATOR_REPLACED) and seen.scope is Scope.CLUSTER
-            is_right = lost_coordinator or isinstance(seen, CoordinatorNotLeader) or seen.reason() == job.error.reason
+            is_right = lost_coordinator or isinstance(seen, CoordinatorNotLeader) or seen.reason == job.error.reason
         if not is_right:
             raise InvariantViolated(f"the waiting client got {seen!r}, and the job is {job}")
 

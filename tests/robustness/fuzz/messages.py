@@ -11,7 +11,8 @@ from unittest import mock
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
-from quiesce.errors import InvalidRequest, RequestTooLarge
+from quiesce import reasons
+from quiesce.errors import InvalidRequest, suppress_errors
 from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Record, ScanResponse, WriteRequest
 from quiesce_core import _native
 from quiesce_core.server import admission
@@ -25,7 +26,10 @@ _PAGE = 3
 
 
 def _admit_write(data: bytes, max_elements: int) -> WriteRequest | None:
-    with mock.patch.object(admission, "REQUEST_ELEMENTS", max_elements), suppress(InvalidRequest, RequestTooLarge):
+    with (
+        mock.patch.object(admission, "REQUEST_ELEMENTS", max_elements),
+        suppress_errors(InvalidRequest, reasons.request_too_large),
+    ):
         return _parse_write(data)
     return None
 

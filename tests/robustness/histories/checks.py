@@ -16,7 +16,8 @@ from typing import Any
 from unittest.mock import patch
 
 from coordinator.upkeep.window import describe_timeline
-from quiesce.errors import QuiesceError, SeveralClusters
+from quiesce import reasons
+from quiesce.errors import QuiesceError, is_error
 from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import parse_target
 from quiesce.text import format_exact_time
@@ -153,7 +154,7 @@ class _Checker:
         try:
             point, records = self.restore(text, **options)
         except QuiesceError as error:
-            self.answers[type(error).__name__] += 1
+            self.answers[error.name] += 1
             return error
         self.answers["restored"] += 1
         if point.snapshot_id in self.world.foreign_snapshots:
@@ -225,7 +226,7 @@ class _Checker:
             targets[format_exact_time(time_ms)] = next(bases) if is_promised else None
         for text, base_id in targets.items():
             error = self.compare(text, source_cluster=selector)
-            if isinstance(error, SeveralClusters) and has_sibling and base_id:
+            if is_error(error, reasons.several_clusters) and has_sibling and base_id:
                 error = self.compare(text, snapshot_id=base_id)
             assert not (is_checked and base_id and error), f"{text} is called restorable, but: {error}"
         self.compare("end")

@@ -74,7 +74,7 @@ class KeyHistory:
                     recorder.unsettled[process].append(operation)
             recorder.count(kind, "unknown")
         except QuiesceError as error:
-            recorder.violate(f"{operation}: nobody expects {type(error).__name__}: {error.message()}")
+            recorder.violate(f"{operation}: nobody expects {error.name}: {error.message()}")
         else:
             operation.result, operation.returned = answer.result, recorder.now()
             for earlier in recorder.unsettled.pop(process, ()):

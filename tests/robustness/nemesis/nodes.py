@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
-from quiesce.errors import NodeRemoved
+from quiesce import reasons
 from scripts.harness.cluster import Cluster
 from tests.robustness.nemesis.network import Network
 
@@ -65,7 +65,7 @@ class Nodes:
         self._leaving.add(node)
         daemon = self.daemons[node]
         deadline = asyncio.get_running_loop().time() + timeout_s
-        while daemon.running or daemon.exit_code != NodeRemoved.exit_code:
+        while daemon.running or daemon.exit_code != reasons.node_removed.exit_code:
             # The node may have been down when it was removed.
             if not daemon.running:
                 daemon.start()
@@ -129,4 +129,4 @@ class Nodes:
         ]
 
     def _left(self, node: int) -> bool:
-        return node in self._leaving and self.daemons[node].exit_code == NodeRemoved.exit_code
+        return node in self._leaving and self.daemons[node].exit_code == reasons.node_removed.exit_code

@@ -13,7 +13,8 @@ from typing import Any
 
 from nodes.store.engine import FAMILIES, META, Cursor, Engine
 from nodes.store.keys import APPLIED, APPLIED_VALUE
-from quiesce.errors import DamagedStore, DirectoryInUse
+from quiesce import reasons
+from quiesce.errors import DamagedStore
 from tests.robustness.simulation.disk import OpaqueDirectory, SimulatedDisk
 
 _MAX_VERSIONS = 64
@@ -169,7 +170,7 @@ class SimulatedEngine(Engine):
         if not isinstance(image, StoreImage) or image.damaged:
             raise DamagedStore(path=directory, detail="files of it are missing")
         if image.opened:
-            raise DirectoryInUse(path=directory, lock=directory / "LOCK")
+            raise reasons.directory_in_use(path=directory, lock=directory / "LOCK")
         image.opened = True
         self.image = image
         self._sequence = 0

@@ -17,8 +17,8 @@ from typing import Any
 
 import pytest
 
-from quiesce import Client, SnapshotRecords
-from quiesce.errors import QuiesceError, RecoveryUnfinished, build_error_from_reason
+from quiesce import Client, SnapshotRecords, reasons
+from quiesce.errors import QuiesceError
 from quiesce.records import RID, Record
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.sql.parsing.parser import parse_script
@@ -145,7 +145,7 @@ class InProcess:
         try:
             return self._run_engine(command, dry_run=False)
         except Killed:
-            return Outcome(RecoveryUnfinished(job_id="1", detail="it was killed"))
+            return Outcome(reasons.recovery_unfinished(job_id="1", detail="it was killed"))
 
     def _run_engine(self, command: Undo | Recover, *, dry_run: bool) -> Outcome:
         site, result, error = self._site, {}, None
@@ -287,7 +287,7 @@ class RealProcesses:
         if not answer.code:
             return Outcome.from_json(json.loads(answer.output.splitlines()[-1]), changes, None)
         assert answer.failure, answer
-        return Outcome.from_json({}, changes, build_error_from_reason(lines[-1]["reason"], lines[-1]["fields"]))
+        return Outcome.from_json({}, changes, reasons.build_error_from_reason(lines[-1]["reason"], lines[-1]["fields"]))
 
 
 Backend = InProcess | RealProcesses

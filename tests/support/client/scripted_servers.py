@@ -17,14 +17,9 @@ import pytest
 
 from nodes.state import ReplicatedState
 from nodes.state.sessions import EXPIRES_AFTER_MS
+from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.errors import (
-    NodeOverloaded,
-    NotLeader,
-    QuiesceError,
-    WrongCluster,
-    build_error_from_reason,
-)
+from quiesce.errors import NotLeader, QuiesceError, WrongCluster
 from quiesce.v1 import database_pb2, database_pb2_grpc, node_pb2, node_pb2_grpc, record_pb2, record_pb2_grpc
 from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce_core.schema.database_schema import DatabaseSchema
@@ -79,7 +74,7 @@ class ScriptedServers:
     def apply(self, command: Command) -> Outcome:
         [(_, outcome)] = self._state.apply([entries.entry(self._state.applied[0] + 1, command)])
         if outcome.HasField("failure"):
-            raise build_error_from_reason(outcome.failure.reason, dict(outcome.failure.fields))
+            raise reasons.build_error_from_reason(outcome.failure.reason, dict(outcome.failure.fields))
         return outcome
 
     def write(self, request: record_pb2.WriteRequest) -> record_pb2.WriteResponse:
@@ -230,7 +225,7 @@ class _Records(_Services, record_pb2_grpc.RecordsServicer):
                 found = await {"get": self.Get, "write": self.Write}[kind](one, context)
                 getattr(answer, kind).CopyFrom(found)
             except QuiesceError as error:
-                answer.error.CopyFrom(record_pb2.Error(reason=error.reason(), metadata=error.fields))
+                answer.error.CopyFrom(record_pb2.Error(reason=error.reason, metadata=error.fields))
             return record_pb2.CombineResponse(parts=[answer])
 
         kinds = [(place, one.WhichOneof("request"), one) for place, one in enumerate(request.parts)]
@@ -268,7 +263,7 @@ class _Records(_Services, record_pb2_grpc.RecordsServicer):
     async def OpenView(self, request: record_pb2.OpenViewRequest, context: Any) -> AsyncIterator[Any]:  # noqa: N802
         await self._node.enter("OpenView", context)
         if self._node.views == self._node.max_views:
-            raise NodeOverloaded(node_id=self._node.node_id, detail="busy", retry_ms=10)
+            raise reasons.node_overloaded(node_id=self._node.node_id, detail="busy", retry_ms=10)
         database = self._node.cluster.schema.message
         self._node.views += 1
         try:

@@ -17,7 +17,8 @@ from coordinator.jobs.manager import JobManager
 from coordinator.jobs.results import build_job_error
 from coordinator.state.documents import StoredDocument
 from coordinator.state.jobs import is_running
-from quiesce import errors
+from quiesce import errors, reasons
+from quiesce.errors import ErrorKind
 from quiesce.records import RID
 from quiesce.v1 import node_pb2
 from quiesce.v1.backup_pb2 import PUBLICATION_IN_DOUBT, CreateBackupRequest
@@ -32,14 +33,14 @@ from tests.support.virtual_time import JumpingLoop
 TIMEOUTS = JobTimeouts(lease_ms=3_000, stall_ms=5_000, drain_ms=5_000)
 NODES = (1, 2, 3)
 # The first three leave open whether the call has had its effect.
-ERRORS = (
+ERRORS: tuple[ErrorKind, ...] = (
     errors.Unavailable,
     errors.DeadlineExceeded,
     errors.QuiesceError,
     errors.LeaseLost,
     errors.NoLeader,
-    errors.SnapshotWorkerFailed,
-    errors.NoCheckpoint,
+    reasons.snapshot_worker_failed,
+    reasons.no_checkpoint,
     errors.RepositoryFull,
 )
 MANIFEST = SimpleNamespace(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -14,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from quiesce import Client
-from quiesce.errors import CheckFailed
+from quiesce import Client, reasons
+from quiesce.errors import suppress_errors
 from quiesce.records import RID, Record
 from quiesce.sql.execution import run_command
 from quiesce.sql.parsing.parser import parse_statement
@@ -140,7 +139,7 @@ class Site(SqlDatabase):
         output: Any = SimpleNamespace(
             print_message=lambda _, problem="": problems.add(problem), print_result=lambda *_: None
         )
-        with contextlib.suppress(CheckFailed):
+        with suppress_errors(reasons.check_failed):
             check_database(session, output)
         return problems - {""}
 

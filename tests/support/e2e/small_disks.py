@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import Client
-from quiesce.errors import DeadlineExceeded, DiskFull, EarlierWriteOpen, NoLeader, OutcomeUnknown
+from quiesce import Client, reasons
+from quiesce.errors import DeadlineExceeded, NoLeader, OutcomeUnknown, QuiesceError, is_error
 from quiesce.records import RID, create_blob
 from quiesce.v1.database_pb2 import RecordCluster, SchemaChange
 from quiesce.v1.node_pb2 import DiskSpace
@@ -85,9 +85,11 @@ def write_blobs(client: Client, database: str, total_bytes: int, *, batch_size: 
         blobs = [os.urandom(BLOB_BYTES) for _ in range(batch_size)]
         try:
             written = client.write(database, [create_blob(blob, cluster=BLOB_CLUSTER) for blob in blobs])
-        except DiskFull:
-            break
-        except (DeadlineExceeded, EarlierWriteOpen, OutcomeUnknown, NoLeader):
+        except QuiesceError as error:
+            if is_error(error, reasons.disk_full):
+                break
+            if not is_error(error, DeadlineExceeded, reasons.earlier_write_open, OutcomeUnknown, NoLeader):
+                raise
             assert time.monotonic() - answered_s < _MAX_SILENCE_S, "the cluster neither accepts nor refuses writes"
             continue
         answered_s = time.monotonic()

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from playwright.sync_api import Page, expect, sync_playwright
 
-from quiesce.errors import UserExists
+from quiesce import reasons
 from scripts.harness.cli import quiesce
 from scripts.harness.daemon import Daemon
 from scripts.harness.paths import program
@@ -102,7 +102,7 @@ def create_user(site: Production, name: str, *options: str) -> None:
     def try_create() -> bool:
         arguments = ("users", "create", name, *options, "--password-file", "-")
         answer = quiesce(*arguments, script=PASSWORD, environment=site.environment, timeout_s=120)
-        return answer.code == 0 or answer.failure is UserExists
+        return answer.code == 0 or answer.failure is reasons.user_exists
 
     until(try_create, 180, "the user exists", every_s=3)
 

@@ -14,7 +14,8 @@ from nodes.store import keys
 from nodes.store.engine import FAMILIES, PAGES
 from nodes.store.store import Store, StoreFileSystem
 from nodes.store.view import StoreView
-from quiesce.errors import NotApplied, build_error_from_reason
+from quiesce import reasons
+from quiesce.errors import NotApplied
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import node_pb2, peer_pb2, record_pb2
 
@@ -202,7 +203,7 @@ class Replica:
         assert dump_store(self.state.store) == before
         reason, fields = outcome.failure.reason, dict(outcome.failure.fields)
         if commands[-1].WhichOneof("command") in CLIENT_COMMANDS and reason not in ABOUT_EARLIER_COPIES:
-            assert isinstance(build_error_from_reason(reason, fields), NotApplied)
+            assert isinstance(reasons.build_error_from_reason(reason, fields), NotApplied)
         return reason, fields
 
     def read_bodies(self, cluster: int, database: str = "people") -> list[bytes]:

@@ -13,8 +13,9 @@ from pathlib import Path
 from nodes.raft import CheckpointMetadata, CommittedEntry, Consensus, ConsensusOptions, initialise_log
 from nodes.raft.transport import PeerServer, open_peer_call
 from nodes.state.membership import adopt_initial_members, apply_change, change_addresses
+from quiesce import reasons
 from quiesce.addresses import to_internal_address
-from quiesce.errors import MembershipChanging, NoLeader, NotLeader, QuiesceError
+from quiesce.errors import NoLeader, NotLeader, QuiesceError, is_error
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from quiesce.v1.peer_pb2 import Command, Failure, LogEntry, Membership, MembershipChange, Outcome, PeerHello, RaftBatch
 from scripts.harness.waiting import async_until
@@ -66,7 +67,7 @@ class DictStateMachine:
                     self.membership = change_addresses(self.membership, command.change_addresses)
                     return Outcome(membership=self.membership)
         except QuiesceError as error:
-            return Outcome(failure=Failure(reason=error.reason(), fields=error.fields))
+            return Outcome(failure=Failure(reason=error.reason, fields=error.fields))
         key = command.create_database.name
         self.values[key] = self.values.get(key, 0) + 1
         outcome = Outcome()
@@ -262,7 +263,9 @@ class RaftGroup:
         async def ask_leader() -> Outcome | None:
             try:
                 return await ask((await self.leader()).consensus)
-            except (NotLeader, NoLeader, MembershipChanging):
+            except QuiesceError as error:
+                if not is_error(error, NotLeader, NoLeader, reasons.membership_changing):
+                    raise
                 return None
 
         return await async_until(ask_leader, what="a leader accepts the proposal")

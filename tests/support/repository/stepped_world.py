@@ -11,14 +11,8 @@ import msgspec
 
 from nodes.worker.reuse import find_reusable_content
 from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
-from quiesce.errors import (
-    DamagedObject,
-    LastSnapshot,
-    SnapshotBeingRemoved,
-    SnapshotObjectGone,
-    SnapshotPinned,
-    UnknownSnapshot,
-)
+from quiesce import reasons
+from quiesce.errors import DamagedObject, ErrorKind, QuiesceError, UnknownSnapshot, is_error, suppress_errors
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, markers, open_repository, verify_snapshot
@@ -134,7 +128,7 @@ class World:
         """Whatever may go is removed and listed, and a day and an hour go by."""
         for snapshot_id in sorted(self.seen):
             self.asked_to_go.add(snapshot_id)
-            with contextlib.suppress(SnapshotPinned, LastSnapshot):
+            with suppress_errors(reasons.snapshot_pinned, reasons.last_snapshot):
                 remove_snapshot(self.repository, snapshot_id, keep_policy_snapshot(self.repository), now_ms=self.now)
         collect_garbage(self.repository, self.now)
         self.time_goes_by(25)
@@ -160,7 +154,9 @@ class World:
             try:
                 policy = POLICIES[which % len(POLICIES)]
                 publish_snapshot(repository, msgspec.structs.replace(draft, policy=policy), self.now)
-            except SnapshotObjectGone:
+            except QuiesceError as error:
+                if not is_error(error, reasons.snapshot_object_gone):
+                    raise
                 assert self.now - started >= WRITER_TTL_MS, "a writer that was not late could not publish"
 
         # If it is suspended for a day, the objects that it wanted to reuse may be deleted.
@@ -177,7 +173,13 @@ class World:
         def work(repository: Repository) -> None:
             remove_snapshot(repository, snapshot_id, keep_policy_snapshot(repository), now_ms=self.now)
 
-        self.start(f"remover of {snapshot_id}", work, SnapshotPinned, LastSnapshot, SnapshotBeingRemoved)
+        self.start(
+            f"remover of {snapshot_id}",
+            work,
+            reasons.snapshot_pinned,
+            reasons.last_snapshot,
+            reasons.snapshot_being_removed,
+        )
 
     def pin(self, which: int) -> None:
         snapshot_id = self.pick(which)
@@ -188,7 +190,7 @@ class World:
             pin_snapshot(repository, snapshot_id, "audit", owner="me", now_ms=self.now)
             self.pinned.add(snapshot_id)
 
-        self.start(f"pin of {snapshot_id}", work, SnapshotBeingRemoved, UnknownSnapshot)
+        self.start(f"pin of {snapshot_id}", work, reasons.snapshot_being_removed, UnknownSnapshot)
 
     def unpin(self, which: int) -> None:
         snapshot_id = self.pick(which)
@@ -213,7 +215,7 @@ class World:
 
         self.numbers += 1
         reader = f"reader {self.numbers} of {snapshot_id}"
-        self.start(reader, work, SnapshotBeingRemoved, UnknownSnapshot)
+        self.start(reader, work, reasons.snapshot_being_removed, UnknownSnapshot)
 
     def go_on(self, actor: Actor, operations: int) -> None:
         while operations and not actor.done:
@@ -230,9 +232,9 @@ class World:
     def at_work(self, name: str) -> bool:
         return any(actor.name == name for actor, _ in self.actors)
 
-    def start(self, name: str, work: Callable[[Repository], object], *errors: type[Exception]) -> None:
+    def start(self, name: str, work: Callable[[Repository], object], *errors: ErrorKind) -> None:
         def run(repository: Repository) -> None:
-            with contextlib.suppress(*errors):
+            with suppress_errors(*errors):
                 work(repository)
 
         self.actors.append((Actor(name, self.repository, run), self.now))

@@ -12,13 +12,15 @@ from nodes.membership.addresses import (
     find_unreplicated_addresses,
     resolve_initial_members,
 )
+from quiesce import reasons
 from quiesce.addresses import format_members, parse_members
-from quiesce.errors import DamagedStore, DataDirectoryTooOld, DirectoryInUse, DirectoryNotEmpty, InvalidConfiguration
+from quiesce.errors import DamagedStore, InvalidConfiguration
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce.v1.peer_pb2 import Membership
 from quiesce_core.daemon.configuration import read_toml
 from quiesce_core.snapshot.containers import seal_json, unseal_json
 from scripts.harness.paths import ROOT
+from tests.support.errors import raises_error
 from tests.support.sampling import sample
 
 MINIMAL = {"node_id": 2, "data": "d", "members": "1=a:1,2=b:2,3=c:3", "cluster_name": "x"}
@@ -111,7 +113,7 @@ def test_identity_round_trip(tmp_path):
 def test_identity_of_the_first_format_is_too_old(tmp_path):
     old = {"format": 1, "node_id": 1, "cluster_id": "x", "members": {"1": "a:1", "2": "b:2"}}
     (tmp_path / IDENTITY_FILE).write_text(json.dumps(old))
-    with pytest.raises(DataDirectoryTooOld):
+    with raises_error(reasons.data_directory_too_old):
         read_identity(tmp_path)
 
 
@@ -153,7 +155,7 @@ def test_any_bit_flip_in_identity_is_detected(tmp_path):
 def test_directory_lock_is_exclusive(tmp_path):
     first, second = DataDirectory(tmp_path / "d"), DataDirectory(tmp_path / "d")
     first.lock()
-    with pytest.raises(DirectoryInUse):
+    with raises_error(reasons.directory_in_use):
         second.lock()
     first.unlock()
     second.lock()
@@ -170,7 +172,7 @@ def test_interrupted_bootstrap_restarts_and_keeps_foreign_files(tmp_path):
     assert not data.raft.exists()
     data.finish_initialization()
     (data.path / "photo.jpg").touch()
-    with pytest.raises(DirectoryNotEmpty):
+    with raises_error(reasons.directory_not_empty):
         data.begin_initialization()
     assert (data.path / "photo.jpg").exists()
 

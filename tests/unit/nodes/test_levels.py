@@ -12,10 +12,12 @@ from nodes.levels import compute_next_level
 from nodes.serving.proposals import Proposer
 from nodes.store import keys
 from nodes.store.engine import META
-from quiesce.errors import LevelTooLow, NodeBelowLevel, NotLeader, UpgradeRequired
+from quiesce import reasons
+from quiesce.errors import NotLeader
 from quiesce.v1.node_pb2 import ClusterLevel, HoldLevelRequest, ReleaseLeaseRequest
 from quiesce.v1.peer_pb2 import AdvanceClock, Command, Outcome
 from scripts.harness.paths import ROOT
+from tests.support.errors import raises_error
 from tests.support.nodes.entries import Replica, command, tick
 
 # The commands of the first level. Never add one: newer commands need a level in nodes/levels.py.
@@ -80,15 +82,15 @@ def test_a_node_below_the_level_does_not_start_and_installs_nothing(
     newer.state.create_checkpoint(tmp_path / "copy")
     newer.state.close()
     monkeypatch.setattr(levels, "LEVEL", 4)
-    with pytest.raises(NodeBelowLevel, match=r"up to 4, and the cluster has level 5.*Install version 0\.5\.0"):
+    with raises_error(reasons.node_below_level, match=r"up to 4, and the cluster has level 5.*Install version 0\.5\.0"):
         Replica(newer.directory, 1)
-    with pytest.raises(NodeBelowLevel):
+    with raises_error(reasons.node_below_level):
         older.state.install_checkpoint(tmp_path / "copy")
     assert older.state.applied == (1, 1)
     # The entry that raises the level stops an older node, too.
     monkeypatch.setattr(levels, "LEVEL", 4)
     late = Replica(tmp_path / "late", 3)
-    with pytest.raises(UpgradeRequired):
+    with raises_error(reasons.upgrade_required):
         late(Command(raise_level=ClusterLevel(level=5), level=5))
 
 
@@ -120,7 +122,7 @@ class Clock:
 async def test_command_above_cluster_level_is_not_proposed() -> None:
     log, level = FakeConsensus(), ClusterLevel(level=1)
     proposals = Proposer(log, Clock(), lambda: level)  # type: ignore[arg-type]
-    with pytest.raises(LevelTooLow, match="has level 1, and this request needs level 2"):
+    with raises_error(reasons.level_too_low, match="has level 1, and this request needs level 2"):
         await proposals.propose(timeout_s=1, release_lease=ReleaseLeaseRequest(), level=2)
     assert not log.proposed
     await proposals.propose(timeout_s=1, advance_clock=AdvanceClock())

@@ -3,34 +3,25 @@
 import re
 import string
 
-from quiesce.errors import (
-    ExitCode,
-    NodesDiverged,
-    NoSpaceOnDevice,
-    QuiesceError,
-    Scope,
-    StaleVersion,
-    Unavailable,
-    UnknownNode,
-    build_error_from_reason,
-    list_error_classes,
-)
+from quiesce import reasons
+from quiesce.errors import ErrorKind, ExitCode, QuiesceError, Scope, StaleVersion, Unavailable
+from quiesce.reasons import list_error_kinds
 
 
-def field_names(error: type[QuiesceError]) -> list[str]:
-    return [name for _, name, _, _ in string.Formatter().parse(error.template()) if name]
+def field_names(error: ErrorKind) -> list[str]:
+    return [name for _, name, _, _ in string.Formatter().parse(error.template) if name]
 
 
 def test_names_are_unique() -> None:
-    names = [error.__name__ for error in list_error_classes()]
+    names = [error.name for error in list_error_kinds()]
     assert len(names) == len(set(names))
 
 
 def test_the_exit_code_follows_from_the_status_unless_stated() -> None:
-    assert UnknownNode.exit_code == ExitCode.NOT_FOUND
-    assert NodesDiverged.exit_code == ExitCode.ATTENTION
+    assert reasons.unknown_node.exit_code == ExitCode.NOT_FOUND
+    assert reasons.nodes_diverged.exit_code == ExitCode.ATTENTION
     # It inherits from an error with another code.
-    assert NoSpaceOnDevice.exit_code == ExitCode.LIMIT
+    assert reasons.no_space_on_device.exit_code == ExitCode.LIMIT
 
 
 def test_no_exit_code_looks_like_a_signal() -> None:
@@ -38,26 +29,26 @@ def test_no_exit_code_looks_like_a_signal() -> None:
 
 
 def test_message_is_whole_sentences() -> None:
-    for error in list_error_classes():
-        template = error.template()
+    for error in list_error_kinds():
+        template = error.template
         assert template[0].isupper() or template[0] in "{`", template
         assert template[-1] in ".?", template
         assert "  " not in template
 
 
 def test_error_round_trips_over_the_wire() -> None:
-    for error in list_error_classes():
+    for error in list_error_kinds():
         sent = error(**{name: f"the {name}" for name in field_names(error)})
-        arrived = build_error_from_reason(sent.reason(), sent.fields)
-        assert type(arrived) is error
+        arrived = reasons.build_error_from_reason(sent.reason, sent.fields)
+        assert arrived.kind is error
         assert arrived.fields == sent.fields
         assert str(arrived) == str(sent)
         assert not re.search(r"[{}<>]", str(arrived)), "a field was left unfilled"
 
 
 def test_reason_is_the_name_in_capitals() -> None:
-    assert StaleVersion.reason() == "STALE_VERSION"
-    assert QuiesceError.reason() == "QUIESCE_ERROR"
+    assert StaleVersion.reason == "STALE_VERSION"
+    assert QuiesceError.reason == "QUIESCE_ERROR"
 
 
 def test_a_missing_field_is_shown_and_does_not_hide_the_error() -> None:
@@ -65,19 +56,19 @@ def test_a_missing_field_is_shown_and_does_not_hide_the_error() -> None:
 
 
 def test_unknown_reason_keeps_its_text() -> None:
-    error = build_error_from_reason("MOON_IN_THE_WAY", {"phase": "full"})
+    error = reasons.build_error_from_reason("MOON_IN_THE_WAY", {"phase": "full"})
     assert type(error) is QuiesceError
     assert "MOON_IN_THE_WAY" in str(error)
     assert "full" in str(error)
 
 
 def test_only_unapplied_errors_are_retryable() -> None:
-    retryable = {error.__name__ for error in list_error_classes() if error.retryable}
+    retryable = {error.name for error in list_error_kinds() if error.retryable}
     assert Unavailable.__name__ in retryable
     assert not retryable & {"DeadlineExceeded", "OutcomeUnknown", "StaleVersion", "LeaseLost", "QuiesceError"}
 
 
 def test_only_node_scoped_errors_stop_node() -> None:
-    about_nodes = {error.__name__ for error in list_error_classes() if error.scope is Scope.NODE}
+    about_nodes = {error.name for error in list_error_kinds() if error.scope is Scope.NODE}
     assert {"DamagedStore", "DamagedLog", "DiskFailed", "NoSpaceOnDevice"} <= about_nodes
     assert not about_nodes & {"InvalidRequest", "StaleVersion", "UnknownDatabase", "DuplicateKey"}

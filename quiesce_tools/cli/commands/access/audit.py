@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 
+from quiesce import reasons
 from quiesce.audit import hash_entry
 from quiesce.client import Client
-from quiesce.errors import AuditLogChanged
 from quiesce.text import clock_ms, format_amount, format_time, parse_duration_ms
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce_tools.cli.options import LONG_TIMEOUT_S, Decorated, ParsedValue, cluster_option, find_credentials
@@ -132,7 +132,9 @@ def verify_audit_log(output: Output, expected_hash: str, cluster: str) -> None:
     with Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
         entries, unverified_nodes = client.audit.verify()
     if expected_hash and expected_hash.lower() not in {hash_entry(entry).hex() for entry in entries}:
-        raise AuditLogChanged(detail=f"no entry has the hash {expected_hash}, unless the entry was too old and deleted")
+        raise reasons.audit_log_changed(
+            detail=f"no entry has the hash {expected_hash}, unless the entry was too old and deleted"
+        )
     newest = {entry.chain: entry for entry in entries}
     chain_heads = [
         {**fields_to_json(entry, "chain", "number"), "hash": hash_entry(entry).hex()} for entry in newest.values()

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import click
 
+from quiesce import reasons
 from quiesce.client import Client
-from quiesce.errors import NotAllowed, UnknownTokenId, UnknownUser
+from quiesce.errors import NotAllowed
 from quiesce.text import clock_ms, escape_to_single_line, format_time
 from quiesce.v1.access_pb2 import TokenInfo, User
 from quiesce_tools.cli.options import TIMEOUT_S, MutatingCommand, cluster_option, find_credentials
@@ -85,7 +86,7 @@ def revoke_token(output: Output, token_id: str, cluster: str) -> None:
             if token.id.startswith(token_id) or token_id.startswith(token.id)
         ]
         if len(matches) != 1:
-            raise UnknownTokenId(token=token_id, count=len(matches))
+            raise reasons.unknown_token_id(token=token_id, count=len(matches))
         [(name, full_id)] = matches
         client.users.revoke_tokens(name, full_id)
     output.print_result({"user": name, "id": full_id}, f"Token {token_id} of `{name}` revoked.")
@@ -106,7 +107,7 @@ def _fetch_users(client: Client, user_name: str) -> list[User]:
             raise
     selected_users = [user for user in users if user_name in ("", user.name)]
     if user_name and not selected_users:
-        raise UnknownUser(user=user_name)
+        raise reasons.unknown_user(user=user_name)
     return selected_users
 
 

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import contextlib
 from typing import Any, TextIO, cast
 
 import click
 import msgspec
 
+from quiesce import reasons
 from quiesce.client import Client
 from quiesce.contexts import ClusterContext, find_context_by_address, read_contexts, write_contexts
-from quiesce.errors import NotAuthenticated, UnknownToken, UnknownUser
+from quiesce.errors import NotAuthenticated, suppress_errors
 from quiesce.text import escape_to_single_line, format_time
 from quiesce.v1.access_pb2 import Role, User
 from quiesce_tools.cli.options import (
@@ -299,7 +299,7 @@ def logout(output: Output, cluster: str) -> None:
         # The token may have expired, or may be revoked. The token of `quiesce init` has no user.
         with (
             Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster) | {"token": context.token}) as client,
-            contextlib.suppress(NotAuthenticated, UnknownToken, UnknownUser),
+            suppress_errors(NotAuthenticated, reasons.unknown_token, reasons.unknown_user),
         ):
             client.users.revoke_tokens()
         _store_token(name, "")

@@ -7,9 +7,10 @@ from contextlib import ExitStack
 
 import click
 
+from quiesce import reasons
 from quiesce.client import Backups, Recoveries, Snapshots
 from quiesce.client.recoveries import RECOVERY_ID_PREFIX
-from quiesce.errors import NodesDiverged, Unavailable
+from quiesce.errors import Unavailable
 from quiesce.v1.backup_pb2 import BackupCandidate, Drain
 from quiesce.v1.job_pb2 import Job, JobProgress, JobState
 from quiesce_tools.cli.commands.backups.recover import (
@@ -199,7 +200,7 @@ def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgr
         format_properties(properties if detailed else {name: properties[name] for name in _BRIEF_PROPERTIES}),
     )
     if job.backup.diverged_nodes:
-        raise NodesDiverged(snapshot_id=job.snapshot_id, nodes=format_diverged_nodes(job))
+        raise reasons.nodes_diverged(snapshot_id=job.snapshot_id, nodes=format_diverged_nodes(job))
     return job.snapshot_id
 
 

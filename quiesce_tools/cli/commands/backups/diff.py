@@ -9,8 +9,9 @@ from typing import Any
 
 import click
 
+from quiesce import reasons
 from quiesce.client import Client
-from quiesce.errors import DatabasesDiffer, UnknownDatabase
+from quiesce.errors import UnknownDatabase
 from quiesce.sql.database_access import DatabaseView
 from quiesce.text import escape_to_single_line, format_amount
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
@@ -112,7 +113,7 @@ def run_diff(
                 _print_record(output, difference, with_fields=fields)
     _print_summary(output, diff, {"database": database, "before": before.to_json(), "after": after_json})
     if diff.total:
-        raise DatabasesDiffer(database=database, count=diff.total)
+        raise reasons.databases_differ(database=database, count=diff.total)
 
 
 def _open_live_view(stack: ExitStack, client: Client, database: str) -> DatabaseView | None:

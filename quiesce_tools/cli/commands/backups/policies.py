@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 import time
 from collections.abc import Callable
@@ -12,8 +11,9 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import click
 
+from quiesce import reasons
 from quiesce.client import Backups, Policies
-from quiesce.errors import QuiesceError, UnknownJob
+from quiesce.errors import QuiesceError, suppress_errors
 from quiesce.text import (
     escape_to_single_line,
     format_age,
@@ -477,11 +477,11 @@ def _wait_for_next_job(output: Output, policies: Policies, backups: Backups, nam
     while True:
         policy = policies.get(name)
         if policy.job_id != previous_job_id:
-            with contextlib.suppress(UnknownJob):
+            with suppress_errors(reasons.unknown_job):
                 return backups.get(policy.job_id).id
         if not policy.running:
             output.print_message(f"The backup has not started: {escape_to_single_line(policy.last_error)}")
-            raise UnknownJob(job_id=policy.job_id)
+            raise reasons.unknown_job(job_id=policy.job_id)
         time.sleep(_POLL_INTERVAL_S)
 
 

@@ -10,8 +10,9 @@ from typing import Any
 
 import click
 
+from quiesce import reasons
 from quiesce.client import Recoveries
-from quiesce.errors import RecordsConflict, Unavailable
+from quiesce.errors import NotApplied, Unavailable, is_error
 from quiesce.records.changes import format_statement_id, format_statement_ids
 from quiesce.records.recovery_target import format_point, point_to_json
 from quiesce.text import format_amount, format_time
@@ -134,7 +135,9 @@ def confirm_and_run(
     preview = _ChangePreview(output, change_limit)
     try:
         plan = _follow_events(output, start_dry_run(change_limit), preview.show_changes)
-    except RecordsConflict:
+    except NotApplied as error:
+        if not is_error(error, reasons.records_conflict, reasons.undo_conflict):
+            raise
         # This error says that a dry run lists the records.
         if not preview.count:
             output.print_message(_NOT_SHOWN)

@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from quiesce import reasons
 from quiesce.client import Snapshots
 from quiesce.errors import (
     ArchiveDiverged,
@@ -23,7 +24,6 @@ from quiesce.errors import (
     RepositoryFull,
     RepositoryUnusable,
     UnknownSnapshot,
-    build_error_from_reason,
 )
 from quiesce.text import clock_ms, format_amount, format_protection, format_size
 from quiesce_core.base.durable_files import write_user_file
@@ -431,7 +431,7 @@ def accept_repository(output: Output, repository: str, coordinator: str) -> None
     with Snapshots(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
         status = snapshots.list_repositories(repository)[0]
         if not status.HasField("actual"):
-            raise build_error_from_reason(status.error_reason, dict(status.error_fields))
+            raise reasons.build_error_from_reason(status.error_reason, dict(status.error_fields))
         expected, actual = Protection.from_message(status.expected), Protection.from_message(status.actual)
         output.confirm_change(
             lambda: f"This accepts repository {status.address}, which is {actual}. It was {expected}."

@@ -14,21 +14,17 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from quiesce import reasons
 from quiesce.addresses import format_members, parse_members, to_client_address
 from quiesce.errors import (
-    ArchiveDamaged,
-    ClusterAwaitsRestore,
     DamagedObject,
     DeadlineExceeded,
     InvalidConfiguration,
-    LaterChangesExist,
-    NotAwaitingRestore,
-    OutsideRecoveryWindow,
     QuiesceError,
     RepositoryUnusable,
-    SeveralClusters,
     Unavailable,
     UnknownSnapshot,
+    is_error,
 )
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_amount, format_protection
@@ -286,8 +282,17 @@ def _check_later_changes(
     try:
         if manifest.complete:
             check_no_later_changes(manifest, resolve_end())
-    except (LaterChangesExist, OutsideRecoveryWindow, SeveralClusters, DamagedObject):
-        if name == LATEST:
+    except QuiesceError as error:
+        if (
+            not is_error(
+                error,
+                reasons.later_changes_exist,
+                reasons.outside_recovery_window,
+                reasons.several_clusters,
+                DamagedObject,
+            )
+            or name == LATEST
+        ):
             raise
         output.print_message("Warning: this leaves out the archived changes after the snapshot. See `--at end`.")
 
@@ -298,7 +303,7 @@ def _suggest_earlier_snapshot(output: Output, point: ResolvedTarget | None) -> I
     try:
         yield
     except DamagedObject as damage:
-        if point and point.fallback_snapshot_id and not isinstance(damage, ArchiveDamaged):
+        if point and point.fallback_snapshot_id and not is_error(damage, reasons.archive_damaged):
             command = f"quiesce restore {point.fallback_snapshot_id} --at {ChangePosition.from_message(point.position)}"
             output.print_message(
                 f"An earlier snapshot gives the same state, unless it needs this object too: `{command}`, with the "
@@ -328,7 +333,7 @@ def _fetch_waiting_members(cluster: str, wait: DaemonStartWait) -> dict[int, str
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
         status = wait.call(partial(client.admin.status, address))
     if status.serving != SERVING_STATE_AWAITING_RESTORE:
-        raise NotAwaitingRestore(node_id=status.node_id, address=address)
+        raise reasons.not_awaiting_restore(node_id=status.node_id, address=address)
     if not status.members:
         raise click.UsageError(f"The node at {address} has no `members` setting. Give --member for each node.")
     return parse_members(
@@ -454,11 +459,11 @@ def _restore_into_waiting_nodes(
                     snapshots.get, snapshot_id, repository=repository, source_cluster=source_cluster, at=options.target
                 )
             )
-        except (ClusterAwaitsRestore, DeadlineExceeded, Unavailable):
-            output.print_message(_LOGIN_CHECK_HINT)
-            raise
-        except (UnknownSnapshot, RepositoryUnusable):
-            _suggest_other_repositories(output, coordinator, repository)
+        except QuiesceError as error:
+            if is_error(error, reasons.cluster_awaits_restore, DeadlineExceeded, Unavailable):
+                output.print_message(_LOGIN_CHECK_HINT)
+            elif is_error(error, UnknownSnapshot, RepositoryUnusable):
+                _suggest_other_repositories(output, coordinator, repository)
             raise
         _wait_for_members(members, coordinator, wait)
         manifest = decode_manifest(details.manifest)

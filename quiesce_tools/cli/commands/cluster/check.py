@@ -90,7 +90,7 @@ def _result_to_json(result: DirectoryCheckResult) -> dict[str, Any]:
         "extent": asdict(result.extent) if result.extent else None,
         "findings": [
             {
-                "reason": finding.error.reason(),
+                "reason": finding.error.reason,
                 "where": finding.location,
                 "byte": finding.byte,
                 "detail": finding.detail,

@@ -19,6 +19,7 @@ import click
 import msgspec
 
 from coordinator.policies.policies import format_suggested_policy
+from quiesce import reasons
 from quiesce.addresses import parse_cluster_name
 from quiesce.contexts import ClusterContext, read_contexts, write_contexts
 from quiesce.errors import (
@@ -26,11 +27,10 @@ from quiesce.errors import (
     FileUnusable,
     InvalidRequest,
     QuiesceError,
-    RepositoryKeyRequired,
     RepositoryMissing,
-    RepositoryNotEncrypted,
-    SeveralClusters,
+    RepositoryUnusable,
     UnknownSnapshot,
+    is_error,
 )
 from quiesce.text import DAY_MS, clock_ms, format_protection, format_time
 from quiesce_core.base.durable_files import write_durably
@@ -311,7 +311,9 @@ def _create_repositories(
                 address, {CLUSTER_LABEL: cluster_key, RECOVERY_LABEL: recovery_key}, clock_ms(), lock_days, compression
             )
             is_foreign = False
-        except (RepositoryKeyRequired, RepositoryNotEncrypted):
+        except RepositoryUnusable as error:
+            if not is_error(error, reasons.repository_key_required, reasons.repository_not_encrypted):
+                raise
             is_foreign = True
         if is_foreign:
             raise InvalidRequest(
@@ -430,7 +432,9 @@ def _find_latest_snapshot(
         manifest = find_snapshot(repository, LATEST, cluster_name)
     except UnknownSnapshot:
         text = "It has no snapshot of all databases."
-    except (SeveralClusters, DamagedObject) as error:
+    except QuiesceError as error:
+        if not is_error(error, reasons.several_clusters, DamagedObject):
+            raise
         prepared.latest_snapshots[name], text = None, error.message()
     else:
         prepared.latest_snapshots[name] = manifest
@@ -442,8 +446,8 @@ def _find_latest_snapshot(
 
 def _check_restorable(prepared: PreparedRepositories) -> None:
     if not prepared.latest_snapshots:
-        reasons = " ".join((*prepared.report, *prepared.warnings))
-        raise InvalidRequest(detail=f"no snapshot can be read from the repositories of the kit. {reasons.rstrip('.')}")
+        causes = " ".join((*prepared.report, *prepared.warnings))
+        raise InvalidRequest(detail=f"no snapshot can be read from the repositories of the kit. {causes.rstrip('.')}")
 
 
 def _write_cluster_files(

@@ -12,9 +12,10 @@ import click
 
 from coordinator.health.state import get_cluster_levels
 from nodes.levels import describe_level, explain_blocked_level
+from quiesce import reasons
 from quiesce.addresses import parse_node_address
 from quiesce.client import Client
-from quiesce.errors import InvalidConfiguration, InvalidRequest, MembershipChangeRefused, QuiesceError, UnknownNode
+from quiesce.errors import InvalidConfiguration, InvalidRequest, QuiesceError, is_error
 from quiesce.text import escape_to_single_line, format_amount, format_exact_duration, format_rfc3339, format_size
 from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ReplicaLease
 from quiesce_tools.cli.completion import complete_nodes
@@ -131,7 +132,7 @@ def _build_node_row(node_json: Mapping[str, Any]) -> list[object]:
 def _node_to_json(member: Member, status: NodeStatus | QuiesceError, commit_index: int) -> dict[str, Any]:
     json_form = {"id": member.node_id, **fields_to_json(member, "address", "learner")}
     if isinstance(status, QuiesceError):
-        return json_form | {"role": "?", "serving": "unreachable", "error": status.reason()}
+        return json_form | {"role": "?", "serving": "unreachable", "error": status.reason}
     json_form |= fields_to_json(status, "role", "serving", "applied_index", "term", "log_bytes")
     if member.learner:
         json_form["role"] = "learner"
@@ -308,7 +309,9 @@ def _promote_when_caught_up(output: Output, client: Client, node_id: int, deadli
         while True:
             try:
                 client.admin.promote_node(node_id)
-            except MembershipChangeRefused as error:
+            except QuiesceError as error:
+                if not is_error(error, reasons.membership_change_refused):
+                    raise
                 # The error contains the node's progress only if waiting helps.
                 if "match_index" not in error.fields or time.monotonic() >= deadline_s:
                     raise
@@ -375,7 +378,7 @@ def _describe_node_removal(node_id: int, member_list: MemberList) -> str:
         return ""
     addresses = {member.node_id: member.address for member in member_list.members}
     if node_id not in addresses:
-        raise UnknownNode(node_id=node_id, known=", ".join(map(str, addresses)))
+        raise reasons.unknown_node(node_id=node_id, known=", ".join(map(str, addresses)))
     voters = [member.node_id for member in member_list.members if not member.learner and member.node_id != node_id]
     tolerated_failures = (len(voters) - 1) // 2 or "None"
     return (
@@ -421,4 +424,4 @@ def _check_node_at_address(client: Client, node_id: int, address: str) -> None:
         if (status.node_id, status.cluster_id) == (node_id, client.cluster_id):
             return
         detail = f"{address} is the address of node {status.node_id} of cluster {status.cluster_id}"
-    raise MembershipChangeRefused(detail=f"{detail}. Start node {node_id} there first, or pass --force")
+    raise reasons.membership_change_refused(detail=f"{detail}. Start node {node_id} there first, or pass --force")

@@ -22,14 +22,11 @@ import msgspec
 from click.core import ParameterSource
 
 from nodes.offline.cluster_layout import ClusterLayout, build_layout, lock_cluster_directory, read_layout, write_layout
+from quiesce import reasons
 from quiesce.addresses import join_address, split_address, to_internal_address
 from quiesce.client import AsyncBackups, AsyncClient
 from quiesce.contexts import LOCAL, ClusterContext, read_contexts, write_contexts
-from quiesce.errors import (
-    InvalidConfiguration,
-    PeersUnreachable,
-    QuiesceError,
-)
+from quiesce.errors import InvalidConfiguration, QuiesceError
 from quiesce.text import format_amount
 from quiesce.v1.access_pb2 import ROLE_ADMIN
 from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
@@ -336,7 +333,7 @@ async def wait_until_ready(layout: ClusterLayout, *, timeout_s: float = READY_TI
             leader = await _wait_for_nodes(layout)
             await _wait_for_coordinator(layout)
     except TimeoutError:
-        raise PeersUnreachable(members=", ".join(layout.addresses), seconds=f"{timeout_s:g}") from None
+        raise reasons.peers_unreachable(members=", ".join(layout.addresses), seconds=f"{timeout_s:g}") from None
     return leader
 
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import click
 
+from quiesce import reasons
 from quiesce.client import Client
-from quiesce.errors import DatabaseNotImporting
 from quiesce.text import format_amount
 from quiesce.v1.database_pb2 import Database, DatabaseState, SchemaChange
 from quiesce_tools.cli.completion import complete_databases
@@ -111,7 +111,7 @@ def discard_import(output: Output, name: str, cluster: str) -> None:
         importing_clusters = [record_cluster.name for record_cluster in database.clusters if record_cluster.importing]
         database_importing = database.state == DatabaseState.DATABASE_STATE_IMPORTING
         if not database_importing and not importing_clusters:
-            raise DatabaseNotImporting(database=name)
+            raise reasons.database_not_importing(database=name)
         records = sum(
             record_cluster.records
             for record_cluster in database.clusters

@@ -20,10 +20,11 @@ from typing import IO, Any, TypeVar
 import click
 import msgspec
 
+from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.client.blocking import run_coroutine
 from quiesce.client.coordinator import AsyncOrientDbFiles
-from quiesce.errors import DeadlineExceeded, FileUnusable, ImportExportFailed, InvalidRequest, QuiesceError, Unavailable
+from quiesce.errors import DeadlineExceeded, FileUnusable, InvalidRequest, QuiesceError, Unavailable
 from quiesce.text import format_amount
 from quiesce.v1.orientdb_pb2 import ImportSettings
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
@@ -129,7 +130,7 @@ class ImportProgressPrinter(ImportProgress):
 def import_report_to_json(report: ImportReport) -> dict[str, Any]:
     """Return the report of an import in its JSON form."""
     json_form = asdict(replace(report, error=None))
-    json_form["error"] = report.error.reason() if report.error else None
+    json_form["error"] = report.error.reason if report.error else None
     json_form["dangling_listed"] = [str(link) for link in report.dangling_listed]
     return json_form
 
@@ -421,5 +422,5 @@ async def import_via_coordinator(
             print_import_report(output, msgspec.json.decode(report, type=dict[str, Any]))
         raise
     if not report:
-        raise ImportExportFailed(detail="the coordinator sent no report")
+        raise reasons.import_export_failed(detail="the coordinator sent no report")
     print_import_report(output, msgspec.json.decode(report, type=dict[str, Any]))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from quiesce.errors import ExportsDiffer
+from quiesce import reasons
 from quiesce.text import format_amount
 from quiesce_core.orientdb import Difference, Differences, compare_exports
 from quiesce_tools.cli.output import Output, pass_output
@@ -69,4 +69,4 @@ def diff_export_files(output: Output, left: Path, right: Path, ignore_versions: 
         text += f", {printed_count:,} of them shown"
     output.print_result(json_form, f"{text}.")
     if differences:
-        raise ExportsDiffer(left=left, right=right, count=differences.count)
+        raise reasons.exports_differ(left=left, right=right, count=differences.count)

@@ -17,8 +17,9 @@ from coordinator.jobs import manager
 from coordinator.jobs.backup.jobs import build_backup_job
 from coordinator.jobs.feed import BACKLOG, ProgressFeed
 from coordinator.repositories.access import RepositoryHandle
-from quiesce import errors
+from quiesce import errors, reasons
 from quiesce.client import AsyncBackups, AsyncSnapshots
+from quiesce.errors import ErrorKind
 from quiesce.text import clock_ms
 from quiesce.v1 import backup_pb2, job_pb2, job_pb2_grpc, snapshot_pb2_grpc
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, JobProgress
@@ -28,6 +29,7 @@ from scripts.harness.waiting import async_until
 from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.parts import LeadingJobs, make_pruner, make_snapshots_service, new_repository
+from tests.support.errors import raises_error
 
 VIRTUAL_TIME = True
 
@@ -124,7 +126,7 @@ async def test_a_job_is_shown_with_its_steps(running: tuple[Coordinator, AsyncBa
     text = format_job(shown)
     assert text.startswith(f"Backup:       {last.id}, succeeded\n")
     assert all(event.text in text for event in last.events)
-    with pytest.raises(errors.UnknownJob):
+    with raises_error(reasons.unknown_job):
         await client.get("none")
 
 
@@ -179,7 +181,7 @@ async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluste
     assert job.state == job_pb2.JOB_STATE_CANCELLED
     assert cluster.lease is None
     await async_until(lambda: not cluster.running_workers)
-    with pytest.raises(errors.BackupCancelled):
+    with raises_error(reasons.backup_cancelled):
         await creating
     assert await coordinator.snapshots.list() == []
     # Cancelling what has ended changes nothing.
@@ -189,9 +191,9 @@ async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluste
 @pytest.mark.parametrize(
     ("call", "error", "raised"),
     [
-        ("acquire_lease", errors.UnknownNode(node_id=2, known="1"), errors.UnknownNode),
+        ("acquire_lease", reasons.unknown_node(node_id=2, known="1"), reasons.unknown_node),
         ("worker", errors.RepositoryFull(repository="r", detail="x"), errors.RepositoryFull),
-        ("statuses", errors.WrongCluster(actual="a", expected="b"), errors.BackupFailed),
+        ("statuses", errors.WrongCluster(actual="a", expected="b"), reasons.backup_failed),
     ],
 )
 async def test_failure_is_typed_and_releases_lease(
@@ -199,18 +201,18 @@ async def test_failure_is_typed_and_releases_lease(
     cluster: BackupCluster,
     call: str,
     error: errors.QuiesceError,
-    raised: type[errors.QuiesceError],
+    raised: ErrorKind,
 ) -> None:
     coordinator, client = running
     cluster.fail[call] = [error]
-    with pytest.raises(raised):
+    with raises_error(raised):
         await collect(client.create())
     assert cluster.lease is None
     assert await coordinator.snapshots.list() == []
     job = (await client.list())[0]
     assert job.state == job_pb2.JOB_STATE_FAILED
-    assert job.error.reason == raised.reason()
-    with pytest.raises(raised):
+    assert job.error.reason == raised.reason
+    with raises_error(raised):
         await collect(client.watch(job.id))
 
 
@@ -243,7 +245,7 @@ async def test_backup_continues_on_another_replica(
     assert "its last backup failed" in preview[1].reason
     assert cluster.lease is None
     assert (await collect(client.create()))[-1].job.backup.node_id == 3
-    with pytest.raises(errors.UnknownNode):
+    with raises_error(reasons.unknown_node):
         await client.preview(node_id=9)
     with pytest.raises(errors.UnknownDatabase):
         await client.preview(databases=["atlantis"])
@@ -276,7 +278,7 @@ async def test_retry_waits_for_healthy_cluster_then_reports_first_error(
     cluster.disconnect(2)
     cluster.fail["worker"] = [errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset")]
     cluster.worker_may_end.set()
-    with pytest.raises(errors.BackupFailed, match="connection reset"):
+    with raises_error(reasons.backup_failed, match="connection reset"):
         await creating
     assert cluster.lease is None
     assert cluster.drained == [2]
@@ -426,16 +428,16 @@ async def test_a_node_that_cannot_write_to_the_repository_is_named_and_not_drain
 
     def check_mount(node_id: int, repository: str) -> None:
         if node_id in without_access:
-            raise errors.NodeCannotWrite(node_id=node_id, repository=repository, detail="not mounted")
+            raise reasons.node_cannot_write(node_id=node_id, repository=repository, detail="not mounted")
 
     without_access, cluster.hooks["check_repository"] = {2}, check_mount
     job = (await collect(client.create()))[-1].job
     assert (job.state, cluster.drained) == (job_pb2.JOB_STATE_SUCCEEDED, [3])
     assert "Node 2 cannot write to the repository" in format_job(job)
-    with pytest.raises(errors.NodeCannotWrite, match="Node 2"):
+    with raises_error(reasons.node_cannot_write, match="Node 2"):
         await collect(client.create(node_id=2))
     without_access = {1, 2, 3}
-    with pytest.raises(errors.NodeCannotWrite, match="not mounted"):
+    with raises_error(reasons.node_cannot_write, match="not mounted"):
         await collect(client.create())
     assert cluster.drained == [3]
 
@@ -456,13 +458,13 @@ async def test_repository_is_checked_before_drain(
 
 async def test_invalid_requests_are_rejected(running: tuple[Coordinator, AsyncBackups]) -> None:
     coordinator, client = running
-    with pytest.raises(errors.UnknownNode):
+    with raises_error(reasons.unknown_node):
         await collect(client.create(node_id=9))
     with pytest.raises(errors.InvalidRequest):
         await collect(client.create(lease_ms=5))
-    with pytest.raises(errors.UnknownJob):
+    with raises_error(reasons.unknown_job):
         await collect(client.watch("nothing"))
-    with pytest.raises(errors.UnknownJob):
+    with raises_error(reasons.unknown_job):
         await client.cancel("nothing")
     with pytest.raises(errors.UnknownSnapshot):
         await coordinator.snapshots.get("nothing")
@@ -524,7 +526,7 @@ async def test_a_request_that_is_sent_again_follows_the_same_job(cluster: Backup
         cluster.worker_may_end.clear()
         first, again = await asyncio.gather(*(one.jobs.start(build_backup_job(request)) for _ in range(2)))
         assert first == again, "also if both arrive at the same moment"
-        with pytest.raises(errors.RequestIdReused):
+        with raises_error(reasons.request_id_reused):
             await one.jobs.start(build_backup_job(backup_pb2.CreateBackupRequest(request_id="mine")))
         await async_until(lambda: "take_snapshot" in cluster.calls)
         await one.leading.stop()

@@ -22,7 +22,7 @@ from coordinator.policies.timing import Cron
 from coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from coordinator.upkeep.queue import WorkQueue
 from coordinator.upkeep.scheduler import Scheduler
-from quiesce import errors
+from quiesce import errors, reasons
 from quiesce.client import AsyncPolicies
 from quiesce.errors import InvalidRequest
 from quiesce.records import create, decode_document, encode_document
@@ -35,6 +35,7 @@ from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, make_context, make_draft, new_repository
 from tests.support.coordinator.specs import make_spec
+from tests.support.errors import raises_error
 
 VIRTUAL_TIME = True
 MINUTE = 60_000
@@ -170,7 +171,7 @@ async def test_a_run_starts_when_it_is_due_and_not_before(running: tuple[Coordin
 async def test_invalid_policies_are_rejected(running: tuple[Coordinator, AsyncPolicies]) -> None:
     _, client = running
     await client.create(make_policy_spec())
-    with pytest.raises(errors.PolicyExists):
+    with raises_error(reasons.policy_exists):
         await client.create(make_policy_spec())
     for wrong in (
         policy_pb2.PolicySpec(name="no schedule"),
@@ -186,7 +187,7 @@ async def test_invalid_policies_are_rejected(running: tuple[Coordinator, AsyncPo
         with pytest.raises(errors.InvalidRequest):
             await client.create(wrong)
     for call in (client.get, client.pause, client.resume, client.run, client.delete, client.list_next_runs):
-        with pytest.raises(errors.UnknownPolicy):
+        with raises_error(reasons.unknown_policy):
             await call("nobody")
     assert [policy.spec.name for policy in await client.list()] == ["hourly"]
     await client.delete("hourly")
@@ -555,8 +556,8 @@ async def test_policy_must_name_existing_databases_and_repositories(
     own = coordinator.repositories.get("").location
     for change, path, error in [
         (policy_pb2.PolicySpec(databases=["shop", "gone"]), "databases", errors.UnknownDatabase),
-        (policy_pb2.PolicySpec(repository="/of/a/stranger"), "repository", errors.UnknownRepository),
-        (policy_pb2.PolicySpec(copy_to=["offsite", "nowhere"]), "copy_to", errors.UnknownRepository),
+        (policy_pb2.PolicySpec(repository="/of/a/stranger"), "repository", reasons.unknown_repository),
+        (policy_pb2.PolicySpec(copy_to=["offsite", "nowhere"]), "copy_to", reasons.unknown_repository),
         (policy_pb2.PolicySpec(copy_to=["default"]), "copy_to", errors.InvalidRequest),
         (policy_pb2.PolicySpec(copy_to=[own]), "copy_to", errors.InvalidRequest),
         (policy_pb2.PolicySpec(name="other"), "name", errors.InvalidRequest),
@@ -564,11 +565,11 @@ async def test_policy_must_name_existing_databases_and_repositories(
         (policy_pb2.PolicySpec(), "databases.x", errors.InvalidRequest),
         (policy_pb2.PolicySpec(), "schedule.every_ms", errors.InvalidRequest),
     ]:
-        with pytest.raises(error):
+        with raises_error(error):
             await client.update("hourly", change, [path])
     with pytest.raises(errors.InvalidRequest):
         await client.update("hourly", policy_pb2.PolicySpec(), [])
-    with pytest.raises(errors.UnknownPolicy):
+    with raises_error(reasons.unknown_policy):
         await client.update("daily", policy_pb2.PolicySpec(), ["databases"])
     assert (await client.get("hourly")).spec.databases == ["shop"]
 

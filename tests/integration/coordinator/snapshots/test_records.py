@@ -18,19 +18,9 @@ from coordinator.api import snapshot_records as records
 from coordinator.api.snapshot_records import SnapshotRecordsService
 from coordinator.repositories.access import Repositories
 from coordinator.repositories.statements import StatementSearch
+from quiesce import reasons
 from quiesce.client import AsyncSnapshotRecords, ServedDatabase, SnapshotRecords
-from quiesce.errors import (
-    DamagedObject,
-    DatabaseNotInSnapshot,
-    InvalidRequest,
-    NotAllowed,
-    QuiesceError,
-    ServerOverloaded,
-    SnapshotDeleted,
-    SnapshotReadTimeout,
-    TooManyChanges,
-    UnknownRepository,
-)
+from quiesce.errors import DamagedObject, InvalidRequest, NotAllowed, QuiesceError, ServerOverloaded
 from quiesce.limits import OPEN_SNAPSHOT_DATABASES, SNAPSHOT_READS
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import snapshot_records_pb2 as messages
@@ -50,6 +40,7 @@ from quiesce_core.snapshot.manifest import PolicyDocument
 from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import make_pruner, make_snapshots_service
+from tests.support.errors import raises_error
 from tests.support.nodes.entries import alter, create, new_class, new_database, write
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot, take_snapshot_with_delta
 from tests.support.repository.archived import ArchivedReplica
@@ -175,7 +166,7 @@ async def test_deletion_under_a_reader_is_named_and_is_no_damage(site: Site, pac
             site.repository.objects.delete(pack.name)
         list(served.read_pages(pages))
 
-    with pytest.raises(SnapshotDeleted, match="s1"):
+    with raises_error(reasons.snapshot_deleted, match="s1"):
         await site.read(delete_and_read)
 
 
@@ -188,10 +179,10 @@ async def test_missing_pack_is_damage(site: Site) -> None:
 
 async def test_caller_names_only_configured_repositories_and_existing_databases(site: Site, tmp_path: Path) -> None:
     take_snapshot(site.store, tmp_path / "secret", "s1")
-    with pytest.raises(UnknownRepository):
+    with raises_error(reasons.unknown_repository):
         await site.get("s1", str(tmp_path / "secret"))
     async with AsyncSnapshotRecords(site.address, insecure=True) as client:
-        with pytest.raises(DatabaseNotInSnapshot, match="s1"):
+        with raises_error(reasons.database_not_in_snapshot, match="s1"):
             await client.open("latest", "system")
 
 
@@ -242,7 +233,7 @@ async def test_hanging_repository_keeps_its_slots_and_delays_no_other(
             # The rest is for other callers.
             share = SNAPSHOT_READS - 1
             for _ in range(share):
-                with pytest.raises(SnapshotReadTimeout):
+                with raises_error(reasons.snapshot_read_timeout):
                     await site.get("s1")
             await async_until(lambda: len(mount.waiting_calls) == share)
             with pytest.raises(ServerOverloaded):
@@ -275,7 +266,7 @@ async def test_point_between_snapshots_is_served_within_its_history_and_limit(
 
     with monkeypatch.context() as patch:
         patch.setattr(records, "SERVED_CHANGES_BYTES", 10)
-        with pytest.raises(TooManyChanges):
+        with raises_error(reasons.too_many_changes):
             await asyncio.to_thread(query, first)
     assert [await asyncio.to_thread(query, at) for at in (first, second)] == [[1, 0], [2, 0, 1]]
     log_in(ROLE_READER)

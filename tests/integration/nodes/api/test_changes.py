@@ -16,17 +16,9 @@ from nodes.api.views import ReadScheduler
 from nodes.raft.peers import DiskState
 from nodes.serving.calls import ClientCalls
 from nodes.serving.gate import CaughtUp, LeaseGranted, ServingGate, Stopping
+from quiesce import reasons
 from quiesce.client import AsyncClient, WatchEvent
-from quiesce.errors import (
-    ChangeLogOff,
-    ChangesTrimmed,
-    InvalidRequest,
-    NodeOverloaded,
-    NoLeader,
-    OutOfService,
-    UnknownDatabase,
-    WrongCluster,
-)
+from quiesce.errors import ChangesTrimmed, InvalidRequest, NoLeader, OutOfService, UnknownDatabase, WrongCluster
 from quiesce.limits import BATCH_BYTES, CHANGE_LOG_KEPT_S, RECORD_BYTES
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1 import change_pb2_grpc, node_pb2, node_pb2_grpc
@@ -35,6 +27,7 @@ from quiesce.v1.change_pb2 import WatchRequest
 from quiesce.v1.peer_pb2 import Command
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import AdmissionController
+from tests.support.errors import raises_error
 from tests.support.nodes.changes import LIMIT_BYTES, LoggingReplica, set_change_log, trim
 from tests.support.nodes.checksums import record_verification
 from tests.support.nodes.entries import (
@@ -280,7 +273,7 @@ async def test_wrong_watches_get_typed_errors(replica: LoggingReplica, client: A
         client.watch("people", after="12")
     token = token_of(replica)
     replica.apply_ok(set_change_log(enabled=False), write(create("Person")))
-    with pytest.raises(ChangeLogOff, match="--continuous"):
+    with raises_error(reasons.change_log_off, match="--continuous"):
         await take(client.watch("people"), 1)
     replica.apply_ok(set_change_log())
     with pytest.raises(ChangesTrimmed):
@@ -295,7 +288,7 @@ async def test_watches_are_limited_and_end_with_their_node(
     service, request, calls = nodes[0].service, WatchRequest(database="people"), [FakeCallContext(), FakeCallContext()]
     watch = asyncio.create_task(service.Watch(request, calls[0]))
     await calls[0].answered.wait()
-    with pytest.raises(NodeOverloaded):
+    with raises_error(reasons.node_overloaded):
         await service.Watch(request, FakeCallContext())
     archiver = asyncio.create_task(service.WatchAll(WatchRequest(), calls[1]))
     await calls[1].answered.wait()

@@ -16,23 +16,15 @@ from nodes.serving.calls import CLUSTER_ID_KEY, MAX_WAIT_S, ClientCalls, get_rem
 from nodes.serving.gate import CaughtUp, GateState, LeaseGranted, ServingGate
 from nodes.store.keys import RECORD, RECORD_HEADER
 from nodes.store.view import pack_record_range
-from quiesce.errors import (
-    AwaitingRestore,
-    DamagedStore,
-    DiskFailed,
-    InvalidRequest,
-    MaxResponseBytesExceeded,
-    NodeOverloaded,
-    NoLeader,
-    OutOfService,
-    WrongCluster,
-)
+from quiesce import reasons
+from quiesce.errors import DamagedStore, DiskFailed, InvalidRequest, NoLeader, OutOfService, WrongCluster, is_error
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.v1 import access_pb2, access_pb2_grpc, database_pb2, node_pb2, node_pb2_grpc, record_pb2, record_pb2_grpc
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, AdmissionController, CallerClass, Principal
 from scripts.harness.waiting import async_until
 from tests.robustness.simulation.engine import SimulatedIterator, Table
+from tests.support.errors import raises_error
 from tests.support.nodes.records_node import new_scheduler
 
 REQUEST = record_pb2.OpenSessionRequest()
@@ -107,7 +99,7 @@ async def test_call_for_another_cluster_is_refused():
 async def test_scan_limit_does_not_block_reads():
     calls, gate = make_calls(max_scans=1)
     async with calls.admit_scan(FakeContext()):
-        with pytest.raises(NodeOverloaded):
+        with raises_error(reasons.node_overloaded):
             async with calls.admit_scan(FakeContext()):
                 pass
         async with calls.admit_read(FakeContext()):
@@ -221,7 +213,7 @@ def test_messages_of_a_scan_are_no_larger_than_the_request_allows():
         messages = scan({3: sizes}, max_response_bytes=limit)
         assert [len(record.body) for message in messages for record in message.records] == sizes
         assert all(message.ByteSize() <= limit for message in messages)
-    with pytest.raises(MaxResponseBytesExceeded):
+    with raises_error(reasons.max_response_bytes_exceeded):
         scan({3: [10, 4_000]}, max_response_bytes=4_000)
 
 
@@ -343,7 +335,7 @@ async def test_node_awaiting_restore(tmp_path):
     port = server.listen()
     service = RestoringService(parse_node_config({"node_id": 2, "data": tmp_path}), load, authorizer=None)
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
-    await start_rejecting_server(server, AwaitingRestore(node_id=2))
+    await start_rejecting_server(server, reasons.awaiting_restore(node_id=2))
     async with open_channel(f"127.0.0.1:{port}") as channel:
         node, records = node_pb2_grpc.NodeStub(channel), record_pb2_grpc.RecordsStub(channel)
         assert (await node.GetStatus(node_pb2.GetStatusRequest())).serving == node_pb2.SERVING_STATE_AWAITING_RESTORE
@@ -355,7 +347,7 @@ async def test_node_awaiting_restore(tmp_path):
         ):
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await call
-            assert isinstance(from_rpc_error(caught.value, addresses=""), AwaitingRestore)
+            assert is_error(from_rpc_error(caught.value, addresses=""), reasons.awaiting_restore)
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await node.Restore(restore_request(snapshot_id="bad")).read()
         assert isinstance(from_rpc_error(caught.value, addresses=""), NoLeader)
@@ -382,7 +374,9 @@ async def test_leaked_views_are_evicted_for_other_users():
     await asyncio.sleep(0)
     for tasks in views.values():
         assert sum(not task.done() for task in tasks) in (3, 4)
-        assert all(isinstance(task.exception(), NodeOverloaded) for task in tasks if task.done())
+        assert all(
+            is_error(task.exception(), reasons.node_overloaded, reasons.user_throttled) for task in tasks if task.done()
+        )
     running = [daemon, *(task for tasks in views.values() for task in tasks)]
     for task in running:
         task.cancel()

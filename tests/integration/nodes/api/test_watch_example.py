@@ -17,9 +17,10 @@ from unittest.mock import AsyncMock, Mock
 from nodes.api.changes import ChangesService
 from nodes.api.records import generate_scan_responses
 from nodes.api.views import get_online_database
+from quiesce import reasons
 from quiesce.client.results import Scan
 from quiesce.client.watch import WatchEvent, build_watch_request, stream_events
-from quiesce.errors import DatabaseImporting, UnknownClass, UnknownDatabase
+from quiesce.errors import QuiesceError, UnknownClass, UnknownDatabase, is_error
 from quiesce.records import RID, Record
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1 import database_pb2 as db
@@ -78,7 +79,9 @@ class StoreClient:
     def read_records(self, **target: Any) -> dict[RID, Record]:
         try:
             return {record.rid: record for record in self.scan(NAME, **target)}
-        except (UnknownDatabase, DatabaseImporting, UnknownClass):
+        except QuiesceError as error:
+            if not is_error(error, UnknownDatabase, reasons.database_importing, UnknownClass):
+                raise
             return {}
 
 

@@ -19,13 +19,15 @@ from nodes.store.engine import META, PAGES, Batch, Engine
 from nodes.store.rocksdb_files import check_manifest
 from nodes.store.store import find_current_directory
 from nodes.worker.walk import compute_store_content_id
-from quiesce.errors import DamagedLog, DamagedStore, DirectoryInUse, FileUnusable, QuiesceError, Scope
+from quiesce import reasons
+from quiesce.errors import DamagedStore, FileUnusable, QuiesceError, Scope
 from quiesce.v1.database_pb2 import ClassDefinition, Database, RecordCluster
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core.orientdb.links import collect_property_types
 from quiesce_core.orientdb.sections import sort_super_classes_first
 from quiesce_core.snapshot import MalformedObject
 from scripts.harness.reference_segments import encode_segments
+from tests.support.errors import raises_error
 from tests.support.nodes.damages import (
     INCONSISTENCIES,
     alter_store,
@@ -108,7 +110,7 @@ def test_all_damage_is_listed_not_only_the_first(node: Path) -> None:
     missed = {path for path in damaged if str(path) not in places}
     # If the keys of two damaged tables overlap, RocksDB reports one of them.
     assert missed < set(tables[:3])
-    assert {finding.error for finding in seen.findings.listed} == {DamagedLog, DamagedStore}
+    assert {finding.error for finding in seen.findings.listed} == {reasons.damaged_log, DamagedStore}
 
 
 def test_many_findings_are_counted_and_some_listed(node: Path) -> None:
@@ -158,13 +160,13 @@ def test_check_command(node: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert facts["examined"]["records"] == 119
     last = min((node / "raft").glob("*.log"))
     last.write_bytes(last.read_bytes()[:-1])
-    assert check_node.main([str(node)], standalone_mode=False, obj=_output()) == DamagedLog.exit_code
+    assert check_node.main([str(node)], standalone_mode=False, obj=_output()) == reasons.damaged_log.exit_code
     text = capsys.readouterr().out
     assert f"DAMAGED: {last} at byte" in text
     assert "quiesce nodes remove" in text
     holder = DataDirectory(node)
     holder.lock()
-    with pytest.raises(DirectoryInUse):
+    with raises_error(reasons.directory_in_use):
         check_node.main([str(node)], standalone_mode=False, obj=_output())
     holder.unlock()
     with pytest.raises(FileUnusable):

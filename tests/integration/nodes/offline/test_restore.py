@@ -21,14 +21,13 @@ from nodes.offline.cluster_layout import build_layout, read_layout
 from nodes.offline.restore import SnapshotLoad, restore_cluster, restore_node
 from nodes.store import Store, restore_workers
 from nodes.worker.walk import compute_store_content_id
+from quiesce import reasons
 from quiesce.errors import (
     DamagedObject,
     DamagedStore,
-    DirectoryInUse,
-    DirectoryNotEmpty,
     DiskFailed,
+    ErrorKind,
     RepositoryMissing,
-    RestoreWorkerFailed,
     Unavailable,
     UnknownSnapshot,
 )
@@ -39,6 +38,7 @@ from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
 from quiesce_tools.cli.commands.backups.restore import restore_snapshot
 from quiesce_tools.cli.main import cli, run
 from quiesce_tools.cli.output import Output
+from tests.support.errors import raises_error
 from tests.support.nodes.entries import scan_cluster
 from tests.support.nodes.snapshots import (
     MemoryStore,
@@ -105,11 +105,11 @@ def test_restore_creates_node_of_new_cluster_with_old_records(repository: Reposi
 def test_non_empty_directory_is_refused(repository: Repository, tmp_path: Path) -> None:
     (tmp_path / "n1").mkdir()
     (tmp_path / "n1" / "thesis.odt").touch()
-    with pytest.raises(DirectoryNotEmpty):
+    with raises_error(reasons.directory_not_empty):
         restore_node(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS)
     restore_node(tmp_path / "n2", repository, "s1", 2, "new", MEMBERS)
     before = contents(tmp_path / "n2")
-    with pytest.raises(DirectoryNotEmpty):
+    with raises_error(reasons.directory_not_empty):
         restore_node(tmp_path / "n2", repository, "s1", 2, "newer", MEMBERS)
     assert contents(tmp_path / "n2") == before
     assert names(tmp_path / "n1") == ["thesis.odt"]
@@ -208,7 +208,9 @@ def test_workers_give_the_same_store_or_an_error(
                 process.kill()
 
     monkeypatch.setattr(subprocess, "Popen", record_process)
-    with contextlib.nullcontext() if killed_in is None else pytest.raises(RestoreWorkerFailed, match="code -9"):
+    with (
+        contextlib.nullcontext() if killed_in is None else raises_error(reasons.restore_worker_failed, match="code -9")
+    ):
         restore_node(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS, kill_worker, workers=2)
     assert [process.poll() for process in processes] == [-9]
     if killed_in is None:
@@ -303,13 +305,13 @@ def test_restore_refuses_existing_cluster_and_concurrent_restore(repository: Rep
     layout = build_layout(directory, host="127.0.0.1", first_port=7200, nodes=1, repository="")
 
     def again(_: RestoreProgress) -> None:
-        with pytest.raises(DirectoryInUse):
+        with raises_error(reasons.directory_in_use):
             restore_cluster(directory, repository, "s1", layout)
 
     restore_cluster(directory, repository, "s1", layout, again)
     # As after a crash between the cluster file and the removal of the marker.
     (directory / "restore.unfinished").touch()
-    with pytest.raises(DirectoryNotEmpty):
+    with raises_error(reasons.directory_not_empty):
         restore_cluster(directory, repository, "s1", layout)
     assert contents(directory / "node-1") == expected(build_sample_store())
 
@@ -346,7 +348,7 @@ def test_restore_command(repository: Repository, tmp_path: Path) -> None:
     [
         (["s9", "--repository", "{r}", "--data", "{d}"], UnknownSnapshot),
         (["s1", "--repository", "/nonexistent", "--data", "{d}"], RepositoryMissing),
-        (["s1", "--repository", "{r}", "--data", "{r}"], DirectoryNotEmpty),
+        (["s1", "--repository", "{r}", "--data", "{r}"], reasons.directory_not_empty),
         (["s1", "--data", "{d}"], click.UsageError),
         (["s1", "--repository", "{r}", "--data", "{d}", "--member", "1=a:1"], click.UsageError),
         (["s1", "--coordinator", "127.0.0.1:1", "--member", "1=a"], click.UsageError),
@@ -358,13 +360,13 @@ def test_restore_command_refuses_invalid_usage(
     repository: Repository,
     tmp_path: Path,
     arguments: list[str],
-    error: type[Exception],
+    error: ErrorKind,
 ) -> None:
     monkeypatch.setattr("quiesce_tools.cli.commands.backups.restore.LONG_TIMEOUT_S", 0.2)
     given = [argument.format(r=repository.location, d=tmp_path / "new") for argument in arguments]
-    with pytest.raises(error) as caught:
+    with raises_error(error) as caught:
         cli.main(["restore", *given], obj=Output(), standalone_mode=False)
-    assert caught.type is error
+    assert caught.value.kind is error
     assert not (tmp_path / "new").exists()
 
 

@@ -14,7 +14,8 @@ from nodes.state.pending import PendingChanges
 from nodes.store import keys
 from nodes.store.engine import INDEXES, META, RECORDS
 from nodes.worker.walk import TallyMismatch
-from quiesce.errors import ExitCode, IndexNotRestored, InvalidRequest
+from quiesce import reasons
+from quiesce.errors import ExitCode, InvalidRequest
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.node_pb2 import RestoreExclusions
 from quiesce_core.repository import Repository, open_repository, verify_snapshot
@@ -22,6 +23,7 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot import DATABASE_PAGE, Manifest
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED
 from quiesce_tools.cli.main import run
+from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes.directories import list_open_files
 from tests.support.nodes.entries import Replica, alter, body, command, create, new_class, new_database, new_index
@@ -183,7 +185,7 @@ def test_an_index_that_cannot_be_built_is_named_with_its_option(
     back_up(people, repository, "s1")
 
     # The exception and its frames still exist, but the store must be closed.
-    with pytest.raises(IndexNotRestored) as failure:
+    with raises_error(reasons.index_not_restored) as failure:
         restore_replica(people.directory.parent / "failed", repository, "s1")
     assert list_open_files(people.directory.parent / "failed") == [], failure
 

@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from coordinator.jobs.restore import plan_restore
 from nodes.offline.restore import restore_node
 from nodes.offline.salvage import read_survivor, salvage_node
-from quiesce.errors import DamagedObject, DirectoryNotEmpty, ExitCode, StagingSharesAuthority
+from quiesce import reasons
+from quiesce.errors import DamagedObject, ExitCode
 from quiesce.v1.node_pb2 import NodeStatus, RestoreExclusions
 from quiesce.v1.snapshot_pb2 import RestoreSnapshotRequest
 from quiesce_core.repository import Repository, open_repository, verify_snapshot
@@ -24,6 +25,7 @@ from quiesce_core.repository.upkeep.check import check_repository, repair_reposi
 from quiesce_core.repository.upkeep.garbage import collect_garbage, find_unreusable_objects
 from quiesce_core.snapshot import Manifest, encode_manifest
 from quiesce_tools.cli.main import run
+from tests.support.errors import raises_error
 from tests.support.nodes.accounts import (
     HASHES,
     KEY,
@@ -227,7 +229,7 @@ def test_a_dry_run_fails_like_the_restore(replica: Replica, encrypted: Repositor
     next((tmp_path / "encrypted").rglob("*.pack")).unlink()
     assert run_restore(encrypted, "--dry-run") == DamagedObject.exit_code
     (tmp_path / "new/other").mkdir(parents=True)
-    assert run_restore(encrypted, "--dry-run") == run_restore(encrypted) == DirectoryNotEmpty.exit_code
+    assert run_restore(encrypted, "--dry-run") == run_restore(encrypted) == reasons.directory_not_empty.exit_code
 
 
 def test_salvage_keeps_the_users(tmp_path: Path) -> None:
@@ -260,5 +262,5 @@ def test_all_nodes_load_the_users_or_none(
 @pytest.mark.parametrize("is_configured", [False, True])
 def test_staging_must_not_trust_an_authority_of_production(production: Manifest, is_configured: bool) -> None:
     statuses = [NodeStatus(staging=is_configured), NodeStatus(node_id=2, authority_fingerprints=["own", "old"])]
-    with pytest.raises(StagingSharesAuthority, match="Node 2"):
+    with raises_error(reasons.staging_shares_authority, match="Node 2"):
         plan_restore(RestoreSnapshotRequest(staging=not is_configured), production, statuses)

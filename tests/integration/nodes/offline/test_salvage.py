@@ -12,10 +12,12 @@ from nodes.offline.salvage import read_survivor, salvage_node
 from nodes.offline.salvage import salvage_node as salvage_function
 from nodes.raft.startup import recover_log
 from nodes.state import ReplicatedState
-from quiesce.errors import DamagedLog, DamagedStore, DirectoryNotEmpty, DiskFailed, FileUnusable
+from quiesce import reasons
+from quiesce.errors import DamagedStore, DiskFailed, FileUnusable
 from quiesce.v1 import peer_pb2, record_pb2
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor
+from tests.support.errors import raises_error
 from tests.support.nodes.directories import MEMBERS, make_survivor_node, read_tree
 from tests.support.nodes.entries import (
     Entry,
@@ -221,9 +223,9 @@ def test_tables_are_copied_where_they_cannot_be_linked(
 def test_non_empty_directory_is_refused(old: Path, tmp_path: Path) -> None:
     (tmp_path / "new").mkdir()
     (tmp_path / "new" / "thesis.odt").touch()
-    with pytest.raises(DirectoryNotEmpty):
+    with raises_error(reasons.directory_not_empty):
         salvage_and_open(old, tmp_path / "new")
-    with pytest.raises(DirectoryNotEmpty):
+    with raises_error(reasons.directory_not_empty):
         salvage_and_open(old, old)
     assert [entry.name for entry in (tmp_path / "new").iterdir()] == ["thesis.odt"]
 
@@ -248,7 +250,7 @@ def test_damaged_log_is_reported(old: Path) -> None:
     content = bytearray(log.read_bytes())
     content[60] ^= 1
     log.write_bytes(content)
-    with pytest.raises(DamagedLog, match=log.name):
+    with raises_error(reasons.damaged_log, match=log.name):
         read_survivor(old)
     assert log.read_bytes() == content
 

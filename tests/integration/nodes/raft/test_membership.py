@@ -7,16 +7,11 @@ import pytest
 from nodes.membership.checks import MAX_LEARNER_LAG, check_learner_caught_up, check_majority_reachable
 from nodes.raft import PeerProgress, peers
 from nodes.raft.node import RaftNode
-from quiesce.errors import (
-    MembershipChangeRefused,
-    MembershipChanging,
-    NodeIdTaken,
-    NodeRemoved,
-    OutcomeUnknown,
-    UnknownNode,
-)
+from quiesce import reasons
+from quiesce.errors import OutcomeUnknown, is_error
 from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange
 from scripts.harness.waiting import async_until
+from tests.support.errors import raises_error
 from tests.support.nodes.raft_group import (
     CLUSTER_ID,
     DictStateMachine,
@@ -111,7 +106,7 @@ async def test_a_node_that_joins_gets_a_checkpoint_and_can_be_started_before_it_
         # It reads, by way of the leader, and is no candidate for leadership.
         await node.consensus.await_read_barrier(timeout_s=10)
         assert group.nodes[1].consensus.get_status().peers[2].learner
-        with pytest.raises(UnknownNode):
+        with raises_error(reasons.unknown_node):
             await group.nodes[1].consensus.transfer_leadership(2, timeout_s=1)
         await group.stop(2)
         again = await group.start(2)
@@ -165,7 +160,7 @@ async def test_node_removed_while_down_learns_it_without_disruption(tmp_path, mo
         await wait_for_configuration(group, stays)
         term = leader.consensus.get_status().term
 
-        with pytest.raises(NodeRemoved) as caught:
+        with raises_error(reasons.node_removed) as caught:
             await send(leader, away)
         assert caught.value.fields == {"node_id": str(away), "cluster_id": CLUSTER_ID}
 
@@ -289,8 +284,8 @@ async def test_refused_change_leaves_core_unchanged(tmp_path):
         await group.adopt()
         # To the core this would take the vote of node 1 away.
         outcome = await group.change(add=Membership.Node(node_id=1, address="h:1"))
-        assert outcome.failure.reason == NodeIdTaken.reason()
-        assert (await group.change(remove=9)).failure.reason == UnknownNode.reason()
+        assert outcome.failure.reason == reasons.node_id_taken.reason
+        assert (await group.change(remove=9)).failure.reason == reasons.unknown_node.reason
         await wait_for_configuration(group, [1, 2, 3])
         for node in list(group.nodes):
             await group.stop(node)
@@ -310,7 +305,7 @@ async def test_one_of_two_concurrent_changes_is_refused(tmp_path):
             *(leader.propose(change, timeout_s=10) for change in changes),
             return_exceptions=True,
         )
-        assert [type(answer) for answer in answers[1:]] == [MembershipChanging, MembershipChanging]
+        assert [is_error(answer, reasons.membership_changing) for answer in answers[1:]] == [True, True]
         # The first change is complete when its caller gets the answer. So the next one can follow at once.
         assert (await leader.propose(changes[1], timeout_s=10)).HasField("membership")
         await wait_for_configuration(group, [1, 2, 3], [4, 5])
@@ -339,16 +334,16 @@ async def test_moved_node_is_reached_at_reported_address(tmp_path):
 
 def test_only_caught_up_learner_is_promoted() -> None:
     check_learner_caught_up(4, PeerProgress(5_000 - MAX_LEARNER_LAG, True), 5_000)
-    with pytest.raises(MembershipChangeRefused) as refused:
+    with raises_error(reasons.membership_change_refused) as refused:
         check_learner_caught_up(4, PeerProgress(7, True), 5_000)
     # By these the command line knows that it may wait, and shows how far it is.
     assert (refused.value.fields["match_index"], refused.value.fields["last_index"]) == ("7", "5000")
-    with pytest.raises(MembershipChangeRefused, match=f"{MAX_LEARNER_LAG + 1} entries"):
+    with raises_error(reasons.membership_change_refused, match=f"{MAX_LEARNER_LAG + 1} entries"):
         check_learner_caught_up(4, PeerProgress(4_999 - MAX_LEARNER_LAG, True), 5_000)
-    with pytest.raises(MembershipChangeRefused, match="a copy of the store"):
+    with raises_error(reasons.membership_change_refused, match="a copy of the store"):
         check_learner_caught_up(4, PeerProgress(0, True), 7)
     for silent in (None, PeerProgress(5_000, False)):
-        with pytest.raises(MembershipChangeRefused, match="does not answer"):
+        with raises_error(reasons.membership_change_refused, match="does not answer"):
             check_learner_caught_up(4, silent, 5_000)
 
 
@@ -371,5 +366,5 @@ def test_change_requires_active_majority_of_new_voters(after: list[int], answeri
     if enough:
         check_majority_reachable(after, seen)
         return
-    with pytest.raises(MembershipChangeRefused, match="do not answer"):
+    with raises_error(reasons.membership_change_refused, match="do not answer"):
         check_majority_reachable(after, seen)

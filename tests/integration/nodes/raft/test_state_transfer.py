@@ -15,7 +15,8 @@ import structlog
 from nodes.raft.applier import CheckpointMetadata
 from nodes.raft.checkpoint_receiver import CheckpointWriter
 from nodes.serving.pacing import ProposalPacer
-from quiesce.errors import DiskFull, NodeOverloaded, UserThrottled
+from quiesce import reasons
+from quiesce.errors import is_error, suppress_errors
 from quiesce.v1.peer_pb2 import StateChunk
 from scripts.harness.waiting import async_until
 from tests.support.nodes.raft_group import DictStateMachine, RaftGroup, command
@@ -105,7 +106,7 @@ async def write_continuously(group: RaftGroup, pause_s: float, padding: int) -> 
 
     async def write() -> None:
         while not ended.is_set():
-            with contextlib.suppress(UserThrottled):
+            with suppress_errors(reasons.user_throttled):
                 await pacer.propose("", propose, size=padding, timeout_s=30, alone=False)
             sizes.append(leader.consensus.get_status().log_bytes)
             await asyncio.sleep(pause_s)
@@ -224,7 +225,7 @@ async def test_follower_whose_disk_fills_in_each_attempt_slows_no_write(tmp_path
 
     def refuse_last_chunk(writer: CheckpointWriter, chunk: StateChunk) -> None:
         if chunk.last:
-            raise DiskFull(node_id=LATE, path="p", free=1, reserve=2)
+            raise reasons.disk_full(node_id=LATE, path="p", free=1, reserve=2)
         write_chunk(writer, chunk)
 
     monkeypatch.setattr(CheckpointWriter, "write", refuse_last_chunk)
@@ -320,7 +321,7 @@ async def test_leader_with_stalled_store_respects_log_limit(tmp_path):
         released.set()
         outcomes = await asyncio.gather(*tasks, return_exceptions=True)
         refused = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
-        assert NodeOverloaded in {type(outcome) for outcome in refused}
+        assert any(is_error(outcome, reasons.node_overloaded) for outcome in refused)
         # Then the log shrinks again without further help.
         await async_until(
             lambda: leader.consensus.get_status().log_bytes < options["compact_bytes"] + 4 * options["segment_bytes"]

@@ -25,13 +25,15 @@ from nodes.raft.transport import (
     encode_frame,
     open_peer_call,
 )
+from quiesce import reasons
 from quiesce.addresses import to_internal_address
-from quiesce.errors import DeadlineExceeded, DiskFull, InvalidRequest, QuiesceError, Unavailable
+from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, Unavailable
 from quiesce.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello, RaftBatch, StateChunk, StateInstalled
 from quiesce_core.server import certificates
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.shares import CallerClass
 from scripts.harness.waiting import async_until
+from tests.support.errors import raises_error
 from tests.support.nodes.raft_group import free_address
 
 CALLER = PeerHello(cluster_id="c", from_node_id=1)
@@ -82,7 +84,7 @@ class FakeHandlers:
                 await self.released.wait()
                 return StateInstalled()
             if self.received > 1 << 20:
-                raise DiskFull(node_id=2, path="/data", free=1, reserve=2)
+                raise reasons.disk_full(node_id=2, path="/data", free=1, reserve=2)
         raise AssertionError("the transfer has ended early")
 
 
@@ -172,7 +174,7 @@ async def test_a_refusal_reaches_a_caller_that_still_sends(server: PeerServer) -
             while True:
                 await call.send(StateChunk(data=bytes(1 << 18)), timeout_s=10)
 
-    with pytest.raises(DiskFull) as caught:
+    with raises_error(reasons.disk_full) as caught:
         await send()
     assert caught.value.fields["path"] == "/data"
 
@@ -248,7 +250,7 @@ async def test_a_message_that_is_too_large_or_too_slow_ends_its_call(
     writer.write(GREETING + b"\xff\xff\xff\xff\x01")
     kind, payload = await FrameReader(reader).read_frame()
     assert kind == FrameKind.FAILURE
-    assert InvalidRequest.reason().encode() in payload
+    assert InvalidRequest.reason.encode() in payload
     writer.close()
 
     monkeypatch.setattr(transport, "PEER_FRAME_S", 0.3)

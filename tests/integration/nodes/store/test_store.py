@@ -19,20 +19,8 @@ from nodes.store import CheckpointReader, Store, StoreLoader, keys
 from nodes.store.engine import META, PAGES, RECORDS, Engine
 from nodes.store.store import encode_current_file
 from nodes.store.view import pack_record_range
-from quiesce.errors import (
-    DamagedStore,
-    DatabaseImporting,
-    DirectoryInUse,
-    DirectoryNotEmpty,
-    IndexNotMaintained,
-    InvalidRequest,
-    QuiesceError,
-    ReadTooLarge,
-    StoreClosed,
-    UnknownDatabase,
-    UnknownIndex,
-    UnknownRecordCluster,
-)
+from quiesce import reasons
+from quiesce.errors import DamagedStore, ErrorKind, InvalidRequest, ReadTooLarge, UnknownDatabase
 from quiesce.limits import MEBIBYTE
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1 import database_pb2 as db
@@ -42,6 +30,7 @@ from scripts.harness.paths import ROOT
 from scripts.harness.reference_segments import encode_segments
 from scripts.harness.waiting import until
 from tests.robustness.simulation.engine import SimulatedIterator, Table
+from tests.support.errors import raises_error
 from tests.support.nodes.entries import (
     Replica,
     alter,
@@ -114,15 +103,15 @@ def test_closed_view_refuses_reads(people: Replica, monkeypatch: pytest.MonkeyPa
     next(scan)
     view.close()
     view.close()
-    with pytest.raises(StoreClosed):
+    with raises_error(reasons.store_closed):
         next(scan)
-    with pytest.raises(StoreClosed):
+    with raises_error(reasons.store_closed):
         view.get("people", [RecordId(cluster=6)])
     other = people.state.store.open_view()
     people.state.close()
     assert len(other.get("people", [RecordId(cluster=6)])[0]) == 1
     other.close()
-    with pytest.raises(StoreClosed):
+    with raises_error(reasons.store_closed):
         people.state.store.open_view()
     # A closed view holds nothing: neither the memory nor the lock of the store.
     del scan
@@ -163,23 +152,23 @@ def test_scan_steps_are_bounded_in_bytes(people: Replica) -> None:
     ("ask", "error"),
     [
         (lambda view: view.get_database("none"), UnknownDatabase),
-        (lambda view: scan_cluster(view, "people", 99), UnknownRecordCluster),
-        (lambda view: view.lookup("people", "none", [b"[]"], 1), UnknownIndex),
+        (lambda view: scan_cluster(view, "people", 99), reasons.unknown_record_cluster),
+        (lambda view: view.lookup("people", "none", [b"[]"], 1), reasons.unknown_index),
         (lambda view: view.lookup("people", "Person.name", [b"[]"], 1), InvalidRequest),
         (lambda view: view.lookup("people", "Person.name", [b"x"], 1), InvalidRequest),
         (lambda view: view.lookup("people", "Person.name", [b"[[1]]"], 1), InvalidRequest),
-        (lambda view: view.lookup("importing", "f", [b"[]"], 1), DatabaseImporting),
-        (lambda view: view.get("importing", []), DatabaseImporting),
-        (lambda view: view.list_class_clusters("importing", "A"), DatabaseImporting),
-        (lambda view: view.scan_index("other", "f"), IndexNotMaintained),
+        (lambda view: view.lookup("importing", "f", [b"[]"], 1), reasons.database_importing),
+        (lambda view: view.get("importing", []), reasons.database_importing),
+        (lambda view: view.list_class_clusters("importing", "A"), reasons.database_importing),
+        (lambda view: view.scan_index("other", "f"), reasons.index_not_maintained),
     ],
 )
-def test_invalid_reads_are_refused(people: Replica, ask: Callable[..., object], error: type[QuiesceError]) -> None:
+def test_invalid_reads_are_refused(people: Replica, ask: Callable[..., object], error: ErrorKind) -> None:
     fulltext = db.SchemaChange(create_index=db.IndexDefinition(name="f", type="FULLTEXT"))
     people.apply_ok(new_database("importing", importing=True), new_database("other", importing=True))
     people.apply_ok(alter(fulltext, database="other"))
     people.apply_ok(command(publish_database=db.PublishDatabaseRequest(name="other")))
-    with people.state.store.open_view() as view, pytest.raises(error):
+    with people.state.store.open_view() as view, raises_error(error):
         ask(view)
 
 
@@ -223,7 +212,7 @@ def update_to(cluster: int, position: int, n: int) -> record_pb2.Operation:
 
 
 def test_a_second_opener_is_refused(people: Replica, tmp_path: Path) -> None:
-    with pytest.raises(DirectoryInUse):
+    with raises_error(reasons.directory_in_use):
         Store(tmp_path / "data" / "store")
 
 
@@ -401,11 +390,11 @@ def test_loader_refuses_unordered_records(tmp_path: Path) -> None:
     loader.add_database(db.Database(id=3, name="d", state=db.DATABASE_STATE_ONLINE, clusters=[db.RecordCluster(id=1)]))
     with pytest.raises(DamagedStore, match="ascending order"):
         loader.load_records(3, 1, encode_segments([(5000, 1, 2, b""), (4, 1, 2, b"")]))
-    with pytest.raises(UnknownRecordCluster):
+    with raises_error(reasons.unknown_record_cluster):
         loader.load_records(3, 2, [])
     with pytest.raises(InvalidRequest):
         loader.add_database(db.Database(id=3, name="again"))
-    with pytest.raises(DirectoryNotEmpty):
+    with raises_error(reasons.directory_not_empty):
         StoreLoader(tmp_path)
 
 

@@ -20,14 +20,12 @@ from nodes.worker.priority import ProcessorShare
 from nodes.worker.process import WorkerOrder, WorkerProgram, run_worker
 from nodes.worker.programs import SNAPSHOT, VERIFICATION
 from nodes.worker.runner import CheckpointDigests, CheckpointWorkers
-from quiesce import __version__
+from quiesce import __version__, reasons
 from quiesce.errors import (
     DamagedStore,
+    ErrorKind,
     LeaseLost,
-    QuiesceError,
-    RepositoryChanged,
     RepositoryMissing,
-    SnapshotWorkerFailed,
     Unavailable,
     UnknownDatabase,
 )
@@ -41,6 +39,7 @@ from scripts.harness.paths import ROOT
 from scripts.harness.reference_segments import decode_segment, encode_page
 from scripts.harness.waiting import until
 from tests.support.children import is_dead
+from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_worker_task, list_object_files, make_checkpoint
 
 _RECORDS = 3000
@@ -112,15 +111,15 @@ async def test_worker_produces_a_draft_whose_pages_the_next_worker_reuses(checkp
         ({"checkpoint": Path("/nonexistent/checkpoint")}, {}, DamagedStore),
         ({}, {"databases": ["moon"]}, UnknownDatabase),
         ({}, {"repository": "/nonexistent/repository"}, RepositoryMissing),
-        ({}, {"protection": {"encrypted": True}}, RepositoryChanged),
-        ({}, {"protection": {"id": "another"}}, RepositoryChanged),
+        ({}, {"protection": {"encrypted": True}}, reasons.repository_changed),
+        ({}, {"protection": {"id": "another"}}, reasons.repository_changed),
     ],
 )
 async def test_errors_keep_their_type(
-    checkpoint: Path, repository: Path, task_fields: Any, request_fields: Any, error: type[QuiesceError]
+    checkpoint: Path, repository: Path, task_fields: Any, request_fields: Any, error: ErrorKind
 ) -> None:
     task = build_worker_task(checkpoint, **{"repository": repository} | request_fields)
-    with pytest.raises(error):
+    with raises_error(error):
         await collect_reports(replace(task, **task_fields))
     assert not list((repository / "packs").rglob("*"))
 
@@ -290,8 +289,8 @@ async def test_cancelled_waiter_does_not_cancel_termination(
     assert [is_dead(pid) for pid in pids] == [True, True]
     assert has_no_leftovers(repository)
     late = workers.create_snapshot(request)
-    for reports, error in ((replaced, SnapshotWorkerFailed), (stopped, Unavailable), (late, Unavailable)):
-        with pytest.raises(error):
+    for reports, error in ((replaced, reasons.snapshot_worker_failed), (stopped, Unavailable), (late, Unavailable)):
+        with raises_error(error):
             [report async for report in reports]
 
 
@@ -301,5 +300,5 @@ async def test_cancelled_waiter_does_not_cancel_termination(
 )
 async def test_error_of_a_failed_worker_has_the_cause(monkeypatch, running, detail):
     monkeypatch.setattr("nodes.worker.process.__version__", running)
-    with pytest.raises(SnapshotWorkerFailed, match=rf"node 2 has failed: {detail}.*required"):
+    with raises_error(reasons.snapshot_worker_failed, match=rf"node 2 has failed: {detail}.*required"):
         await collect_reports({})

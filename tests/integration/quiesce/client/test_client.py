@@ -15,32 +15,25 @@ import grpc
 import pytest
 from grpc.aio import AioRpcError, Metadata
 
+from quiesce import reasons
 from quiesce.client import AsyncBackups, AsyncClient, AsyncPolicies, Client, writes
 from quiesce.client import calls as calls_module
 from quiesce.client.blocking import Blocking, LoopThread, make_blocking_iterator, run_coroutine
 from quiesce.client.connections import read_stream
 from quiesce.client.results import WriteResult
 from quiesce.errors import (
-    AwaitingRestore,
     BatchTooLarge,
-    ClusterAwaitsRestore,
     CoordinatorNotLeader,
     DeadlineExceeded,
-    EarlierWriteOpen,
     InvalidRequest,
     InvalidSchemaChange,
     NoAnswer,
-    NodeOverloaded,
     NoLeader,
     NotApplied,
-    OutcomeForgotten,
     OutcomeUnknown,
     OutOfService,
     QuiesceError,
-    RecordTooLarge,
-    SequenceReused,
     ServerOverloaded,
-    SessionExpired,
     StaleVersion,
     Unavailable,
     WrongCluster,
@@ -58,6 +51,7 @@ from quiesce.v1 import (
 from quiesce_core.server.server import RpcServer
 from scripts.harness.waiting import async_until
 from tests.support.client.scripted_servers import NodeService, ScriptedServers, drop_response, hang, refuse
+from tests.support.errors import raises_error
 from tests.support.sampling import examples
 
 WRITE = [create({"a": 1}, class_name="P")]
@@ -157,15 +151,17 @@ async def test_call_fails_at_once_only_if_all_nodes_await_a_restore(
     cluster: ScriptedServers, client: AsyncClient, method: str
 ) -> None:
     for node in cluster.nodes:
-        node.before[method] = [refuse(AwaitingRestore(node_id=1)) for _ in range(100)]
-    with pytest.raises(ClusterAwaitsRestore, match="quiesce restore --at end"):
+        node.before[method] = [refuse(reasons.awaiting_restore(node_id=1)) for _ in range(100)]
+    with raises_error(reasons.cluster_awaits_restore, match="quiesce restore --at end"):
         await client.get("d", [])
     cluster.nodes[0].before[method] = []
     await client.get("d", [])
 
 
 async def test_overloaded_call_is_retried(cluster: ScriptedServers, client: AsyncClient) -> None:
-    cluster.nodes[0].before["Write"] = [refuse(NodeOverloaded(node_id=1, detail="busy", retry_ms=20)) for _ in range(3)]
+    cluster.nodes[0].before["Write"] = [
+        refuse(reasons.node_overloaded(node_id=1, detail="busy", retry_ms=20)) for _ in range(3)
+    ]
     await client.write("d", WRITE)
     assert calls(cluster, "Write") == [4, 0, 0]
 
@@ -216,7 +212,7 @@ async def test_expired_session_after_lost_response_raises_outcome_unknown(
     cluster: ScriptedServers, client: AsyncClient
 ) -> None:
     cluster.nodes[0].after["Write"] = [drop_response()]
-    cluster.nodes[0].before["Write"] = [hang(0), refuse(SessionExpired(session_id=1))]
+    cluster.nodes[0].before["Write"] = [hang(0), refuse(reasons.session_expired(session_id=1))]
     with pytest.raises(OutcomeUnknown):
         await client.write("d", WRITE)
 
@@ -389,7 +385,7 @@ async def test_closed_client_leaves_no_result_for_its_closed_loop(monkeypatch: p
 
 async def test_oversized_write_is_refused_before_sending(client: AsyncClient) -> None:
     large = create(b"x" * (RECORD_BYTES + 1), class_name="P")
-    with pytest.raises(RecordTooLarge, match=f"{RECORD_BYTES + 1} bytes"):
+    with raises_error(reasons.record_too_large, match=f"{RECORD_BYTES + 1} bytes"):
         await client.write("d", [large])
     with pytest.raises(BatchTooLarge, match="16777216 bytes"):
         await client.write("d", [create(b"x" * (6 << 20), class_name="P")] * 3)
@@ -431,7 +427,7 @@ async def test_the_blocking_client_is_used_by_many_threads(cluster: ScriptedServ
 def check_late_copy_is_refused(cluster: ScriptedServers, sequence: int) -> None:
     """Deliver a copy of a write that was sent, as it may still lie in a socket."""
     session_id = cluster.last_write.session_id
-    with pytest.raises((SequenceReused, OutcomeForgotten)):
+    with raises_error(reasons.sequence_reused, reasons.outcome_forgotten):
         cluster.write(record_pb2.WriteRequest(database="d", operations=WRITE, session_id=session_id, sequence=sequence))
 
 
@@ -447,7 +443,7 @@ async def test_read_after_unknown_outcome_is_final_while_other_writes_are_open(c
         leader.before["Write"] = [hang() for _ in range(50)]
         with pytest.raises(OutcomeUnknown):
             await client.write("d", WRITE, timeout_s=0.5)
-        with pytest.raises(EarlierWriteOpen):
+        with raises_error(reasons.earlier_write_open):
             await client.get("d", [], timeout_s=0.1)
         await client.get("d", [], stale=True, timeout_s=30)
         leader.before["Write"] = []

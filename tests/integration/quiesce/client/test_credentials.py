@@ -14,13 +14,14 @@ import grpc.aio
 import pytest
 
 import quiesce.client
-from quiesce import AsyncClient, Backups, Client
+from quiesce import AsyncClient, Backups, Client, reasons
 from quiesce.contexts import ClusterContext, Contexts, write_contexts
-from quiesce.errors import InvalidRequest, NoAnswer, PlainTextRefused, SecretWithoutTls
+from quiesce.errors import InvalidRequest, NoAnswer
 from quiesce.v1 import job_pb2, job_pb2_grpc, node_pb2, node_pb2_grpc
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from scripts.harness.paths import ROOT
 from tests.support.client.scripted_servers import ScriptedServers
+from tests.support.errors import raises_error
 
 ASYNC_CLASSES = [getattr(quiesce.client, name) for name in quiesce.client.__all__ if name.startswith("Async")]
 CLASS_PAIRS = [(getattr(quiesce.client, cls.__name__.removeprefix("Async")), cls) for cls in ASYNC_CLASSES]
@@ -117,9 +118,9 @@ def test_default_token_is_not_used_with_another_authority(
 @pytest.mark.parametrize("client_class", CLIENT_CLASSES)
 def test_every_client_refuses_a_secret_or_another_machine_without_tls(client_class: Any, tmp_path: Path) -> None:
     for insecure in (False, True):
-        with pytest.raises(SecretWithoutTls):
+        with raises_error(reasons.secret_without_tls):
             client_class("127.0.0.1:1", token="secret", insecure=insecure)  # noqa: S106
-    with pytest.raises(PlainTextRefused, match="db:1"):
+    with raises_error(reasons.plain_text_refused, match="db:1"):
         client_class("127.0.0.1:1,db:1")
     for credentials in ({"insecure": True}, {"ca": create_authority(tmp_path), "token": "secret\n"}):
         closing = client_class("db:1", **credentials).close()
@@ -145,14 +146,14 @@ async def test_a_secret_in_a_request_needs_tls() -> None:
             users.set_password("ada", password),
             users.who_am_i("token"),
         ):
-            with pytest.raises(SecretWithoutTls):
+            with raises_error(reasons.secret_without_tls):
                 await call
 
 
 async def test_reported_address_of_another_machine_is_refused(cluster: ScriptedServers) -> None:
     async with AsyncClient(cluster.addresses[1], timeout_s=30) as client:
         cluster.nodes[0].address = "192.0.2.1:7101"
-        with pytest.raises(PlainTextRefused, match=r"192\.0\.2\.1:7101"):
+        with raises_error(reasons.plain_text_refused, match=r"192\.0\.2\.1:7101"):
             await client.create_database("shop")
 
 
@@ -160,7 +161,7 @@ def test_context_without_tls_permits_plain_text_only_for_its_addresses() -> None
     write_contexts(Contexts(contexts={"lab": ClusterContext("db:1", "db:2")}))
     assert AsyncClient("db:1").credentials["insecure"]
     assert not AsyncClient("127.0.0.1:7101").credentials["insecure"]
-    with pytest.raises(PlainTextRefused):
+    with raises_error(reasons.plain_text_refused):
         AsyncClient("other:1")
 
 

@@ -3,29 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
+import re
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
 
 from nodes.state import writes as applied_writes
-from quiesce import errors
+from quiesce import errors, reasons
 from quiesce.client import AsyncClient, AsyncPolicies
 from quiesce.client.writes import STORED_ERRORS
-from quiesce.errors import EarlierWriteOpen, NotApplied, NotAuthenticated, OutcomeUnknown, QuiesceError, StaleVersion
+from quiesce.errors import NotApplied, NotAuthenticated, OutcomeUnknown, QuiesceError, StaleVersion, is_error
 from quiesce.records import create
 from quiesce.v1 import database_pb2, policy_pb2_grpc
 from quiesce_core.schema import constraints
 from quiesce_core.server.server import RpcServer
 from tests.support.client.scripted_servers import ScriptedServers, drop_response, hang, refuse
+from tests.support.errors import raises_error
 
 WRITE = [create({}, class_name="P")]
 EXPIRED = NotAuthenticated(detail="the token has expired")
-FINAL_REFUSALS = [
-    kind
-    for kind in vars(errors).values()
-    if isinstance(kind, type) and issubclass(kind, NotApplied) and not kind.retryable
-]
+FINAL_REFUSALS = [kind for kind in reasons.list_error_kinds() if isinstance(kind(), NotApplied) and not kind.retryable]
 CHANGES: dict[str, tuple[str, Callable[[AsyncClient], Awaitable[Any]]]] = {
     "write": ("Write", lambda client: client.write("d", WRITE)),
     "statement": ("Write", lambda client: client.command("d", "INSERT INTO P SET n = 1")),
@@ -39,7 +38,7 @@ CHANGES: dict[str, tuple[str, Callable[[AsyncClient], Awaitable[Any]]]] = {
 async def test_a_refused_retry_leaves_the_outcome_unknown(change: str) -> None:
     method, make_change = CHANGES[change]
     # The log answers a retry of a write with its stored outcome, and never with another one of these errors.
-    for kind in (kind for kind in FINAL_REFUSALS if method != "Write" or not issubclass(kind, STORED_ERRORS)):
+    for kind in (kind for kind in FINAL_REFUSALS if method != "Write" or not is_error(kind(), *STORED_ERRORS)):
         # A new cluster each time: a late request of the previous client would take an answer of this one.
         cluster = ScriptedServers()
         await cluster.start(1)
@@ -73,7 +72,7 @@ async def test_unsettled_write_blocks_later_calls(cluster: ScriptedServers) -> N
         with pytest.raises(NotAuthenticated):
             await client.get("d", [])
         leader.before["Write"] = [refuse(errors.NotAllowed(user="ada", right="write"))] * 20
-        with pytest.raises(EarlierWriteOpen, match="lacks the right"):
+        with raises_error(reasons.earlier_write_open, match="lacks the right"):
             await client.get("d", [])
         leader.before["Write"] = []
         await client.write("d", WRITE)
@@ -94,6 +93,8 @@ async def test_the_stored_refusal_of_a_write_is_its_outcome(cluster: ScriptedSer
 
 def test_stored_errors_cover_errors_of_applied_writes() -> None:
     imported = [*vars(applied_writes).values(), *vars(constraints).values()]
+    source = inspect.getsource(applied_writes) + inspect.getsource(constraints)
+    imported += [getattr(reasons, name) for name in re.findall(r"\breasons\.(\w+)\(", source)]
     assert {kind for kind in FINAL_REFUSALS if any(kind is value for value in imported)} <= set(STORED_ERRORS)
 
 

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from quiesce import RID
-from quiesce.errors import BatchTooLarge, CheckFailed
+from quiesce import RID, reasons
+from quiesce.errors import BatchTooLarge
 from quiesce.limits import BATCH_BYTES, READ_RESPONSE_BYTES
 from quiesce.sql.execution import run_command, run_query
 from quiesce.sql.expressions import link_cache
@@ -21,6 +21,7 @@ from quiesce.sql.writes import changes
 from quiesce_tools.cli.console.database_check import check_database
 from quiesce_tools.web.statements import StatementExecution, SubmittedStatement
 from tests.support.cluster.database import NAME, SqlDatabase
+from tests.support.errors import raises_error
 from tests.support.large_records import create_graph, list_changes, list_queries
 
 COUNT, RECORD_BYTES, SCALE = 100, 20_000, 100
@@ -87,7 +88,7 @@ def session(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 def test_check_database_prints_its_result_also_with_problems(session: Any) -> None:
     session.memory.run("DELETE FROM #6:0 UNSAFE")
     output = Mock()
-    with pytest.raises(CheckFailed):
+    with raises_error(reasons.check_failed):
         check_database(session, output)
     assert output.print_result.call_args.args[0]["problems"] == 3
 

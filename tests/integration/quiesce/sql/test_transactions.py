@@ -8,19 +8,17 @@ from unittest import mock
 
 import pytest
 
-from quiesce import indexing
+from quiesce import indexing, reasons
 from quiesce.client.statements import ClientView
 from quiesce.errors import (
     BatchTooLarge,
     DuplicateKey,
+    ErrorKind,
     FailedAfterChange,
     InvalidStatement,
-    InvalidTransaction,
     NoAnswer,
-    QuiesceError,
     StaleVersion,
     StatementNotSupported,
-    StatementTooLarge,
     TransactionAborted,
     UnfitValue,
 )
@@ -33,6 +31,7 @@ from quiesce.sql.scripts import ScriptSession, check_script, run_as_transaction,
 from quiesce.sql.writes import changes
 from quiesce.v1.record_pb2 import GetResponse
 from tests.support.cluster.database import SqlDatabase, run_before_next_write
+from tests.support.errors import raises_error
 from tests.support.sampling import sample
 
 ADA, BOB = "(select from Account where name = 'Ada')", "(select from Account where name = 'Bob')"
@@ -210,7 +209,7 @@ def test_a_failed_statement_has_no_effect_in_its_transaction(
         execute(session, "update Account set balance = if(name = 'Ada', 5, 'many')")
     with pytest.raises(BatchTooLarge):
         execute(session, "update Account set balance = 7")
-    with pytest.raises(InvalidTransaction):
+    with raises_error(reasons.invalid_transaction):
         execute(session, "create class Other")
     with pytest.raises(StatementNotSupported):
         execute(session, "select from index:Account.name")
@@ -277,20 +276,20 @@ def test_rollback_and_a_failed_commit_change_nothing(bank: SqlDatabase) -> None:
     ("rest", "error"),
     [
         ("selec 2", InvalidStatement),
-        ("begin; delete vertex Account", InvalidTransaction),
-        ("commit", InvalidTransaction),
-        ("begin; begin; commit", InvalidTransaction),
-        ("begin; create class Other; commit", InvalidTransaction),
-        ("begin; return 1; commit", InvalidTransaction),
-        ("select from $missing", InvalidTransaction),
-        ("select from Account where name in (select $missing)", InvalidTransaction),
+        ("begin; delete vertex Account", reasons.invalid_transaction),
+        ("commit", reasons.invalid_transaction),
+        ("begin; begin; commit", reasons.invalid_transaction),
+        ("begin; create class Other; commit", reasons.invalid_transaction),
+        ("begin; return 1; commit", reasons.invalid_transaction),
+        ("select from $missing", reasons.invalid_transaction),
+        ("select from Account where name in (select $missing)", reasons.invalid_transaction),
         ("list databases", StatementNotSupported),
     ],
 )
 def test_an_invalid_script_is_refused_before_its_first_statement(
-    bank: SqlDatabase, rest: str, error: type[QuiesceError]
+    bank: SqlDatabase, rest: str, error: ErrorKind
 ) -> None:
-    with pytest.raises(error):
+    with raises_error(error):
         run(bank, f"insert into Account set name = 'Cy'; {rest}")
     assert bank.answers["Write"] == 0
 
@@ -303,7 +302,7 @@ def test_a_failure_after_a_commit_says_that_the_database_was_changed(bank: SqlDa
 def test_transactions_of_an_atomic_script_become_one(bank: SqlDatabase) -> None:
     assert run_as_transaction(bank, parse_script(f"{TRANSFER} commit; {TRANSFER} commit")).batches == 1
     assert run_as_transaction(bank, parse_script(f"{TRANSFER} rollback")).batches == 0
-    with pytest.raises(InvalidTransaction):
+    with raises_error(reasons.invalid_transaction):
         run_as_transaction(bank, parse_script(f"{TRANSFER} commit; {TRANSFER} rollback"))
     assert (bank.answers["Write"], read_balances(bank)) == (1, [80, 120])
 
@@ -366,7 +365,7 @@ def test_the_variables_of_a_script_share_one_memory_limit(bank: SqlDatabase, mon
     monkeypatch.setattr(scripts, "MemoryLimits", lambda: MemoryLimits(rows=3, body_bytes=1_000))
     run(bank, "let a = select from Account;" * 3)
     for script in ("let a = select from Account; let b = $a", "let a = 'x';" + "let a = $a + $a;" * 10):
-        with pytest.raises(StatementTooLarge):
+        with raises_error(reasons.statement_too_large):
             run(bank, script)
 
 

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from quiesce.errors import UnknownClass, UnknownRecordCluster
+from quiesce import reasons
+from quiesce.errors import UnknownClass
 from quiesce.records import RID, LinkBag, LinkList, LinkSet, decode_document
 from quiesce.v1.database_pb2 import PreserveSection, SchemaChange
 from quiesce_core.orientdb import (
@@ -26,6 +27,7 @@ from tests.support.cluster import InProcessCluster
 from tests.support.core.sample_database import (
     add_sample_database,
 )
+from tests.support.errors import raises_error
 
 CODEWORD = "correct horse"
 ALL = ["Animal", "City", "Dog", "E", "V"]
@@ -92,7 +94,7 @@ async def test_filters_select_classes_and_records(
 async def test_unknown_filter_names_are_rejected(cluster: InProcessCluster, tmp_path: Path) -> None:
     with pytest.raises(UnknownClass):
         await export_and_parse(cluster, tmp_path, "-includeClass=Dgo")
-    with pytest.raises(UnknownRecordCluster):
+    with raises_error(reasons.unknown_record_cluster):
         await export_and_parse(cluster, tmp_path, "-excludeCluster=nowhere")
     assert not (tmp_path / "out.json").exists()
 

@@ -14,23 +14,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from quiesce.errors import (
-    DatabaseExists,
-    DatabaseNotEmpty,
-    DuplicateKeyInExport,
-    FileUnusable,
-    ImportIncomplete,
-    ImportLeftBehind,
-    InvalidDatabaseName,
-    InvalidRequest,
-    MalformedExport,
-    NoLeader,
-    QuiesceError,
-    RecordTooLarge,
-    TruncatedExport,
-    UnfinishedImport,
-    UnknownDatabase,
-)
+from quiesce import reasons
+from quiesce.errors import DatabaseExists, FileUnusable, InvalidRequest, NoLeader, QuiesceError, UnknownDatabase
 from quiesce.v1.database_pb2 import (
     ClassDefinition,
     Database,
@@ -52,6 +37,7 @@ from tests.support.core.sample_database import (
     capture_database,
     lose_last_record_of_each_batch,
 )
+from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.sampling import choose_seeds, sample
 from tests.support.virtual_time import in_virtual_time
@@ -107,7 +93,7 @@ async def test_truncated_file_leaves_no_database(cluster: InProcessCluster, tmp_
     path = tmp_path / "cut"
     for end in sample(range(len(data)), 7):
         path.write_bytes(data[:end])
-        with pytest.raises((TruncatedExport, MalformedExport)):
+        with raises_error(reasons.truncated_export, reasons.malformed_export):
             await import_database(cluster.async_client, path, "x")
     assert not cluster.calls["create_database"]
     path.write_bytes(data)
@@ -115,7 +101,7 @@ async def test_truncated_file_leaves_no_database(cluster: InProcessCluster, tmp_
 
 
 async def test_invalid_name_is_rejected_before_file_is_read(cluster: InProcessCluster, tmp_path: Path) -> None:
-    with pytest.raises(InvalidDatabaseName):
+    with raises_error(reasons.invalid_database_name):
         await import_database(cluster.async_client, tmp_path / "no such file", "a b")
     await cluster.async_client.create_database("x")
     with pytest.raises(DatabaseExists):
@@ -128,14 +114,14 @@ async def test_invalid_name_is_rejected_before_file_is_read(cluster: InProcessCl
 async def test_unfinished_import_is_discarded_on_request(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = write_export(tmp_path / "x.json", build_record_json(14, 0, code="x"))
     await cluster.async_client.create_database("x", importing=True)
-    with pytest.raises(UnfinishedImport, match="--discard-unfinished"):
+    with raises_error(reasons.unfinished_import, match="--discard-unfinished"):
         await import_database(cluster.async_client, path, "x")
     assert (await import_database(cluster.async_client, path, "x", ImportOptions(discard_unfinished=True))).records == 1
 
 
 async def test_a_duplicate_key_is_reported_with_both_records(cluster: InProcessCluster, tmp_path: Path) -> None:
     records = [build_record_json(14, n, code=f"k{n % 1750}") for n in range(2000)]
-    with pytest.raises(DuplicateKeyInExport) as caught:
+    with raises_error(reasons.duplicate_key_in_export) as caught:
         await import_database(cluster.async_client, write_export(tmp_path / "x.json", *records), "x")
     assert caught.value.fields["index"] == "A.code"
     # Batches are in flight together, so any of the 250 may be the first.
@@ -177,7 +163,7 @@ async def test_discarded_import_does_not_drop_successors_database(
             cluster.apply(entries.new_database("x", importing=not published))
 
     path = write_export(tmp_path / "x.json", build_record_json(14, 0, code="x"))
-    with pytest.raises(ImportIncomplete):
+    with raises_error(reasons.import_incomplete):
         await import_database(cluster.async_client, path, "x", progress=Overtaken())
     assert cluster.databases["x"].definition.id == 2
 
@@ -195,14 +181,14 @@ async def test_import_reports_that_its_database_was_dropped(cluster: InProcessCl
 
 async def test_failed_cleanup_is_reported(cluster: InProcessCluster, tmp_path: Path) -> None:
     cluster.fail = {"write": [NoLeader()], "drop_database": [NoLeader()]}
-    with pytest.raises(ImportLeftBehind, match="--discard-unfinished"):
+    with raises_error(reasons.import_left_behind, match="--discard-unfinished"):
         await import_database(cluster.async_client, write_export(tmp_path / "x.json", build_record_json(14, 0)), "x")
     assert cluster.databases["x"].definition.state == IMPORTING
 
 
 async def test_lost_record_is_detected(cluster: InProcessCluster, tmp_path: Path) -> None:
     cluster.log.before_apply = lose_last_record_of_each_batch
-    with pytest.raises(ImportIncomplete, match="has 1 records after the import, not 2"):
+    with raises_error(reasons.import_incomplete, match="has 1 records after the import, not 2"):
         await import_database(
             cluster.async_client,
             write_export(tmp_path / "x.json", build_record_json(14, 0), build_record_json(14, 1, code="x")),
@@ -239,7 +225,7 @@ async def test_oversized_record_is_rejected(
     cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(importer, "RECORD_BYTES", 100)
-    with pytest.raises(RecordTooLarge):
+    with raises_error(reasons.record_too_large):
         await import_database(
             cluster.async_client, write_export(tmp_path / "x.json", build_record_json(14, 0, text="x" * 101)), "x"
         )
@@ -273,7 +259,7 @@ async def test_oversized_preserved_section_is_rejected(
 async def test_malformed_sections_are_rejected(
     cluster: InProcessCluster, tmp_path: Path, sections: tuple[str, ...], says: str
 ) -> None:
-    with pytest.raises(MalformedExport, match=says):
+    with raises_error(reasons.malformed_export, match=says):
         await import_database(cluster.async_client, write_export(tmp_path / "x.json", sections=sections), "x")
     assert not cluster.calls["create_database"]
 
@@ -283,7 +269,7 @@ async def test_duplicate_rid_is_rejected(cluster: InProcessCluster, tmp_path: Pa
         [build_record_json(14, 0), build_record_json(14, 0)],
         [build_record_json(14, 0), build_record_json(14, 1), build_record_json(15, 0), build_record_json(14, 1)],
     ):
-        with pytest.raises(MalformedExport, match=r"record #14:. is there twice"):
+        with raises_error(reasons.malformed_export, match=r"record #14:. is there twice"):
             await import_database(cluster.async_client, write_export(tmp_path / "x.json", *records), "x")
 
 
@@ -429,7 +415,7 @@ async def test_an_empty_database_is_replaced_when_the_import_is_complete(
     report = await import_database(cluster.async_client, path, "x", REPLACE, progress=Seen())
     assert (report.database, list(cluster.databases)) == ("x", ["x"])
     assert [one.name for one in cluster.databases["x"].definition.classes] == ["A", "B"]
-    with pytest.raises(DatabaseNotEmpty):
+    with raises_error(reasons.database_not_empty):
         await import_database(cluster.async_client, path, "x", REPLACE)
     assert len(cluster.databases["x"].records) == 1
 
@@ -446,7 +432,7 @@ async def test_a_failed_import_leaves_the_empty_database(cluster: InProcessClust
         cluster.fail["write"] = [NoLeader()]
     else:
         cluster.fail["publish_database"] = [NoLeader()]
-    with pytest.raises((NoLeader, MalformedExport)):
+    with raises_error(NoLeader, reasons.malformed_export):
         await import_database(cluster.async_client, path, "x", REPLACE)
     assert list(cluster.databases) == ["x"]
     assert cluster.databases["x"].definition == before

@@ -8,15 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.errors import (
-    DuplicateKeyInExport,
-    ImportIncomplete,
-    MergeConflict,
-    NoLeader,
-    UnfinishedImport,
-    UnfitRecordInExport,
-    UnknownDatabase,
-)
+from quiesce import reasons
+from quiesce.errors import ErrorKind, NoLeader, UnknownDatabase
 from quiesce.v1.database_pb2 import ClassDefinition, RecordCluster, SchemaChange
 from quiesce_core.orientdb import (
     ImportOptions,
@@ -34,6 +27,7 @@ from tests.support.core.sample_database import (
     capture_database,
     lose_last_record_of_each_batch,
 )
+from tests.support.errors import raises_error
 from tests.support.nodes import entries
 
 MERGE = ImportOptions(merge=True)
@@ -141,7 +135,7 @@ async def test_keys_of_records_without_an_id_are_checked(cluster: InProcessClust
     path = write_export(
         tmp_path / "x.json", *(build_record_without_rid(**{"@class": "A"}, code=code) for code in ("one", "n", "n"))
     )
-    with pytest.raises(DuplicateKeyInExport) as caught:
+    with raises_error(reasons.duplicate_key_in_export) as caught:
         await import_database(cluster.async_client, path, "x", MERGE)
     assert (caught.value.fields["count"], caught.value.fields["other"]) == ("2", "#-1:-1")
     report = await import_database(cluster.async_client, path, "x", ImportOptions(merge=True, on_error=OnError.SKIP))
@@ -158,7 +152,7 @@ async def test_all_conflicts_with_existing_keys_are_reported(
     before = capture_database(cluster, "x")
     # An answer holds one record, and says of the other key that there is more.
     monkeypatch.setattr("nodes.api.records.READ_RESPONSE_BYTES", 1)
-    with pytest.raises(DuplicateKeyInExport) as caught:
+    with raises_error(reasons.duplicate_key_in_export) as caught:
         await import_database(cluster.async_client, path, "x", MERGE)
     assert caught.value.fields["count"] == "3"
     assert capture_database(cluster, "x") == before
@@ -194,7 +188,7 @@ async def test_link_keys_are_compared_after_remapping(cluster: InProcessCluster,
         build_record_json(14, 1, next="#14:5"),
         sections=(CLUSTERS, SCHEMA, linked),
     )
-    with pytest.raises(DuplicateKeyInExport):
+    with raises_error(reasons.duplicate_key_in_export):
         await import_database(cluster.async_client, path, "x", MERGE)
 
 
@@ -218,7 +212,7 @@ async def test_conflicting_definitions_are_rejected(
         sections=(CLUSTERS, f'"schema":{{"classes":[{schema}]}}', indexes),
     )
     before = capture_database(cluster, "x")
-    with pytest.raises(MergeConflict, match=says):
+    with raises_error(reasons.merge_conflict, match=says):
         await import_database(cluster.async_client, path, "x", MERGE)
     assert capture_database(cluster, "x") == before
 
@@ -244,7 +238,7 @@ async def test_failed_merge_leaves_database_unchanged(cluster: InProcessCluster,
 
     path = write_export(tmp_path / "x.json", *(build_record_json(14, n, code=str(n)) for n in range(3000)))
     before = capture_database(cluster, "x")
-    errors = {"write": NoLeader, "publish": NoLeader, "count": ImportIncomplete, "cancel": asyncio.CancelledError}
+    error: ErrorKind = reasons.import_incomplete if how == "count" else NoLeader
     if how == "write":
         cluster.fail["write"] = [None, NoLeader()]
     elif how == "publish":
@@ -252,7 +246,7 @@ async def test_failed_merge_leaves_database_unchanged(cluster: InProcessCluster,
     elif how == "count":
         cluster.log.before_apply = lose_last_record_of_each_batch
     task = asyncio.ensure_future(import_database(cluster.async_client, path, "x", MERGE, progress=Stop()))
-    with pytest.raises(errors[how]):
+    with pytest.raises(asyncio.CancelledError) if how == "cancel" else raises_error(error):
         await task
     assert capture_database(cluster, "x") == before
 
@@ -271,7 +265,7 @@ async def test_unfinished_merge_is_discarded_on_request(cluster: InProcessCluste
     await cluster.async_client.alter_schema(
         "x", [SchemaChange(create_cluster=RecordCluster(name="a_1", importing=True))]
     )
-    with pytest.raises(UnfinishedImport):
+    with raises_error(reasons.unfinished_import):
         await import_database(cluster.async_client, path, "x", MERGE)
     await import_database(cluster.async_client, path, "x", ImportOptions(merge=True, discard_unfinished=True))
     assert [one.id for one in cluster.databases["x"].definition.clusters] == [0, 14, 15, 17]
@@ -312,33 +306,33 @@ async def test_records_without_schema_create_a_missing_class(cluster: InProcessC
 @pytest.mark.parametrize(
     ("second", "sections", "error", "says"),
     [
-        (build_record_json(11, 1, code="one"), (), DuplicateKeyInExport, "#14:0 of the database"),
+        (build_record_json(11, 1, code="one"), (), reasons.duplicate_key_in_export, "#14:0 of the database"),
         (
             build_record_json(11, 1, code="z", next=5),
             (),
-            UnfitRecordInExport,
+            reasons.unfit_record_in_export,
             "property `next` of class `A`: 5 is not of type",
         ),
         (
             build_record_json(11, 1, **{"@class": "B"}),
             (),
-            UnfitRecordInExport,
+            reasons.unfit_record_in_export,
             "cluster 11 of the file has records of several",
         ),
         (
             build_record_json(12, 0, code="one"),
             ('"schema":{"classes":[{"name":"C","cluster-ids":[12]}]}',),
-            UnfitRecordInExport,
+            reasons.unfit_record_in_export,
             "its @class is `A`, but record cluster 12 of the file belongs to `C`",
         ),
     ],
 )
 async def test_records_that_do_not_fit_their_class_are_refused(
-    cluster: InProcessCluster, tmp_path: Path, second: str, sections: tuple[str, ...], error: type[Exception], says: str
+    cluster: InProcessCluster, tmp_path: Path, second: str, sections: tuple[str, ...], error: ErrorKind, says: str
 ) -> None:
     before = capture_database(cluster, "x")
     path = write_export(tmp_path / "x.json", build_record_json(11, 0, code="new"), second, sections=sections)
-    with pytest.raises(error, match=says):
+    with raises_error(error, match=says):
         await import_database(cluster.async_client, path, "x", MERGE)
     assert capture_database(cluster, "x") == before
 

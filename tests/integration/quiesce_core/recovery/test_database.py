@@ -11,14 +11,8 @@ import pytest
 from nodes.state import used_ids
 from nodes.store import keys
 from nodes.store.engine import INDEXES, META, RECORDS
-from quiesce.errors import (
-    DamagedObject,
-    DatabaseIncomplete,
-    JobTakenOver,
-    RecoveredDatabaseDiffers,
-    RecoveryTargetExists,
-    UnknownDatabase,
-)
+from quiesce import reasons
+from quiesce.errors import DamagedObject, JobTakenOver, UnknownDatabase
 from quiesce.limits import FORMER_DATABASES
 from quiesce.records.types import MAX_CLUSTER_ID
 from quiesce.v1 import database_pb2 as db
@@ -33,6 +27,7 @@ from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.lineage import Lineage
 from tests.support.cluster import InProcessCluster
 from tests.support.core.site import RecordingAttempt, recover_whole
+from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes import original_and_restored as histories
 from tests.support.nodes.entries import Replica, alter, body, command, create, dump_store, new_class, update
@@ -218,7 +213,7 @@ def test_dry_run_and_taken_name_change_nothing(site: Site) -> None:
     before = dump_store(site.replica.state.store)
     report = site.run(replace=True, dry_run=True)
     assert (report.records, report.whole_database.replaced_database) == (3, "people")
-    with pytest.raises(RecoveryTargetExists):
+    with raises_error(reasons.recovery_target_exists):
         site.run()
     assert dump_store(site.replica.state.store) == before
 
@@ -227,7 +222,7 @@ def test_name_that_is_taken_meanwhile_stays(site: Site) -> None:
     site.log.before_apply = lambda proposed: (
         proposed.HasField("publish_recovered") and site.replica(entries.new_database("new"))
     )
-    with pytest.raises(RecoveryTargetExists):
+    with raises_error(reasons.recovery_target_exists):
         site.run(target_database="new")
     assert "Person" not in [definition.name for definition in site.databases["new"].definition.classes]
 
@@ -244,7 +239,7 @@ def test_database_that_differs_from_the_snapshot_is_not_published(site: Site, fa
             owner.position = {"owner without the key": 2, "missing owner": 99}.get(fault, owner.position)
 
     site.log.before_apply = spoil
-    with pytest.raises(RecoveredDatabaseDiffers):
+    with raises_error(reasons.recovered_database_differs):
         site.run(replace=True)
     assert site.list_names() == ["people"]
 
@@ -263,7 +258,7 @@ def test_damaged_page_publishes_nothing(site: Site) -> None:
 
 def test_unfinished_import_in_a_snapshot_is_refused(site: Site) -> None:
     site.replica.apply_ok(entries.new_database("half", importing=True))
-    with pytest.raises(DatabaseIncomplete):
+    with raises_error(reasons.database_incomplete):
         recover_whole(
             site,
             RecoveryPoint(site.repository, back_up(site.replica, site.repository, "s2")),

@@ -11,18 +11,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from quiesce.errors import (
-    DamagedObject,
-    FailedAfterChange,
-    InvalidRequest,
-    InvalidSchemaChange,
-    NotInSnapshot,
-    PartOfOtherDatabase,
-    RecordsConflict,
-    RecoveryContended,
-    RecoveryTooLarge,
-    StaleVersion,
-)
+from quiesce import reasons
+from quiesce.errors import DamagedObject, FailedAfterChange, InvalidRequest, InvalidSchemaChange, StaleVersion
 from quiesce.records import RID, LinkBag, create, create_blob, delete, update
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.history_pb2 import FieldChange
@@ -33,6 +23,7 @@ from quiesce_core.schema import write_budget
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.pages import DATABASE_PAGE, PAGE_POSITIONS, SegmentRow
 from tests.support.core.site import ADA, ADA_KNOWS_BOB, BOB, CY, Site, limit_writes
+from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes.restored import restore_replica
 from tests.support.repository.manifests import OLD_SOURCE
@@ -133,7 +124,7 @@ def test_links_are_followed_to_their_depth_and_only_to_missing_records(site: Sit
 def test_a_wrong_update_is_a_conflict_and_the_condition_is_tested_on_the_snapshot(site: Site) -> None:
     point = site.back_up()
     site.sql("UPDATE Person SET age = 0")
-    with pytest.raises(RecordsConflict, match="3 records"):
+    with raises_error(reasons.records_conflict, match="3 records"):
         site.recover(point, "Person")
     options: dict[str, Any] = {"where": "age = 30 AND name <> 'Cy' -- not Cy", "on_conflict": "overwrite"}
     site.recover(point, "person", **options, dry_run=True)
@@ -251,7 +242,7 @@ def test_todays_schema_is_checked_first_and_errors_have_no_values(site: Site, ac
     point = site.back_up()
     site.sql(f"DELETE VERTEX {ADA}", accident)
     for dry_run in (True, False):
-        with pytest.raises(RecordsConflict, match=problem) as error:
+        with raises_error(reasons.records_conflict, match=problem) as error:
             site.recover(point, ADA, dry_run=dry_run)
         assert ("Ada" in str(error.value), site.write_count) == (False, 0)
 
@@ -305,7 +296,7 @@ def test_a_vertex_that_needs_its_edges_comes_back_only_in_one_write(
     site.sql("DELETE VERTEX Person", "CREATE PROPERTY Person.out_Knows LINKBAG (MIN 1)")
     assert site.recover(point, "Person", dry_run=True).atomic
     limit_writes(monkeypatch, 3)
-    with pytest.raises(RecordsConflict, match="`out_Knows` needs its edges in the same write"):
+    with raises_error(reasons.records_conflict, match="`out_Knows` needs its edges in the same write"):
         site.recover(point, "Person")
     assert not site.write_count
 
@@ -315,7 +306,7 @@ def test_little_free_space_changes_nothing(site: Site, monkeypatch: pytest.Monke
     point = site.back_up()
     site.sql("DROP CLASS Person UNSAFE")
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=200_000))
-    with pytest.raises(RecoveryTooLarge, match="disk space"):
+    with raises_error(reasons.recovery_too_large, match="disk space"):
         site.recover(point, "Person")
     assert site.catalog.find_class("Person") is None
 
@@ -350,7 +341,8 @@ def test_other_clients_can_make_it_give_up(site: Site, monkeypatch: pytest.Monke
     point = site.back_up()
     site.sql(f"DELETE VERTEX {ADA}")
     site.before_write = lambda: site.sql(accident)
-    with pytest.raises(RecordsConflict if "Ada" in accident else RecoveryContended) as error:
+    contended = (reasons.recovery_contended, reasons.atomic_write_contended)
+    with raises_error(reasons.records_conflict) if "Ada" in accident else raises_error(*contended) as error:
         site.recover(point, ADA)
     assert ("Ada" in str(error.value), site.get([ADA])) == (False, [])
 
@@ -414,7 +406,7 @@ def test_a_selection_must_be_in_the_snapshot(site: Site) -> None:
     point = site.back_up()
     later = site.sql("CREATE CLASS Later", "INSERT INTO Later SET n = 1")
     for part in ("Later", later, RID(6, 3)):
-        with pytest.raises(NotInSnapshot):
+        with raises_error(reasons.not_in_snapshot):
             site.recover(point, ADA, part)
     for parts, where in (((), ""), ((ADA,), "age = 30"), ((RID(70_000, 0),), "")):
         with pytest.raises(InvalidRequest):
@@ -424,13 +416,13 @@ def test_a_selection_must_be_in_the_snapshot(site: Site) -> None:
 def test_a_part_comes_only_from_the_same_database(site: Site) -> None:
     point = site.back_up()
     site.sql("DROP CLASS Knows UNSAFE", "CREATE CLUSTER again ID 7", "CREATE CLASS Other CLUSTER 7")
-    with pytest.raises(PartOfOtherDatabase, match="record cluster 7 belonged to class `Knows`"):
+    with raises_error(reasons.part_of_other_database, match="record cluster 7 belonged to class `Knows`"):
         site.recover(point, "Knows")
     site.replica.apply_ok(entries.command(drop_database=db.DropDatabaseRequest(name="people")))
-    with pytest.raises(PartOfOtherDatabase, match="has no database `people`"):
+    with raises_error(reasons.part_of_other_database, match="has no database `people`"):
         site.recover(point, ADA)
     site.replica.apply_ok(entries.new_database())
-    with pytest.raises(PartOfOtherDatabase, match=r"created or replaced after the snapshot.*--as"):
+    with raises_error(reasons.part_of_other_database, match=r"created or replaced after the snapshot.*--as"):
         site.recover(point, ADA)
 
 
@@ -444,17 +436,17 @@ def test_a_part_comes_from_an_ancestor_only_up_to_the_restore(site: Site, tmp_pa
     abandoned = site.back_up()
     site.replace_cluster(restore_replica(tmp_path / "restored", site.repository, restored.manifest.snapshot_id))
     # A cluster that was set back with its disks keeps its id.
-    with pytest.raises(PartOfOtherDatabase, match="it was set back"):
+    with raises_error(reasons.part_of_other_database, match="it was set back"):
         site.recover(abandoned, ADA_KNOWS_BOB)
     site.cluster.lineage = Lineage("c2", "c2")
-    with pytest.raises(PartOfOtherDatabase, match="of another cluster"):
+    with raises_error(reasons.part_of_other_database, match="of another cluster"):
         site.recover(earlier, ADA)
     site.cluster.lineage = Lineage("c1", "c1").derive_successor("c2", restored.manifest.log_position.index)
     site.sql("CREATE VERTEX Person SET name = 'Eve'")
-    with pytest.raises(PartOfOtherDatabase, match="newer than the one from which this cluster was restored"):
+    with raises_error(reasons.part_of_other_database, match="newer than the one from which this cluster was restored"):
         site.recover(abandoned, "Person", on_conflict="overwrite")
     site.recover(earlier, ADA)
     assert site.read(ADA).version > seen_version
     earlier.manifest = msgspec.structs.replace(earlier.manifest, source=OLD_SOURCE)
-    with pytest.raises(PartOfOtherDatabase, match="does not record which ids were used"):
+    with raises_error(reasons.part_of_other_database, match="does not record which ids were used"):
         site.recover(earlier, ADA)

@@ -11,7 +11,8 @@ import pytest
 from hypothesis import HealthCheck, Phase, event, given, settings
 from hypothesis import strategies as st
 
-from quiesce.errors import QuiesceError, RecordsConflict
+from quiesce import reasons
+from quiesce.errors import NotApplied, QuiesceError, is_error
 from quiesce.records import RID, LinkBag, Record, update
 from quiesce.v1.recovery_pb2 import (
     RECORD_ACTION_OMIT,
@@ -170,8 +171,10 @@ def recover_and_check(site: Site, point: RecoveryPoint, old: Records, case: Case
     def recover(*, dry_run: bool) -> Any:
         try:
             return site.recover(point, *case.classes, *named, on_conflict=case.on_conflict, dry_run=dry_run, **options)
-        except RecordsConflict as error:
-            return type(error), error.fields
+        except NotApplied as error:
+            if not is_error(error, reasons.records_conflict, reasons.undo_conflict):
+                raise
+            return error.kind, error.fields
 
     planned = recover(dry_run=True)
     changes = site.changes

@@ -7,18 +7,8 @@ from typing import Any
 
 import pytest
 
-from quiesce.errors import (
-    AmbiguousStatement,
-    ArchiveGap,
-    DamagedObject,
-    DatabaseNotInHistory,
-    DatabaseReplacedSince,
-    FailedAfterChange,
-    NoLeader,
-    SchemaChangeNotUndone,
-    UndoConflict,
-    UnknownStatement,
-)
+from quiesce import reasons
+from quiesce.errors import DamagedObject, FailedAfterChange, NoLeader
 from quiesce.records import RID, LinkBag, create, create_blob, delete, update
 from quiesce.records.changes import format_statement_id
 from quiesce.sql.writes import changes as sql_changes
@@ -42,6 +32,7 @@ from tests.support.core.site import (
     count_links,
     limit_writes,
 )
+from tests.support.errors import raises_error
 from tests.support.nodes import entries
 
 __all__ = ["site"]
@@ -61,10 +52,10 @@ def test_later_writes_to_other_fields_stay_and_are_listed(site: ArchivedSite, mo
 
 def test_a_later_write_is_a_conflict_even_with_the_same_value_unless_it_is_undone(site: ArchivedSite) -> None:
     first, second, third = (site.run(f"UPDATE {ADA} SET age = {age}") for age in (1, 2, 1))
-    with pytest.raises(UndoConflict, match=f"statement {format_statement_id(third)} has changed `age`"):
+    with raises_error(reasons.undo_conflict, match=f"statement {format_statement_id(third)} has changed `age`"):
         site.undo(first)
     redo = site.undo(site.undo(third).statement_id).statement_id
-    with pytest.raises(UndoConflict):
+    with raises_error(reasons.undo_conflict):
         site.undo(first)
     for statement_id, age in ((redo, 2), (second, 1), (first, 30)):
         site.undo(statement_id)
@@ -144,7 +135,7 @@ def test_a_vertex_that_has_replaced_another_gives_back_its_edges_and_its_key(
         update(CY, {**before[CY], "age": 0}),
     ]
     wrong = site.run(lambda: site.write(operations))
-    with monkeypatch.context() as patch, pytest.raises(UndoConflict, match="until its edges are gone"):  # noqa: PT012
+    with monkeypatch.context() as patch, raises_error(reasons.undo_conflict, match="until its edges are gone"):
         limit_writes(patch, 4)
         site.undo(wrong)
     site.undo(wrong)
@@ -168,7 +159,7 @@ def test_a_newer_key_or_constraint_refuses_the_undo(site: ArchivedSite, later: s
     wrong = site.run("UPDATE Person SET name = name.append('!'), age = 0")
     site.sql(later)
     before = site.read_all()
-    with pytest.raises(UndoConflict):
+    with raises_error(reasons.undo_conflict):
         site.undo(wrong)
     assert site.read_all() == before
 
@@ -231,7 +222,7 @@ def test_a_later_drop_stays(site: ArchivedSite) -> None:
     site.sql("DROP CLASS Knows UNSAFE")
     assert (site.undo(wrong, "skip").part.skipped, site.write_count) == (1, 0)
     site.replica.apply_ok(entries.command(drop_database=DropDatabaseRequest(name=NAME)), entries.new_database())
-    with pytest.raises(DatabaseReplacedSince):
+    with raises_error(reasons.database_replaced_since):
         site.undo(wrong)
 
 
@@ -244,16 +235,16 @@ def test_a_schema_change_gets_the_command_that_recovers_it(site: ArchivedSite) -
         site.run(lambda: site.replica.apply_ok(entries.new_database())): "databases drop people`",
     }
     for statement_id, remedy in remedies.items():
-        with pytest.raises(SchemaChangeNotUndone, match=remedy.format(format_statement_id(statement_id))):
+        with raises_error(reasons.schema_change_not_undone, match=remedy.format(format_statement_id(statement_id))):
             site.undo(statement_id)
 
 
 def test_another_user_cannot_join_a_statement_by_its_id(site: ArchivedSite) -> None:
     for site.user, rid in (("ada", ADA), ("eve", BOB), ("ada", CY)):
         site.write([update(rid, {**site.read(rid), "age": 0})], 7)
-    with pytest.raises(AmbiguousStatement, match="--user eve"):
+    with raises_error(reasons.ambiguous_statement, match="--user eve"):
         site.undo(7)
-    with pytest.raises(UnknownStatement):
+    with raises_error(reasons.unknown_statement):
         site.undo(7, database="other")
     site.undo(7, user="ada")
     assert read_ages(site) == [30, 0, 30]
@@ -264,7 +255,7 @@ def test_unknown_later_changes_refuse_the_undo(site: ArchivedSite) -> None:
     site.flush()
     site.sql(f"UPDATE {ADA} SET age = 1", f"UPDATE {ADA} SET age = 0")
     site.flush(gap="the change log was full")
-    with pytest.raises(ArchiveGap):
+    with raises_error(reasons.archive_gap):
         site.undo(wrong)
     assert "the change log was full" in site.history().warnings[0]
     site.repository.objects.delete(site.archive.format_name(2))
@@ -294,7 +285,7 @@ def test_the_history_finds_statements(site: ArchivedSite, monkeypatch: pytest.Mo
     hurried = read_history(site.archive, GetHistoryRequest(database=NAME), search_s=-1)
     assert [statement.id for statement in hurried.statements] == [newest]
     assert "went back only to" in hurried.warnings[0]
-    with pytest.raises(DatabaseNotInHistory):
+    with raises_error(reasons.database_not_in_history):
         site.history(database="peple")
 
 

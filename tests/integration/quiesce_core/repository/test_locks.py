@@ -13,7 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nodes.offline.restore import restore_node
-from quiesce.errors import QuiesceError, RepositoryUnusable, SnapshotNotLocked, UnsupportedAddress
+from quiesce import reasons
+from quiesce.errors import QuiesceError, RepositoryUnusable, UnsupportedAddress
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce_core.base.paths import build_past_address
@@ -35,6 +36,7 @@ from quiesce_core.repository.upkeep.lock_check import check_locks
 from quiesce_tools.cli.main import run
 from scripts.harness.archives import make_change, write_archive
 from scripts.harness.s3_server import LOCKED_BUCKET, S3Server
+from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import overwrite_object
 from tests.support.repository.locked import back_up, capture_time_between_changes
@@ -133,7 +135,7 @@ def test_the_check_of_locks_covers_the_change_files_of_a_snapshot(s3: S3Server, 
     for number in range(4):
         repository.objects.put_if_absent(source.format_name(number), source.read_file(number).data)
     for number in (1, 2):
-        with pytest.raises(SnapshotNotLocked, match=source.format_name(number)):
+        with raises_error(reasons.snapshot_not_locked, match=source.format_name(number)):
             check_locks(repository, manifest, lambda _done, _total: None)
         Archive(repository, manifest.cluster_id).lock_file(number)
     check_locks(repository, manifest, lambda _done, _total: None)
@@ -205,7 +207,7 @@ def test_lock_is_extended_once_per_quarter_period(address: str, monkeypatch: pyt
     assert locked.count(stored) == 1
     # A replaced object is not locked yet.
     overwrite_object(repository, name, data)
-    with pytest.raises(SnapshotNotLocked, match=stored):
+    with raises_error(reasons.snapshot_not_locked, match=stored):
         check_locks(repository, repository.read_manifest("s2"), lambda _done, _total: None)
     back_up(store, repository, "s3")
     assert locked.count(stored) == 2
@@ -230,7 +232,7 @@ def test_manifest_is_locked_after_publisher_crash(address: str, monkeypatch: pyt
     with monkeypatch.context() as patch:
         patch.setattr(Repository, "lock_manifest", lambda *_: None)
         manifest = back_up(build_sample_store(pages=1), repository, "s1")
-    with pytest.raises(SnapshotNotLocked, match=r"s1\.manifest"):
+    with raises_error(reasons.snapshot_not_locked, match=r"s1\.manifest"):
         check_locks(repository, manifest, lambda _done, _total: None)
     # The next coordinator finds out that the snapshot is published.
     assert not repository.withdraw_snapshot("s1", "test")

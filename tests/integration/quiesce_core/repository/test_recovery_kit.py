@@ -13,7 +13,8 @@ import pytest
 from coordinator.health.conditions import Condition, ConditionKind
 from coordinator.health.rules import find_conditions
 from coordinator.health.state import HealthState
-from quiesce.errors import DamagedObject, ExitCode, FileUnusable, RepositoryKeyRequired, RepositoryUnusable
+from quiesce import reasons
+from quiesce.errors import DamagedObject, ExitCode, FileUnusable, RepositoryUnusable
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
 from quiesce_core.repository import open_repository, verify_snapshot
 from quiesce_core.repository.keys.key_files import read_key_file, read_kit
@@ -28,6 +29,7 @@ from quiesce_core.repository.upkeep.recovery_kit import (
 from quiesce_core.server.certificates import issue_certificate
 from quiesce_tools.cli.main import run
 from scripts.harness.s3_server import LOCKED_BUCKET, S3Server
+from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.sampling import sample
 
@@ -193,7 +195,7 @@ def test_new_kit_has_the_rotated_keys() -> None:
     run_ok("repository repair main", KIT)
     back_up("s3", key_file="new.key")
     verify_with_kit("s2")
-    with pytest.raises(RepositoryKeyRequired):
+    with raises_error(reasons.repository_key_required):
         back_up("s4")
 
 

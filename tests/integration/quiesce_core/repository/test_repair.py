@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.errors import DamagedObject, SnapshotObjectGone
+from quiesce import reasons
+from quiesce.errors import DamagedObject
 from quiesce.text import clock_ms
 from quiesce_core.base.paths import build_past_address
 from quiesce_core.repository import Repository, markers, open_repository, verify_snapshot
@@ -21,6 +22,7 @@ from quiesce_core.repository.upkeep.lock_check import check_locks
 from quiesce_core.snapshot.containers import COMPRESSIONS, Compression
 from quiesce_tools.cli.main import run
 from scripts.harness.s3_server import LOCKED_BUCKET, S3Server
+from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.contents import list_object_names, overwrite_object
 from tests.support.repository.fixtures import LOCAL_STORAGE_KINDS
@@ -140,7 +142,7 @@ def test_no_snapshot_is_published_with_a_pack_that_is_known_to_be_damaged(
     pack = storage.format_pack_name(late.packs[0].digest)
     corrupt_object(repository, pack)
     assert len(check_repository(repository, 1, 1).damages) == 1
-    with pytest.raises(SnapshotObjectGone, match=pack):
+    with raises_error(reasons.snapshot_object_gone, match=pack):
         repository.publish_manifest(late)
     # A copy of another snapshot that needs the pack replaces it.
     assert copy_snapshot(other, repository, other.read_manifest("s4"), lambda _done, _total: None)

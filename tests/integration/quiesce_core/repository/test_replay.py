@@ -24,7 +24,8 @@ from nodes.offline.restore import restore_node
 from nodes.store.checkpoint_reader import SnapshotReader
 from nodes.store.engine import INDEXES, RECORDS
 from nodes.worker.walk import compute_store_content_id, compute_store_table
-from quiesce.errors import ChangesDoNotFit, DamagedObject, DatabaseNotAtPoint, InvalidRequest, NoSpaceOnDevice
+from quiesce import reasons
+from quiesce.errors import DamagedObject, InvalidRequest
 from quiesce.limits import BATCH_BYTES
 from quiesce.records.changes import ChangePosition
 from quiesce.sql.point_queries import build_visible_definition
@@ -41,6 +42,7 @@ from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.snapshot import Manifest
 from tests.support.cluster import InProcessCluster
 from tests.support.core.site import recover_whole
+from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes.entries import (
     Replica,
@@ -212,7 +214,7 @@ def test_snapshot_inside_an_import_restores_after_it(source: ArchivedReplica) ->
     point = RecoveryPoint(source.repository, snapshot, until=until)
     check_point(point, describe_store(source.replica))
     assert len(point.open_database("shop").get_records([(9, 1), (9, 5)])) == 2
-    with pytest.raises(DatabaseNotAtPoint, match=f"`hidden` at log position {until}"):
+    with raises_error(reasons.database_not_at_point, match=f"`hidden` at log position {until}"):
         point.open_database("hidden")
     with pytest.raises(InvalidRequest, match="from after it"):
         RecoveryPoint(source.repository, snapshot, until=ChangePosition(1))
@@ -296,7 +298,7 @@ def test_changes_that_miss_the_checksums_are_refused(source: ArchivedReplica, tm
     source.back_up("s1")
     source.apply_ok(*(write(entries.update(6, position, body("A", k="new"))) for position in (1, 2)))
     until = archive_with_fault(source, fault)
-    with pytest.raises(ChangesDoNotFit, match="snapshot s1"):
+    with raises_error(reasons.changes_do_not_fit, match="snapshot s1"):
         restore_node(tmp_path / "node", source.repository, "s1", 1, "c2", MEMBERS, until=until)
     assert not list((tmp_path / "node").iterdir())
 
@@ -305,7 +307,7 @@ def test_database_whose_changes_do_not_fit_can_be_left_out(source: ArchivedRepli
     source.back_up("s1")
     source.apply_ok(new_database("other"), write(entries.delete(6, 1)), write(entries.delete(6, 2)))
     until = archive_with_fault(source, lambda changes: changes.pop(-2))
-    with pytest.raises(ChangesDoNotFit, match="--without-database people"):
+    with raises_error(reasons.changes_do_not_fit, match="--without-database people"):
         restore_node(tmp_path / "node", source.repository, "s1", 1, "c2", MEMBERS, until=until)
     exclusions = RestoreExclusions(databases=["people"])
     restore_node(tmp_path / "node", source.repository, "s1", 1, "c2", MEMBERS, until=until, exclusions=exclusions)
@@ -318,7 +320,7 @@ def test_proof_finds_a_lost_last_change(source: ArchivedReplica, last: Command) 
     source.apply_ok(write(entries.delete(6, 0)), last)
     snapshot = source.back_up("s2")
     archive_with_fault(source, list.pop)
-    with pytest.raises(ChangesDoNotFit, match="next snapshot, s2"):
+    with raises_error(reasons.changes_do_not_fit, match="next snapshot, s2"):
         prove_snapshot(source.repository, snapshot, lambda: None)
 
 
@@ -347,7 +349,7 @@ async def test_process_of_the_proof_returns_its_result_or_its_error(source: Arch
     good, bad = (ProofTask(source.repository.location, Protection(), name) for name in ("s2", "s3"))
     result = await cluster.prove_archive(good, lambda: None)
     assert (result.base_id, ResolvedTarget.FromString(result.end).snapshot_id) == ("s1", "s3")
-    with pytest.raises(ChangesDoNotFit, match="next snapshot, s3"):
+    with raises_error(reasons.changes_do_not_fit, match="next snapshot, s3"):
         await cluster.prove_archive(bad, lambda: None)
     await cluster.clean()
 
@@ -385,7 +387,7 @@ def test_missing_file_and_full_disk_stop_a_restore(
     def refuse(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    with monkeypatch.context() as patch, pytest.raises(NoSpaceOnDevice, match="sorting archived changes"):  # noqa: PT012
+    with monkeypatch.context() as patch, raises_error(reasons.no_space_on_device, match="sorting archived changes"):
         patch.setattr("tempfile.SpooledTemporaryFile.write", refuse)
         RecoveryPoint(source.repository, snapshot, until=until)
     (Path(source.repository.location) / source.archive.format_name(2)).unlink()

@@ -7,14 +7,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from quiesce import reasons
 from quiesce.errors import (
     DamagedObject,
     LeaseLost,
     QuiesceError,
     RepositoryMissing,
     RepositoryUnusable,
-    SeveralClusters,
-    SnapshotExists,
     UnknownSnapshot,
 )
 from quiesce_core.repository import RecoveryPoint, Repository, VerifyProgress, open_repository, verify_snapshot
@@ -22,6 +21,7 @@ from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.upkeep.summary import DrillError, DrillRecord, put_drill_record, read_verified_times
 from quiesce_core.snapshot import MalformedObject, compute_digest
 from quiesce_core.snapshot.containers import seal_json, unseal_json_as
+from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import (
     build_sample_store,
     check_byte_flips,
@@ -73,7 +73,7 @@ def test_a_manifest_is_published_once(address: str) -> None:
     assert repository.list_snapshots() == []
     repository.publish_manifest(manifest)
     repository.publish_manifest(manifest)
-    with pytest.raises(SnapshotExists):
+    with raises_error(reasons.snapshot_exists):
         repository.publish_manifest(msgspec.structs.replace(manifest, node_id=3))
     assert repository.read_manifest("s1") == manifest
 
@@ -125,11 +125,11 @@ def test_latest_is_the_newest_complete_snapshot_of_one_cluster(address: str) -> 
     repository.publish_manifest(late)
     assert find_snapshot(repository, "latest") == late
     other, _ = take_snapshot(store, repository, "other", cluster_id="abc2")
-    with pytest.raises(
-        SeveralClusters, match=r"--source-cluster abc1 .*, or --source-cluster abc2 .* snapshot other\)"
+    with raises_error(
+        reasons.several_clusters, match=r"--source-cluster abc1 .*, or --source-cluster abc2 .* snapshot other\)"
     ):
         find_snapshot(repository, "latest")
-    with pytest.raises(SeveralClusters):
+    with raises_error(reasons.several_clusters):
         find_snapshot(repository, "latest", "abc")
     assert find_snapshot(repository, "latest", "abc1") == late
     assert find_snapshot(repository, "latest", "abc2") == find_snapshot(repository, "other") == other

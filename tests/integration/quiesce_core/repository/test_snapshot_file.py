@@ -19,17 +19,8 @@ from msgspec.structs import replace
 from coordinator.jobs.recovery.jobs import build_recovery_job
 from coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from coordinator.jobs.recovery.process import RECOVERY
-from quiesce.errors import (
-    DamagedObject,
-    DamagedSnapshotFile,
-    FileExists,
-    FileUnusable,
-    InvalidRequest,
-    OrientDbBackupFile,
-    QuiesceError,
-    RepositoryUnusable,
-    SnapshotFileLocked,
-)
+from quiesce import reasons
+from quiesce.errors import DamagedObject, FileUnusable, InvalidRequest, QuiesceError, RepositoryUnusable
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database
 from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce_core.daemon.children import run_child
@@ -42,6 +33,7 @@ from quiesce_core.repository.snapshots.snapshot_file import (
 )
 from quiesce_core.snapshot import Manifest, SegmentRow
 from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
+from tests.support.errors import raises_error
 from tests.support.nodes.restored import restore_replica
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot, take_snapshot_with_delta
 from tests.support.sampling import sample
@@ -142,8 +134,8 @@ def test_each_cut_and_each_changed_byte_is_reported(point: RecoveryPoint, tmp_pa
     for data in damage(original):
         path.write_bytes(data)
         # Without its first bytes, it is no snapshot file.
-        errors = (DamagedSnapshotFile, DamagedObject) if original.startswith(data[:4]) else FileUnusable
-        with pytest.raises(errors, match=str(path)):
+        errors = (reasons.damaged_snapshot_file, DamagedObject) if original.startswith(data[:4]) else (FileUnusable,)
+        with raises_error(*errors, match=str(path)):
             open_snapshot_file(path, passphrase)
 
 
@@ -168,7 +160,7 @@ def test_passphrase_must_fit_the_file(point: RecoveryPoint, tmp_path: Path) -> N
     save(point, tmp_path / "encrypted", PASSPHRASE)
     save(point, tmp_path / "plain")
     for passphrase, reason in (("", "no passphrase"), ("x", "wrong"), (keys.generate_key(), "wrong")):
-        with pytest.raises(SnapshotFileLocked, match=reason):
+        with raises_error(reasons.snapshot_file_locked, match=reason):
             open_snapshot_file(tmp_path / "encrypted", passphrase)
     with pytest.raises(FileUnusable, match="not encrypted"):
         open_snapshot_file(tmp_path / "plain", PASSPHRASE)
@@ -178,7 +170,7 @@ def test_forged_file_cannot_bring_policies(point: RecoveryPoint, tmp_path: Path)
     [world] = select_databases_to_save(point, ["world"])
     forged = world._replace(manifest=replace(world.manifest, policies=point.manifest.policies))
     save_snapshot_file(tmp_path / "file", [forged])
-    with pytest.raises(DamagedSnapshotFile, match="policies"):
+    with raises_error(reasons.damaged_snapshot_file, match="policies"):
         open_snapshot_file(tmp_path / "file")
 
 
@@ -195,7 +187,7 @@ def test_failed_save_leaves_no_file_and_keeps_the_old_one(point: RecoveryPoint, 
 
     save_snapshot_file(path, [world._replace(segments=watch_directory())])
     saved = path.read_bytes()
-    with pytest.raises(FileExists):
+    with raises_error(reasons.file_exists):
         save(point, path)
     with pytest.raises(InvalidRequest, match="shorter than 12"):
         save(point, path, "short", overwrite=True)
@@ -208,7 +200,7 @@ def test_failed_save_leaves_no_file_and_keeps_the_old_one(point: RecoveryPoint, 
 def test_other_files_get_their_remedy(tmp_path: Path) -> None:
     with zipfile.ZipFile(tmp_path / "backup.zip", "w") as archive:
         archive.writestr("database.ocf", b"")
-    with pytest.raises(OrientDbBackupFile, match="EXPORT DATABASE"):
+    with raises_error(reasons.orient_db_backup_file, match="EXPORT DATABASE"):
         open_snapshot_file(tmp_path / "backup.zip")
     (tmp_path / "export").write_text("{}")
     os.mkfifo(tmp_path / "fifo")
@@ -226,7 +218,7 @@ async def test_recovery_refuses_a_file_with_an_invalid_document(tmp_path: Path, 
     task = RecoveryTask(["127.0.0.1:1"], RecoverySource(file=str(path)), job, None)
     async with run_child(RECOVERY, task, silence_s=60) as child:
         error = [event async for event in child][-1].job.error
-    assert error.reason == DamagedObject.reason()
+    assert error.reason == DamagedObject.reason
     assert "#3:0" in str(error)
 
 

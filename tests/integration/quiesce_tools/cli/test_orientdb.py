@@ -16,7 +16,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from quiesce.errors import ExportsDiffer, FileUnusable, MalformedExport, NoLeader, TruncatedExport, UnfitRecordInExport
+from quiesce import reasons
+from quiesce.errors import FileUnusable, NoLeader
 from quiesce.v1.database_pb2 import SchemaChange
 from quiesce_core.orientdb import ExportOptions, export_database, import_database, parse_export_options
 from quiesce_tools.cli.commands.data import import_
@@ -95,7 +96,7 @@ def test_an_import_reads_standard_input(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], *, packed: bool
 ) -> None:
     data = (EXAMPLES / "orient-3.2-template.json").read_bytes()
-    for given, code in ((data, 0), (data[:3000], TruncatedExport.exit_code)):
+    for given, code in ((data, 0), (data[:3000], reasons.truncated_export.exit_code)):
         monkeypatch.setattr("sys.stdin", Stdin(gzip.compress(given) if packed else given))
         assert run(["import", "-", "--database", "x", "--dry-run", "--cluster", "127.0.0.1:1"]) == code
     out, err = capsys.readouterr()
@@ -155,7 +156,7 @@ def test_interrupted_import_reports_its_outcome(
 def test_a_dry_run_reports_and_then_fails(capsys: pytest.CaptureFixture[str]) -> None:
     path = ROOT / "tests" / "compat" / "interop" / "cases" / "empty-text-in-integer-index.json"
     arguments = ["import", str(path), "--database", "x", "--dry-run", "--cluster", "127.0.0.1:1", "--output", "json"]
-    assert run(arguments) == UnfitRecordInExport.exit_code
+    assert run(arguments) == reasons.unfit_record_in_export.exit_code
     out, err = capsys.readouterr()
     assert json.loads(out.splitlines()[-1])["error"] == json.loads(err)["reason"] == "UNFIT_RECORD_IN_EXPORT"
 
@@ -200,7 +201,7 @@ def files(tmp_path: Path) -> tuple[str, str]:
 
 
 def test_diff_prints_each_difference(files: tuple[str, str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["orientdb", "diff", *files]) == ExportsDiffer.exit_code
+    assert run(["orientdb", "diff", *files]) == reasons.exports_differ.exit_code
     out, err = capsys.readouterr()
     assert out.splitlines() == [
         "record #9:0: @version: 1 | 3",
@@ -212,7 +213,7 @@ def test_diff_prints_each_difference(files: tuple[str, str], capsys: pytest.Capt
 
 
 def test_diff_honours_ignore_versions_and_limit(files: tuple[str, str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["orientdb", "diff", *files, "--ignore-versions", "--limit", "1"]) == ExportsDiffer.exit_code
+    assert run(["orientdb", "diff", *files, "--ignore-versions", "--limit", "1"]) == reasons.exports_differ.exit_code
     assert capsys.readouterr().out.splitlines() == [
         "record #9:2: n: 2 | 7 (l)",
         "3 equal records; 2 differences, 1 of them shown.",
@@ -220,7 +221,7 @@ def test_diff_honours_ignore_versions_and_limit(files: tuple[str, str], capsys: 
 
 
 def test_diff_prints_json(files: tuple[str, str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["orientdb", "diff", *files, "--limit", "0", "--output", "json"]) == ExportsDiffer.exit_code
+    assert run(["orientdb", "diff", *files, "--limit", "0", "--output", "json"]) == reasons.exports_differ.exit_code
     out, err = capsys.readouterr()
     lines = [json.loads(line) for line in out.splitlines()]
     assert lines[1] == {
@@ -237,4 +238,4 @@ def test_diff_of_equal_files_succeeds(files: tuple[str, str], capsys: pytest.Cap
 
 def test_diff_refuses_file_that_is_no_export(files: tuple[str, str], tmp_path: Path) -> None:
     (tmp_path / "bad").write_text("[]")
-    assert run(["orientdb", "diff", files[0], str(tmp_path / "bad")]) == MalformedExport.exit_code
+    assert run(["orientdb", "diff", files[0], str(tmp_path / "bad")]) == reasons.malformed_export.exit_code

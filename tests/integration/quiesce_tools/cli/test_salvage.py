@@ -10,7 +10,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from nodes.data_directory import DataDirectory, read_identity
-from quiesce.errors import ClusterAlive, ConfirmationRequired, DirectoryInUse, FileUnusable, Unavailable
+from quiesce import reasons
+from quiesce.errors import FileUnusable, Unavailable, is_error
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.verify_pb2 import RecordVerificationRequest
 from quiesce_tools.cli.commands.cluster.salvage import salvage_data
@@ -82,7 +83,7 @@ def test_json_lines(old: Path, tmp_path: Path) -> None:
 
 def test_no_prompt_without_terminal(old: Path, tmp_path: Path) -> None:
     done = run(old, "--data", tmp_path / "new", asked="y\n")
-    assert isinstance(done.exception, ConfirmationRequired)
+    assert is_error(done.exception, reasons.confirmation_required)
     assert not (tmp_path / "new").exists()
 
 
@@ -107,7 +108,7 @@ def test_wrong_usage_does_nothing(old: Path, tmp_path: Path, arguments: list[str
 def test_a_cluster_that_has_a_leader_needs_no_salvage(old: Path, tmp_path: Path, answers: dict[str, Any]) -> None:
     answers["127.0.0.1:3"] = NodeStatus(node_id=3, cluster_id="old", leader_id=2)
     done = run(old, "--data", tmp_path / "new", "--yes")
-    assert isinstance(done.exception, ClusterAlive)
+    assert is_error(done.exception, reasons.cluster_alive)
     assert not (tmp_path / "new").exists()
 
 
@@ -124,7 +125,7 @@ def test_running_node_is_refused(old: Path, tmp_path: Path) -> None:
     running = DataDirectory(old)
     running.lock()
     try:
-        assert isinstance(run(old, "--data", tmp_path / "new", "--yes").exception, DirectoryInUse)
+        assert is_error(run(old, "--data", tmp_path / "new", "--yes").exception, reasons.directory_in_use)
     finally:
         running.unlock()
 
@@ -136,7 +137,7 @@ def test_unrelated_directory_is_refused(tmp_path: Path) -> None:
 
 def test_a_directory_is_not_salvaged_into_itself(old: Path) -> None:
     before = read_tree(old)
-    assert isinstance(run(old, "--data", old, "--yes").exception, DirectoryInUse)
+    assert is_error(run(old, "--data", old, "--yes").exception, reasons.directory_in_use)
     assert read_tree(old) == before
 
 
@@ -146,5 +147,5 @@ def test_salvage_warns_about_a_diverged_node(tmp_path: Path, diverged_node: int,
     old = make_survivor_node(tmp_path / "old", [adopt(1, 2, 3)], [verdict], committed=2, applied=2)
     assert json.loads(run(old, "--dry-run", json_lines=True).output)["diverged"] is warns
     unconfirmed = run(old, "--data", tmp_path / "new")
-    assert isinstance(unconfirmed.exception, ConfirmationRequired)
+    assert is_error(unconfirmed.exception, reasons.confirmation_required)
     assert ("this node has diverged" in unconfirmed.output) is warns

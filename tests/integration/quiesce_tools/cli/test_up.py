@@ -14,15 +14,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from nodes.offline.cluster_layout import ClusterLayout, build_layout, lock_cluster_directory, read_layout, write_layout
+from quiesce import reasons
 from quiesce.addresses import INTERNAL_PORT_OFFSET
-from quiesce.errors import (
-    AddressInUse,
-    DirectoryInUse,
-    DirectoryNotEmpty,
-    FileUnusable,
-    InvalidConfiguration,
-    NodeRemoved,
-)
+from quiesce.errors import FileUnusable, InvalidConfiguration
 from quiesce_tools.cli.child_command import ChildCommand
 from quiesce_tools.cli.commands.cluster import up
 from quiesce_tools.cli.commands.cluster.support_bundle import redact_secrets
@@ -31,6 +25,7 @@ from quiesce_tools.cli.main import run
 from quiesce_tools.cli.supervisor import COORDINATOR, HEALTHY_AFTER_S, Supervisor
 from scripts.harness.cluster import free_port_range
 from scripts.harness.waiting import async_until, until
+from tests.support.errors import raises_error
 from tests.support.virtual_time import in_virtual_time
 
 # --- the supervisor, in virtual time
@@ -102,7 +97,7 @@ async def test_backoff_grows_and_resets_after_healthy_run(monkeypatch: pytest.Mo
 @in_virtual_time
 async def test_removed_node_is_not_restarted(monkeypatch: pytest.MonkeyPatch) -> None:
     host = FakeHost(monkeypatch)
-    await host.end_child("node", NodeRemoved.exit_code, after_s=1)
+    await host.end_child("node", reasons.node_removed.exit_code, after_s=1)
     await host.stop(after_s=99)
     await host.end_child(COORDINATOR, 0, after_s=1)
     await host.task
@@ -199,7 +194,7 @@ def test_directory_of_a_killed_restore_names_the_remedy(tmp_path: Path) -> None:
 
 def test_directory_with_other_files_is_refused(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").touch()
-    with pytest.raises(DirectoryNotEmpty):
+    with raises_error(reasons.directory_not_empty):
         read_layout(tmp_path)
 
 
@@ -221,7 +216,7 @@ def test_damaged_cluster_file_is_reported(tmp_path: Path, text: str) -> None:
 
 
 def test_directory_lock_is_exclusive(tmp_path: Path) -> None:
-    with lock_cluster_directory(tmp_path), pytest.raises(DirectoryInUse), lock_cluster_directory(tmp_path):
+    with lock_cluster_directory(tmp_path), raises_error(reasons.directory_in_use), lock_cluster_directory(tmp_path):
         pass
     with lock_cluster_directory(tmp_path):
         pass
@@ -230,16 +225,16 @@ def test_directory_lock_is_exclusive(tmp_path: Path) -> None:
 def test_occupied_port_is_reported_before_any_write(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     port = free_port_range(2)
     layout = ClusterLayout("c", {1: f"127.0.0.1:{port}"}, f"127.0.0.1:{port + 1}", "")
-    with socket.create_server(("127.0.0.1", port + INTERNAL_PORT_OFFSET)), pytest.raises(AddressInUse):
+    with socket.create_server(("127.0.0.1", port + INTERNAL_PORT_OFFSET)), raises_error(reasons.address_in_use):
         check_addresses_free(layout)
-    with pytest.raises(AddressInUse):
+    with raises_error(reasons.address_in_use):
         # The node would serve its metrics at the port of the coordinator.
         check_addresses_free(layout, port)
     with socket.create_server(("127.0.0.1", port)):
-        with pytest.raises(AddressInUse):
+        with raises_error(reasons.address_in_use):
             check_addresses_free(layout)
         directory = tmp_path / "new"
-        assert run(["up", "--data", str(directory), "--first-port", str(port)]) == AddressInUse.exit_code
+        assert run(["up", "--data", str(directory), "--first-port", str(port)]) == reasons.address_in_use.exit_code
         assert not directory.exists()
     assert f"Cannot listen on 127.0.0.1:{port}" in capsys.readouterr().err
 

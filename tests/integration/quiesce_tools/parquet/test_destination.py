@@ -14,13 +14,15 @@ from typing import Any
 import duckdb
 import pytest
 
-from quiesce.errors import FileExists, FileUnusable, NodeOverloaded
+from quiesce import reasons
+from quiesce.errors import FileUnusable
 from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.repository.storage.bucket import BucketStore
 from quiesce_tools.parquet import destination, files
 from quiesce_tools.parquet.destination import MANIFEST, ExportDestination
 from scripts.harness.s3_server import running_s3
 from tests.support.core.parquet_exports import ScannedDatabase
+from tests.support.errors import raises_error
 
 
 @pytest.fixture(autouse=True)
@@ -78,10 +80,10 @@ def test_broken_scan_starts_again_and_a_full_disk_leaves_markers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     database = build_database("new", "A")
-    database.failures = [NodeOverloaded(node_id=1, detail="", retry_ms=0)]
+    database.failures = [reasons.node_overloaded(node_id=1, detail="", retry_ms=0)]
     assert database.export(tmp_path, overwrite=False).records == 2
     assert read_ages(tmp_path, "A") == ["new"] * 2
-    with pytest.raises(FileExists):
+    with raises_error(reasons.file_exists):
         database.export(tmp_path, overwrite=False)
 
     def fill_disk(path: Path, data: bytes, write: Any = Path.write_bytes) -> None:
@@ -145,7 +147,7 @@ def check_two_exports(location: Any, list_names: Callable[[], set[str]]) -> None
     paused = ExportDestination(location, overwrite=False)
     paused.begin(["A"])
     paused.store_part("A", 0, b"old")
-    with pytest.raises(FileExists):
+    with raises_error(reasons.file_exists):
         ExportDestination(location, overwrite=False)
     [report] = build_database("new", "A").export(location).datasets
     with pytest.raises(FileUnusable, match="another process"):

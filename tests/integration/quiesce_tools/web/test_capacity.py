@@ -7,14 +7,15 @@ from collections.abc import Callable
 
 import pytest
 
+from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.errors import StatementTooLarge
 from quiesce.limits import MEBIBYTE
 from quiesce.sql.parsing.parser import get_parser
 from quiesce_tools.web import capacity
 from quiesce_tools.web.capacity import LimitedStatementThread
 from quiesce_tools.web.server import WebServer
 from tests.support.client.scripted_servers import ScriptedServers
+from tests.support.errors import raises_error
 from tests.support.tools.asgi import LOGGED_IN, send_request
 
 LIMIT = "one statement in `quiesce web`"
@@ -38,7 +39,7 @@ def build_text(letter: str, zeros: int) -> str:
     ids=["huge", "large", "small"],
 )
 async def test_each_kind_of_allocation_counts(allocate: Callable[[], object]) -> None:
-    with pytest.raises(StatementTooLarge, match=LIMIT):
+    with raises_error(reasons.statement_too_large, match=LIMIT):
         await LimitedStatementThread(None).run_statement(allocate)
 
 

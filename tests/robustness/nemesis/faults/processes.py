@@ -95,7 +95,7 @@ class LeaderTransfer(Fault):
                 try:
                     now = await raw.transfer(leader, to)
                 except QuiesceError as error:
-                    moves.append(f"{leader} to {to}: {type(error).__name__}")
+                    moves.append(f"{leader} to {to}: {error.name}")
                 else:
                     self._moved |= now == to
                     moves.append(f"{leader} to {to}: {now} leads")

@@ -128,7 +128,7 @@ class PaymentWorkload:
         if not (
             isinstance(error, StaleVersion | TransactionAborted) or error.retryable or error.scope is Scope.CLUSTER
         ):
-            self._world.recorder.violate(f"{name}: unexpected {type(error).__name__}: {error.message()}")
+            self._world.recorder.violate(f"{name}: unexpected {error.name}: {error.message()}")
 
     async def _back_up_until_over(self) -> None:
         """Take snapshots until the run is over. The end does not wait for a backup."""

@@ -79,7 +79,7 @@ class BankWorkload:
                 try:
                     outcome, index = await _transfer(bank, way, rng)
                 except QuiesceError as error:
-                    recorder.violate(f"{name}: nobody expects {type(error).__name__}: {error.message()}")
+                    recorder.violate(f"{name}: nobody expects {error.name}: {error.message()}")
                     continue
                 recorder.count("transfer", outcome, changed=index > 0)
                 if index:
@@ -102,7 +102,7 @@ class BankWorkload:
                     if consistency == STALE:
                         # A node that is behind does not have the database yet.
                         continue
-                    recorder.violate(f"{name}: nobody expects {type(error).__name__}: {error.message()}")
+                    recorder.violate(f"{name}: nobody expects {error.name}: {error.message()}")
                     continue
                 self._take(bank, f"{name} at node {node}", batches, floor)
 

@@ -19,7 +19,7 @@ from coordinator.upkeep.archive_state import ArchiverReport, ArchiverTask
 from coordinator.upkeep.archiver import IDLE_PAUSES_S, Archiver
 from coordinator.upkeep.window import WindowPromise, WindowState, assess_window, describe_timeline
 from nodes.store.change_log import build_change_log_status
-from quiesce import errors
+from quiesce import errors, reasons
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
 from quiesce.v1.change_pb2 import Change
@@ -34,6 +34,7 @@ from scripts.harness.archives import read_timeline
 from scripts.harness.waiting import async_until
 from tests.support.cluster import CLUSTER_ID, InProcessCluster
 from tests.support.coordinator.parts import make_draft
+from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes.changes import read_changes, set_change_log, trim
 from tests.support.virtual_time import ThreadGate
@@ -227,7 +228,7 @@ async def test_frozen_archiver_is_fenced(busy_cluster: LoggingCluster, monkeypat
         async with archiving(busy_cluster) as new:
             await new.catch_up()
             may_continue.set()
-            with pytest.raises(errors.ArchiveAdvanced):
+            with raises_error(reasons.archive_advanced):
                 await old.wait_for_end()
             busy_cluster.write(2)
             await new.catch_up()

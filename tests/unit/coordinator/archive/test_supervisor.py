@@ -17,7 +17,7 @@ from coordinator.state.change_log import fetch_change_log
 from coordinator.upkeep import supervisor
 from coordinator.upkeep.archive_state import ArchiveProgress, ArchiverReport, ArchiverTask, ArchiveStateStore
 from coordinator.upkeep.queue import WorkQueue
-from quiesce.errors import ArchiverFailed
+from quiesce import reasons
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.repository.archive.archive import ArchiveEnd
@@ -66,7 +66,7 @@ async def test_archiver_follows_its_policy(tmp_path: Path, monkeypatch: pytest.M
 
     position = ChangePosition(cluster.replica.state.applied[0])
     progress = ArchiveProgress(ArchiveEnd(1, position, 0, 0, ""), clock_ms())
-    assert await observe(ArchiverReport(progress), ArchiverFailed(detail="it was killed")) == (1, True, True)
+    assert await observe(ArchiverReport(progress), reasons.archiver_failed(detail="it was killed")) == (1, True, True)
     assert alive[0].last_end == progress.end
     assert await observe(ArchiverReport(), None) == (1, True, True), "only a new file ends the error"
     assert await observe(ArchiverReport(progress)) == (1, False, True)

@@ -10,7 +10,7 @@ import pytest
 
 from coordinator.jobs.backup.cluster import survey_cluster
 from coordinator.jobs.restore import check_awaiting_restore, check_members, restore_cluster
-from quiesce import errors
+from quiesce import errors, reasons
 from quiesce.client import AsyncAdmin
 from quiesce.v1 import node_pb2
 from quiesce.v1.node_pb2 import (
@@ -22,6 +22,7 @@ from quiesce.v1.node_pb2 import (
     RestoreNodeRequest,
     RestoreProgress,
 )
+from tests.support.errors import raises_error
 
 
 class FakeAdmin:
@@ -148,7 +149,7 @@ async def test_restore_fails_if_disconnected_node_is_not_in_new_cluster(
 async def test_restore_checks_all_members_first() -> None:
     nodes = FakeNodes()
     nodes.holding.add("n:3")
-    with pytest.raises(errors.NotAwaitingRestore):
+    with raises_error(reasons.not_awaiting_restore):
         await check_awaiting_restore(nodes, MEMBERS)
     with pytest.raises(errors.InvalidRequest, match="has the id 2"):
         await check_awaiting_restore(nodes, [Member(node_id=1, address="n:2")])

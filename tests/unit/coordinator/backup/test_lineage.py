@@ -17,7 +17,8 @@ from coordinator.upkeep.pruner import (
     plan_repository_retention,
     remove_expired_snapshot,
 )
-from quiesce.errors import LineageConflict, NotAllowed, UnknownSnapshot
+from quiesce import reasons
+from quiesce.errors import NotAllowed, UnknownSnapshot, is_error
 from quiesce.v1.access_pb2 import ROLE_ADMIN
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.node_pb2 import NodeStatus
@@ -37,6 +38,7 @@ from tests.support.coordinator.parts import (
     new_repository,
 )
 from tests.support.coordinator.specs import make_rules
+from tests.support.errors import raises_error
 from tests.support.repository.manifests import (
     FIRST_LINEAGE,
     LATER_INDEX,
@@ -103,7 +105,7 @@ async def test_a_confirmed_history_is_kept_and_the_next_one_is_refused(
     repository, lineage_checker = new_repository(tmp_path), make_lineage_checker(InProcessCluster())
     publish(repository, "old", cluster_id, 5_000)
     assert (await lineage_checker.confirm_new_lineage(AnyRepositories().get(repository), dry_run=True))[0]
-    with pytest.raises(LineageConflict, match=f"{words}.*quiesce restore old .*snapshots new-lineage"):
+    with raises_error(reasons.lineage_conflict, match=f"{words}.*quiesce restore old .*snapshots new-lineage"):
         await lineage_checker.check_lineage_conflicts(AnyRepositories().get(repository))
     await lineage_checker.confirm_new_lineage(AnyRepositories().get(repository), dry_run=False)
     await lineage_checker.check_lineage_conflicts(AnyRepositories().get(repository))
@@ -115,7 +117,7 @@ async def test_a_confirmed_history_is_kept_and_the_next_one_is_refused(
         for decision in plan_repository_retention(open_repository(repository), owner, CopyConstraints(), 0)
     ] == ["new"]
     publish(repository, "third", "another", 5)
-    with pytest.raises(LineageConflict, match="third"):
+    with raises_error(reasons.lineage_conflict, match="third"):
         await lineage_checker.check_lineage_conflicts(AnyRepositories().get(repository))
 
 
@@ -129,7 +131,7 @@ async def test_a_refused_job_fails_before_it_drains_a_replica(tmp_path: Path) ->
         await coordinator.wait_for_end(runner.job.id)
     finally:
         await coordinator.stop()
-    assert isinstance(build_job_error(runner.job), LineageConflict)
+    assert is_error(build_job_error(runner.job), reasons.lineage_conflict)
     assert not cluster.calls["acquire_lease"]
 
 

@@ -2,10 +2,11 @@
 
 from coordinator.jobs.backup.attempt import is_replica_fault
 from coordinator.jobs.backup.timeouts import BackupStep
-from quiesce.errors import NoAnswer, NoSpaceOnDevice, RepositoryFull, build_error_from_reason
+from quiesce import reasons
+from quiesce.errors import NoAnswer, RepositoryFull
 
 
 def test_replica_faults_include_subclasses() -> None:
-    failures = [error() for error in (NoSpaceOnDevice, NoAnswer, RepositoryFull)]
-    failures.append(build_error_from_reason("ERROR_OF_A_NEWER_VERSION", {}))
+    failures = [error() for error in (reasons.no_space_on_device, NoAnswer, RepositoryFull)]
+    failures.append(reasons.build_error_from_reason("ERROR_OF_A_NEWER_VERSION", {}))
     assert [is_replica_fault(BackupStep.SNAPSHOT, failure) for failure in failures] == [True, True, False, False]

@@ -10,13 +10,15 @@ import pytest
 
 from coordinator.jobs.drill.assertion_process import check_assertion
 from coordinator.jobs.drill.assertions import DrillAssertion, assertions_from_messages
-from quiesce.errors import InvalidDatabaseName, InvalidRequest
+from quiesce import reasons
+from quiesce.errors import InvalidRequest
 from quiesce.limits import ASSERTIONS
 from quiesce.sql.execution import run_query
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.v1.drill_pb2 import Assertion
 from tests.support.coordinator.specs import make_spec
 from tests.support.core.site import Site
+from tests.support.errors import raises_error
 
 
 @pytest.fixture(scope="module")
@@ -57,7 +59,7 @@ def test_assertions_that_can_never_hold_are_refused() -> None:
         [Assertion(database="system", query=valid.query)],
         [Assertion(query=valid.query)],
     ):
-        with pytest.raises((InvalidRequest, InvalidDatabaseName)):
+        with raises_error(InvalidRequest, reasons.invalid_database_name):
             assertions_from_messages(messages)
     with pytest.raises(InvalidRequest, match="does not back it up"):
         make_spec("a", every_ms=60_000, databases=("other",), assertions=[valid])

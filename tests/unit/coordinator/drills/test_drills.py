@@ -20,7 +20,7 @@ from coordinator.state.jobs import is_running
 from coordinator.upkeep.queue import WorkQueue
 from coordinator.upkeep.results import UpkeepResults
 from coordinator.upkeep.scheduler import Scheduler
-from quiesce import errors
+from quiesce import errors, reasons
 from quiesce.client import AsyncDrills as Client
 from quiesce.v1 import job_pb2_grpc
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR, User
@@ -43,6 +43,7 @@ from tests.support.coordinator.parts import (
     new_repository,
 )
 from tests.support.coordinator.specs import make_spec
+from tests.support.errors import raises_error
 
 HOUR = 3_600_000
 START = 1_795_000_000_000 // HOUR * HOUR
@@ -148,8 +149,8 @@ async def test_a_failed_drill_raises_its_error_and_unverifies_a_damaged_snapshot
     temporary = coordinator.temporary
     async with serving(coordinator) as client:
         _ = [answer async for answer in client.run("s1")]
-        temporary.fail = {"start": errors.NoSpaceForDrill(snapshot_id="s1", needed="9", path="/", free="1")}
-        with pytest.raises(errors.NoSpaceForDrill):
+        temporary.fail = {"start": reasons.no_space_for_drill(snapshot_id="s1", needed="9", path="/", free="1")}
+        with raises_error(reasons.no_space_for_drill):
             _ = [answer async for answer in client.run("s1")]
         # The machine's fault, not the snapshot's.
         assert coordinator.verified()
@@ -160,7 +161,7 @@ async def test_a_failed_drill_raises_its_error_and_unverifies_a_damaged_snapshot
         assert coordinator.verified() == {}
         temporary.fail = {}
         temporary.check_result = replace(temporary.check_result, content_id="another")
-        with pytest.raises(errors.DrillFailed, match="content id is another"):
+        with raises_error(reasons.drill_failed, match="content id is another"):
             _ = [answer async for answer in client.run("s1")]
         with pytest.raises(errors.UnknownSnapshot):
             _ = [answer async for answer in client.run("s9")]
@@ -170,7 +171,7 @@ async def test_a_failed_drill_raises_its_error_and_unverifies_a_damaged_snapshot
 async def test_only_one_drill_runs_across_coordinators(coordinator: Coordinator, repository: str) -> None:
     coordinator.temporary.gate.clear()
     drill_id = await coordinator.start_drill()
-    with pytest.raises(errors.DrillRunning, match=drill_id):
+    with raises_error(reasons.drill_running, match=drill_id):
         await coordinator.start_drill()
     other = Coordinator(coordinator.cluster, repository, "two")
     other.leading.start()
@@ -223,7 +224,7 @@ async def test_manual_drill_counts_for_its_policy(coordinator: Coordinator) -> N
         assert policy_to_message(await coordinator.policy(), UpkeepResults(), coordinator.time_ms).last_verified_ms
         with pytest.raises(errors.InvalidRequest):
             _ = [answer async for answer in client.run("s1", policy="hourly")]
-        with pytest.raises(errors.UnknownPolicy):
+        with raises_error(reasons.unknown_policy):
             _ = [answer async for answer in client.run(policy="nobody")]
 
 
@@ -290,7 +291,7 @@ async def test_ambiguous_latest_is_rejected_without_failed_drill(coordinator: Co
             msgspec.structs.replace(manifest, snapshot_id=cluster_id, cluster_id=cluster_id, cluster_name=cluster_id)
         )
     async with serving(coordinator) as client:
-        with pytest.raises(errors.SeveralClusters):
+        with raises_error(reasons.several_clusters):
             _ = [answer async for answer in client.run()]
         assert await client.list() == []
         # With a snapshot of this cluster, `latest` means its history.

@@ -25,8 +25,8 @@ from coordinator.jobs.runner import JobRunner
 from coordinator.state.documents import StoredDocument
 from coordinator.state.jobs import is_running
 from coordinator.state.scratch import ScratchDirectory
-from quiesce import errors
-from quiesce.errors import DirectoryInUse, FileUnusable, NoSpaceForDrill
+from quiesce import errors, reasons
+from quiesce.errors import ErrorKind, FileUnusable, is_error
 from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
 from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import RestoreProgress
@@ -38,6 +38,7 @@ from quiesce_core.repository.upkeep.summary import DrillRecord
 from scripts.harness.waiting import async_until
 from tests.support.coordinator.drills import RECORDS, FakeTemporaryCluster, put_snapshot, release_file_locks
 from tests.support.coordinator.parts import new_repository
+from tests.support.errors import raises_error
 from tests.support.sampling import examples
 from tests.support.virtual_time import in_virtual_time
 
@@ -171,13 +172,13 @@ async def test_a_drill_performs_all_steps_in_order_and_measures_each(location: s
         (fails, errors.QuiesceError),
         (hangs, errors.DeadlineExceeded),
         (is_damaged, errors.DamagedObject),
-        (ends_its_process, errors.DrillFailed),
+        (ends_its_process, reasons.drill_failed),
         (has_a_bug, errors.QuiesceError),
     ],
 )
 @in_virtual_time
 async def test_a_failure_at_any_step_ends_the_drill_and_cleans_up(
-    location: str, at: DrillStep, how: Behaviour, error: type[errors.QuiesceError]
+    location: str, at: DrillStep, how: Behaviour, error: ErrorKind
 ) -> None:
     steps = DrillHarness(location, {at: how})
     drill = await steps.run()
@@ -188,7 +189,7 @@ async def test_a_failure_at_any_step_ends_the_drill_and_cleans_up(
         assert drill.state == JOB_STATE_SUCCEEDED
         return
     assert drill.state == JOB_STATE_FAILED
-    assert type(build_job_error(drill)) is error
+    assert build_job_error(drill).kind is error
     # Only damage that the restore has met is the fault of the snapshot, and is recorded beside it.
     rejected = at is DrillStep.RESTORE and how is is_damaged
     assert (DrillStep.RECORD in steps.begun) is (rejected or at is DrillStep.RECORD)
@@ -226,7 +227,7 @@ async def test_mismatch_is_recorded_in_repository(
     drill = await steps.run()
     assert (drill.state, [record.verified for record in steps.records]) == (JOB_STATE_FAILED, [False])
     error = build_job_error(drill)
-    assert isinstance(error, errors.DrillFailed)
+    assert is_error(error, reasons.drill_failed)
     assert text in error.message()
     assert error.fields["step"] == (DrillStep.CHECK if check else DrillStep.COUNT)
 
@@ -244,7 +245,9 @@ async def test_a_failed_assertion_fails_the_drill_but_does_not_hide_damage(locat
     assert (text in str(build_job_error(drill))) is not is_damaged
 
 
-@pytest.mark.parametrize("error", [errors.IndexNotRestored(index="A.k"), errors.DatabaseNotRestored(databases="a")])
+@pytest.mark.parametrize(
+    "error", [reasons.index_not_restored(index="A.k"), reasons.database_not_restored(databases="a")]
+)
 async def test_a_part_that_cannot_be_restored_fails_the_drill(location: str, error: errors.QuiesceError) -> None:
     async def refuses(_: DrillHarness) -> None:
         raise error
@@ -252,7 +255,7 @@ async def test_a_part_that_cannot_be_restored_fails_the_drill(location: str, err
     steps = DrillHarness(location, {DrillStep.RESTORE: refuses}, DrillTimeouts())
     drill = await steps.run()
     assert (drill.state, [record.verified for record in steps.records]) == (JOB_STATE_FAILED, [False])
-    assert type(build_job_error(drill)) is type(error)
+    assert build_job_error(drill).kind is error.kind
 
 
 def test_dangling_links_are_no_failure() -> None:
@@ -324,9 +327,9 @@ def test_only_leftover_drill_directories_are_removed(tmp_path: Path) -> None:
 def test_directory_locked_by_another_coordinator_is_untouched(tmp_path: Path) -> None:
     one, other = ScratchDirectory(tmp_path / "drills"), ScratchDirectory(tmp_path / "drills")
     under_way = one.create()
-    with pytest.raises(DirectoryInUse):
+    with raises_error(reasons.directory_in_use):
         other.remove_leftovers()
-    with pytest.raises(DirectoryInUse):
+    with raises_error(reasons.directory_in_use):
         other.create()
     assert under_way.exists()
     release_file_locks(one.path)
@@ -357,7 +360,7 @@ async def test_insufficient_free_space_is_rejected_before_writing(tmp_path: Path
     put_snapshot(location, "s1")
     manifest = open_repository(location).read_manifest("s1")
     totals = msgspec.structs.replace(manifest.totals, bytes_raw=shutil.disk_usage(tmp_path).free)
-    with pytest.raises(NoSpaceForDrill) as refused:
+    with raises_error(reasons.no_space_for_drill) as refused:
         await cluster.start(msgspec.structs.replace(manifest, totals=totals))
     assert refused.value.fields["snapshot_id"] == "s1"
     await cluster.clean()

@@ -22,7 +22,8 @@ from coordinator.jobs.results import build_failure
 from coordinator.state.jobs import MAX_ENDED_JOBS
 from coordinator.state.leadership import Leadership, run_while_leading
 from coordinator.state.spool import Spool
-from quiesce import errors
+from quiesce import errors, reasons
+from quiesce.errors import ErrorKind, is_error
 from quiesce.v1 import job_pb2
 from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_MONITOR, RIGHT_READ, RIGHT_RESTORE
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING
@@ -33,6 +34,7 @@ from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, AdmissionController
 from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
+from tests.support.errors import raises_error
 from tests.support.nodes import entries
 
 PART: Any = {"classes": ["Order"]}
@@ -75,7 +77,7 @@ class World(InProcessCluster):
             )
             if isinstance(item, Job):
                 return
-        raise errors.RecoveryInterrupted(detail="its process was killed by SIGKILL")
+        raise reasons.recovery_interrupted(detail="its process was killed by SIGKILL")
 
     async def direct(self, number: int, *items: Job | Recovery | JobProgress | None) -> None:
         """Wait for the process with this number, from 1, and let it report these items. None kills it."""
@@ -174,19 +176,19 @@ async def test_job_that_ends_each_coordinator_is_given_up() -> None:
     ("selection", "items", "cancel", "error"),
     [
         (None, [build_failure(errors.DamagedObject())], False, errors.DamagedObject),
-        (None, [Recovery(writing=True), None], False, errors.RecoveryInterrupted),
-        (None, [Recovery(writing=True)], True, errors.RecoveryCancelled),
-        (PART, [None], False, errors.RecoveryInterrupted),
-        (PART, [], True, errors.RecoveryCancelled),
-        (PART, [build_failure(errors.NoLeader())], False, errors.RecoveryInterrupted),
-        (PART, [Recovery(writing=True), None], False, errors.RecoveryUnfinished),
-        (PART, [Recovery(writing=True)], True, errors.RecoveryUnfinished),
-        (PART, [Recovery(writing=True), build_failure(errors.NoAnswer())], False, errors.RecoveryUnfinished),
+        (None, [Recovery(writing=True), None], False, reasons.recovery_interrupted),
+        (None, [Recovery(writing=True)], True, reasons.recovery_cancelled),
+        (PART, [None], False, reasons.recovery_interrupted),
+        (PART, [], True, reasons.recovery_cancelled),
+        (PART, [build_failure(errors.NoLeader())], False, reasons.recovery_interrupted),
+        (PART, [Recovery(writing=True), None], False, reasons.recovery_unfinished),
+        (PART, [Recovery(writing=True)], True, reasons.recovery_unfinished),
+        (PART, [Recovery(writing=True), build_failure(errors.NoAnswer())], False, reasons.recovery_unfinished),
         (PART, [Recovery(writing=True), build_failure(errors.StaleVersion())], False, errors.StaleVersion),
     ],
 )
 async def test_error_says_whether_anything_was_changed(
-    selection: Any, items: list[Job | Recovery | None], cancel: bool, error: type[errors.QuiesceError]
+    selection: Any, items: list[Job | Recovery | None], cancel: bool, error: ErrorKind
 ) -> None:
     world = World()
     service, _ = await world.start_coordinator()
@@ -195,7 +197,7 @@ async def test_error_says_whether_anything_was_changed(
     if cancel:
         ended = await service.Cancel(job_pb2.JobRequest(job_id=world.attempts[0][0].id), NO_CONTEXT)
         assert ended.state == job_pb2.JOB_STATE_CANCELLED
-    with pytest.raises(error):
+    with raises_error(error):
         await call
     assert not world.hidden_names
 
@@ -208,7 +210,7 @@ async def test_only_the_same_request_continues_an_unfinished_part() -> None:
     await world.direct(1, Recovery(version_floor=7, start_index=9), Recovery(writing=True))
     leader.cancel()
     service, _ = await world.start_coordinator()
-    await world.direct(2, build_failure(errors.RecordsConflict()))
+    await world.direct(2, build_failure(reasons.records_conflict()))
     message = (await list_jobs(service))[0].error.message
     assert ("may have written" in message, "Nothing was changed" in message) == (True, False)
     for number, snapshot_id in enumerate(["other", "s", "s"], 3):
@@ -259,9 +261,9 @@ async def test_requests_are_repeatable_and_exclude_each_other() -> None:
     service, _ = await world.start_coordinator()
     calls = [call_run(service, request_id="a"), call_run(service, request_id="a")]
     await world.direct(1)
-    with pytest.raises(errors.RequestIdReused):
+    with raises_error(reasons.request_id_reused):
         await call_run(service, request_id="a", replace=True)
-    with pytest.raises(errors.RecoveryRefused, match="writes database `shop`"):
+    with raises_error(reasons.recovery_refused, match="writes database `shop`"):
         await call_run(service, database="other", target_database="shop")
     await world.direct(1, SUCCESS)
     assert (await calls[0])[-1] == (await calls[1])[-1]
@@ -287,7 +289,7 @@ async def test_user_leaves_slots_for_another_user_and_an_administrator(dry_run: 
             for number in range(5)
         ]
         refused, running = await asyncio.wait(calls, timeout=1)
-        assert all(isinstance(call.exception(), errors.RecoveryRefused) for call in refused)
+        assert all(is_error(call.exception(), reasons.recovery_refused) for call in refused)
         return len(running)
 
     assert await count_admitted("eve") == 2
@@ -340,7 +342,7 @@ async def test_only_readers_see_values_of_records(may_read: bool) -> None:
         assert ("secret" in text, HIDDEN_TEXT in text) == (may_read, not may_read)
     CALLER.set(Caller("other", frozenset({RIGHT_MONITOR, RIGHT_READ}), frozenset({"other"})))
     assert await list_jobs(service) == []
-    with pytest.raises(errors.UnknownJob):
+    with raises_error(reasons.unknown_job):
         await service.Get(job_pb2.JobRequest(job_id=job.id), NO_CONTEXT)
 
 

@@ -83,7 +83,7 @@ async def test_status_reports_a_hanging_write_until_it_returns(tmp_path: Path, m
         await repositories.get(location).check_writable()
     await async_until(lambda: mount.waiting_calls and detector.is_stalled(location))
     detector.timeout_s = 60
-    assert (await repositories.get(location).get_status("default")).error_reason == RepositoryStalled.reason()
+    assert (await repositories.get(location).get_status("default")).error_reason == RepositoryStalled.reason
     # Later calls do not fail because of it.
     assert await repositories.get(location).list_snapshots() == []
     mount.repair()
@@ -97,7 +97,7 @@ async def test_slow_repository_keeps_its_status_until_the_probe_times_out(tmp_pa
     mount.hang(location)
     assert await repositories.get(location).get_status("default") == status
     await asyncio.sleep(60)
-    assert (await repositories.get(location).get_status("default")).error_reason == RepositoryStalled.reason()
+    assert (await repositories.get(location).get_status("default")).error_reason == RepositoryStalled.reason
 
 
 async def test_only_a_hanging_repository_counts_as_stalled(tmp_path: Path, mount: HangingMount) -> None:
@@ -160,7 +160,7 @@ async def test_stalled_copy_counts_as_failed(tmp_path: Path, mount: HangingMount
 
 async def test_new_repository_that_hangs_is_not_reported_as_missing(tmp_path: Path, mount: HangingMount) -> None:
     location, repositories = str(tmp_path / "new"), AnyRepositories()
-    assert (await repositories.get(location).get_status("default")).error_reason == RepositoryMissing.reason()
+    assert (await repositories.get(location).get_status("default")).error_reason == RepositoryMissing.reason
     await repositories.get(location).check_writable()
     mount.hang(location)
-    assert (await repositories.get(location).get_status("default")).error_reason == RepositoryStalled.reason()
+    assert (await repositories.get(location).get_status("default")).error_reason == RepositoryStalled.reason

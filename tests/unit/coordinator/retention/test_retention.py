@@ -24,7 +24,7 @@ from coordinator.policies.policies import BackupPolicy, CopyState, PolicyRuns, R
 from coordinator.policies.retention import RetentionCandidate, plan_retention
 from coordinator.policies.timetable import Timetable
 from coordinator.upkeep.pruner import CopyConstraints, SnapshotOwner, StillRetained, remove_expired_snapshot
-from quiesce import errors
+from quiesce import errors, reasons
 from quiesce.client import AsyncRetention, AsyncSnapshots
 from quiesce.limits import COPY_WAIT_DAYS
 from quiesce.text import DAY_MS
@@ -38,6 +38,7 @@ from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.parts import make_snapshots_service, new_repository
 from tests.support.coordinator.retention import HOUR, START, Coordinator, add_second_site
 from tests.support.coordinator.specs import make_rules, make_spec
+from tests.support.errors import raises_error
 
 
 @pytest.fixture
@@ -172,7 +173,7 @@ async def test_a_copy_stays_pinned_after_the_first_repository_is_lost(
     open_repository(coordinator.repository, create=True)
     await client.apply("nightly")
     assert open_repository(offsite).list_snapshot_ids() == {"s0", "s2"}
-    with pytest.raises(errors.SnapshotPinned, match="legal hold"):
+    with raises_error(reasons.snapshot_pinned, match="legal hold"):
         await coordinator.snapshots.delete("s0", repository=offsite)
     assert await coordinator.snapshots.unpin("s0", repository=offsite) == 1
     assert (await client.apply("nightly")).removed == ["s0"]
@@ -222,12 +223,12 @@ async def test_manual_snapshot_deletion(running: tuple[Coordinator, AsyncRetenti
     with pytest.raises(errors.UnknownSnapshot):
         await coordinator.snapshots.delete("s9")
     await coordinator.snapshots.pin("s0", "kept")
-    with pytest.raises(errors.SnapshotPinned, match="kept"):
+    with raises_error(reasons.snapshot_pinned, match="kept"):
         await coordinator.snapshots.delete("s0", force=True)
     await coordinator.snapshots.unpin("s0")
     await coordinator.snapshots.delete("s0")
     await coordinator.snapshots.delete("s1")
-    with pytest.raises(errors.LastSnapshot, match="nightly"):
+    with raises_error(reasons.last_snapshot, match="nightly"):
         await coordinator.snapshots.delete("s2")
     assert coordinator.snapshot_ids() == ["s2"]
     await coordinator.snapshots.delete("s2", force=True)
@@ -240,7 +241,7 @@ async def test_the_last_snapshot_of_all_databases_stays(running: tuple[Coordinat
     coordinator.snapshot("all", START)
     for number in range(2):
         coordinator.snapshot(f"some{number}", START + 1 + number, complete=False)
-    with pytest.raises(errors.LastSnapshot, match="nightly"):
+    with raises_error(reasons.last_snapshot, match="nightly"):
         await coordinator.snapshots.delete("all")
     assert (await client.apply("nightly")).removed == ["some0"]
     with pytest.raises(errors.UnknownSnapshot):
@@ -254,11 +255,11 @@ async def test_a_snapshot_that_is_being_read_stays(running: tuple[Coordinator, A
     with pin_while_reading(
         repository, "s0", "a restore", on_pin_failure=pytest.fail, clock=lambda: coordinator.time_ms
     ):
-        with pytest.raises(errors.SnapshotPinned, match="a restore"):
+        with raises_error(reasons.snapshot_pinned, match="a restore"):
             await coordinator.snapshots.delete("s0", force=True)
         # Of no use against who reads it.
         assert await coordinator.snapshots.unpin("s0") == 0
-        with pytest.raises(errors.SnapshotPinned):
+        with raises_error(reasons.snapshot_pinned):
             await coordinator.snapshots.delete("s0", force=True)
     await coordinator.snapshots.delete("s0", force=True)
 
@@ -272,14 +273,14 @@ async def test_damaged_snapshot_counts_for_no_rule(running: tuple[Coordinator, A
     manifest = decode_manifest(path.read_bytes())
     path.unlink()
     gone = msgspec.structs.replace(manifest, table=msgspec.structs.replace(manifest.table, digest="ab" * 32))
-    with pytest.raises(errors.SnapshotObjectGone):
+    with raises_error(reasons.snapshot_object_gone):
         open_repository(coordinator.repository).publish_manifest(gone)
     from quiesce_core.snapshot import encode_manifest
 
     path.write_bytes(encode_manifest(gone))
     assert not (await client.apply("nightly")).removed
     assert sorted(coordinator.snapshot_ids()) == ["bad", "good"]
-    with pytest.raises(errors.LastSnapshot):
+    with raises_error(reasons.last_snapshot):
         await coordinator.snapshots.delete("good")
     await coordinator.snapshots.delete("bad")
 

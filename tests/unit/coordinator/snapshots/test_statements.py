@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from coordinator.repositories.statements import StatementSearch
-from quiesce.errors import ArchiveBehind, ChangeLogOff, HistoryTimeout, NoArchive, StatementRunning
+from quiesce import reasons
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.history_pb2 import GetHistoryRequest
@@ -20,6 +20,7 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.repository import Repository
 from tests.support.core.archived_site import ArchivedSite
 from tests.support.core.site import NAME
+from tests.support.errors import raises_error
 from tests.support.nodes.changes import set_change_log
 
 
@@ -83,7 +84,7 @@ async def test_a_statement_that_still_writes_is_not_undone(world: World) -> None
         world.site.flush()
 
     world.site.cluster.hooks["list_databases"] = write_again
-    with pytest.raises(StatementRunning):
+    with raises_error(reasons.statement_running):
         await world.resolve_undo(7)
 
 
@@ -93,14 +94,14 @@ async def test_an_archive_that_is_behind_or_off_is_reported(world: World) -> Non
         return await world.search.read_history(world, GetHistoryRequest(database=NAME))
 
     statement_id = world.site.run("INSERT INTO Note SET n = 1")
-    with pytest.raises(ArchiveBehind):
+    with raises_error(reasons.archive_behind):
         await world.resolve_undo(statement_id)
     assert "has not got the later changes" in (await read_history()).warnings[0]
-    with pytest.raises(NoArchive):
+    with raises_error(reasons.no_archive):
         await world.resolve_undo(statement_id, "c2")
     world.site.cluster.hooks["repository"] = lambda: asyncio.sleep(3_600)
-    with pytest.raises(HistoryTimeout):
+    with raises_error(reasons.history_timeout):
         await read_history()
     world.site.cluster.apply(set_change_log(enabled=False))
-    with pytest.raises(ChangeLogOff):
+    with raises_error(reasons.change_log_off):
         await read_history()

@@ -14,7 +14,8 @@ import pytest
 
 from nodes.api.records import RecordsService
 from nodes.store import StoreView
-from quiesce.errors import DamagedStore, InvalidRequest, NodeOverloaded, NotLeader, SessionExpired
+from quiesce import reasons
+from quiesce.errors import DamagedStore, InvalidRequest, NotLeader
 from quiesce.limits import BATCHED_REQUESTS, LARGE_RESPONSES, OPEN_BATCHED_REQUESTS
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_DEVELOPER
 from quiesce.v1.peer_pb2 import Command, Outcome
@@ -35,6 +36,7 @@ from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Authorizer, Caller
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.shares import Pool
+from tests.support.errors import raises_error
 from tests.support.nodes.entries import (
     Replica,
     alter,
@@ -87,7 +89,7 @@ class StubRecordsService(RecordsService):
         raise NotLeader(node_id=1, leader_address="b:2")
 
     def create_pool(self, name: str, capacity: int) -> Pool:
-        return Pool(name, capacity, lambda _, detail: NodeOverloaded(node_id=1, detail=detail, retry_ms=100))
+        return Pool(name, capacity, lambda _, detail: reasons.node_overloaded(node_id=1, detail=detail, retry_ms=100))
 
     def combine(self, *parts: Part, limit: int = 0) -> AsyncIterator[CombineResponse]:
         context: Any = FakeCallContext()
@@ -154,7 +156,7 @@ async def test_the_number_of_parts_is_limited() -> None:
         asyncio.ensure_future(count_response_parts(service.combine(*[GET] * BATCHED_REQUESTS))) for _ in range(full)
     ]
     await asyncio.sleep(0)
-    with pytest.raises(NodeOverloaded):
+    with raises_error(reasons.node_overloaded):
         await anext(service.combine(GET))
     service.may_end.set()
     assert await asyncio.gather(*calls) == [BATCHED_REQUESTS] * full
@@ -196,7 +198,7 @@ class FakeLog:
 
     def check_session_owner(self, request: WriteRequest) -> None:
         if request.session_id:
-            raise SessionExpired(session_id=request.session_id)
+            raise reasons.session_expired(session_id=request.session_id)
 
     async def propose_writes(self, writes: Sequence[bytes], **_: object) -> Sequence[Outcome]:
         self.proposed.append(len(writes))
@@ -243,7 +245,7 @@ async def test_writes_without_operations_count_against_their_user(log: FakeLog, 
             if is_combined:
                 await execute_batch(log, Part(write=request))
             else:
-                with pytest.raises(SessionExpired):
+                with raises_error(reasons.session_expired):
                     await create_service(log, InlineExecutor()).Write(request, FakeCallContext())
     flags = [(call.kwargs["may_use_reserve"], call.kwargs["is_control"]) for call in propose.call_args_list]
     assert flags == [(True, False), (True, True)]
@@ -259,8 +261,8 @@ async def test_small_writes_of_one_call_share_an_entry_and_have_their_own_outcom
         log, part(ada), part(), part(large), part(delete(6, 70)), part(bob, bob), part(ada, database=""), of_another
     )
     assert sorted(log.proposed) == [1, 3]
-    reasons = [one.error.reason for one in found]
-    assert reasons == ["", "INVALID_REQUEST", "", "UNKNOWN_RECORD", "", "INVALID_REQUEST", "SESSION_EXPIRED"]
+    results = [one.error.reason for one in found]
+    assert results == ["", "INVALID_REQUEST", "", "UNKNOWN_RECORD", "", "INVALID_REQUEST", "SESSION_EXPIRED"]
     assert found[3].error.metadata["rid"] == "#6:70"
     with log.replica.state.store.open_view() as view:
         for place, names in {0: ["Ada"], 2: ["x" * 10_000], 4: ["Bob", "Bob"]}.items():

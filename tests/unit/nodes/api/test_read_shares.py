@@ -16,11 +16,12 @@ import pytest
 from nodes.api import records, views
 from nodes.store import StoreView, keys
 from nodes.store.engine import INDEXES, RECORDS, get_from_snapshot
-from quiesce.errors import ReadTooCostly
+from quiesce import reasons
 from quiesce.v1.record_pb2 import CombineRequest, GetRequest
 from quiesce_core.server.shares import PRINCIPAL, CallerClass, Principal
 from scripts.harness.waiting import async_until
 from tests.robustness.costs.cases import Case
+from tests.support.errors import raises_error
 from tests.support.nodes.records_node import IDS, FakeCallContext, FakeRecordsNode
 from tests.support.nodes.restored import new_replica
 
@@ -70,7 +71,7 @@ async def test_read_ends_at_its_processor_time(
         page = await read(node, case)
         assert (len(page.entries), bool(page.continue_after)) == (1, True)
     else:
-        with pytest.raises(ReadTooCostly):
+        with raises_error(reasons.read_too_costly):
             await read(node, case)
 
 

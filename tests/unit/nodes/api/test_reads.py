@@ -11,17 +11,12 @@ import pytest
 from nodes.api import records
 from nodes.api.views import AppliedIndexWaiter
 from nodes.store import StoreView
-from quiesce.errors import (
-    DeadlineExceeded,
-    MaxResponseBytesExceeded,
-    NodeOverloaded,
-    ReadTooLarge,
-    ScanStalled,
-    StoreClosed,
-)
+from quiesce import reasons
+from quiesce.errors import DeadlineExceeded, ReadTooLarge
 from quiesce.limits import LARGE_RESPONSES, MEBIBYTE, MESSAGE_BYTES, READ_RESPONSE_BYTES, RESPONSE_BYTES
 from quiesce.v1.record_pb2 import GetRequest, RecordId, ScanRequest
 from scripts.harness.waiting import async_until
+from tests.support.errors import raises_error
 from tests.support.nodes.entries import BLOB, Replica, create_in, new_database, write
 from tests.support.nodes.records_node import FakeCallContext, FakeRecordsNode
 from tests.support.virtual_time import in_virtual_time
@@ -46,7 +41,7 @@ class ViewTrackingNode(FakeRecordsNode):
     def assert_views_closed(self) -> None:
         assert self.views
         for view in self.views:
-            with pytest.raises(StoreClosed):
+            with raises_error(reasons.store_closed):
                 view.get("people", [SMALL])
 
 
@@ -73,15 +68,15 @@ async def test_reads_of_any_size_return_their_records(node: ViewTrackingNode) ->
 @pytest.mark.parametrize(
     ("max_bytes", "error", "limit"),
     [
-        (99, MaxResponseBytesExceeded, 99),
-        (0, MaxResponseBytesExceeded, RESPONSE_BYTES),
+        (99, reasons.max_response_bytes_exceeded, 99),
+        (0, reasons.max_response_bytes_exceeded, RESPONSE_BYTES),
         (MESSAGE_BYTES, ReadTooLarge, READ_RESPONSE_BYTES),
     ],
 )
 async def test_oversized_response_names_its_limit(
     node: ViewTrackingNode, max_bytes: int, error: type[ReadTooLarge], limit: int
 ) -> None:
-    with pytest.raises(error) as caught:
+    with raises_error(error) as caught:
         await node.read_sizes(*[LARGE] * (limit // MEBIBYTE + 2), max_bytes=max_bytes)
     assert (caught.type, caught.value.fields["limit"]) == (error, str(limit))
 
@@ -102,7 +97,7 @@ async def test_concurrent_large_responses_are_limited(node: ViewTrackingNode, mo
     calls = [FakeCallContext() for _ in range(LARGE_RESPONSES - 1)]
     for call in calls:
         await node.read_sizes(LARGE, LARGE, call=call)
-    with pytest.raises(NodeOverloaded):
+    with raises_error(reasons.node_overloaded):
         await node.read_sizes(LARGE, LARGE)
     # An answer takes memory until it has been sent.
     calls[0].finish()
@@ -110,7 +105,7 @@ async def test_concurrent_large_responses_are_limited(node: ViewTrackingNode, mo
 
 
 async def test_stalled_scan_is_aborted(node: ViewTrackingNode) -> None:
-    with pytest.raises(ScanStalled):
+    with raises_error(reasons.scan_stalled):
         await node.service.Scan(ScanRequest(database="people", cluster=BLOBS), FakeCallContext(reading=False))
 
 

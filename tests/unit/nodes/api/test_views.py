@@ -11,8 +11,10 @@ import pytest
 
 from nodes.api import views
 from nodes.serving.gate import GateState, LeaseGranted
-from quiesce.errors import DeadlineExceeded, NodeOverloaded, OutOfService, ScanStalled, UnknownDatabase, ViewClosed
+from quiesce import reasons
+from quiesce.errors import DeadlineExceeded, OutOfService, UnknownDatabase
 from quiesce.v1 import record_pb2
+from tests.support.errors import raises_error
 from tests.support.nodes.entries import Replica, alter, create, new_class, new_database, new_index, write
 from tests.support.nodes.records_node import IDS, FakeCallContext, FakeRecordsNode
 
@@ -70,7 +72,7 @@ async def test_the_reads_of_a_view_end_with_the_call_that_holds_it(node: FakeRec
     await slow.answered.wait()
     await end_view(holding)
     for read in (scanning, node.count_records(view)):
-        with pytest.raises(ViewClosed):
+        with raises_error(reasons.view_closed):
             await asyncio.wait_for(read, 5)
     assert (node.gate.running_reads, len(node.calls.scans)) == (0, 0)
 
@@ -78,7 +80,7 @@ async def test_the_reads_of_a_view_end_with_the_call_that_holds_it(node: FakeRec
 async def test_unused_view_expires(node: FakeRecordsNode) -> None:
     with ThreadPoolExecutor(1) as threads:
         service = FakeRecordsNode(node.replica, threads, stall_s=0.02).service
-        with pytest.raises(ScanStalled):
+        with raises_error(reasons.scan_stalled):
             await asyncio.wait_for(
                 service.OpenView(record_pb2.OpenViewRequest(database="people"), FakeCallContext()), 5
             )
@@ -95,13 +97,13 @@ async def test_view_is_usable_on_drained_node_until_reads_are_cancelled(node: Fa
     with pytest.raises(OutOfService):
         await asyncio.wait_for(holding, 5)
     assert node.gate.state is GateState.DRAINED
-    with pytest.raises(ViewClosed):
+    with raises_error(reasons.view_closed):
         await node.count_records(view)
 
 
 async def test_views_are_limited_like_scans(node: FakeRecordsNode) -> None:
     _, holding = await node.open_client_view()
-    with pytest.raises(NodeOverloaded):
+    with raises_error(reasons.node_overloaded):
         await node.open_client_view()
     await end_view(holding)
     _, holding = await node.open_client_view()
@@ -112,7 +114,7 @@ async def test_a_view_belongs_to_its_database(node: FakeRecordsNode) -> None:
     node.replica.apply_ok(new_database("other"))
     view, holding = await node.open_client_view()
     request = record_pb2.GetRequest(database="other", ids=IDS, view=view)
-    with pytest.raises(ViewClosed):
+    with raises_error(reasons.view_closed):
         await node.service.Get(request, FakeCallContext())
     await end_view(holding)
 
@@ -124,13 +126,13 @@ async def test_view_in_use_expires_at_time_limit(node: FakeRecordsNode, monkeypa
     scanning = asyncio.create_task(node.scan(view, slow))
     with pytest.raises(DeadlineExceeded):
         await asyncio.wait_for(holding, 5)
-    with pytest.raises(ViewClosed):
+    with raises_error(reasons.view_closed):
         await asyncio.wait_for(scanning, 5)
 
 
 async def test_client_that_does_not_read_response_gets_no_view(node: FakeRecordsNode) -> None:
     request = record_pb2.OpenViewRequest(database="people")
-    with pytest.raises(ScanStalled):
+    with raises_error(reasons.scan_stalled):
         await asyncio.wait_for(
             FakeRecordsNode(node.replica, node.threads, stall_s=0.02).service.OpenView(
                 request, FakeCallContext(reading=False)

@@ -20,12 +20,14 @@ from nodes.disk.watermark import SMALL_APPEND_BYTES, Watermark
 from nodes.raft import PeerProgress
 from nodes.raft.peers import DiskState
 from nodes.serving.proposals import Proposer
-from quiesce.errors import DeadlineExceeded, DiskFull, InvalidConfiguration, NotLeader
+from quiesce import reasons
+from quiesce.errors import DeadlineExceeded, InvalidConfiguration, NotApplied, NotLeader, is_error
 from quiesce.records import create_blob
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Outcome
 from quiesce.v1.record_pb2 import WriteRequest
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
+from tests.support.errors import raises_error
 from tests.support.nodes.scripted_consensus import ScriptedConsensus
 from tests.support.virtual_time import in_virtual_time
 
@@ -95,13 +97,15 @@ def make_monitor(
     return node, mark, watch
 
 
-def find_refusal(monitor: FreeSpaceMonitor) -> DiskFull | None:
+def find_refusal(monitor: FreeSpaceMonitor) -> NotApplied | None:
     """Return the error for the write of a client, or None."""
     monitor.exchange_disk_state()
     try:
         with monitor.admit_command(1, False):
             return None
-    except DiskFull as error:
+    except NotApplied as error:
+        if not is_error(error, reasons.disk_full):
+            raise
         return error
 
 
@@ -144,7 +148,7 @@ async def test_a_full_leader_among_full_nodes_stays_and_refuses_writes() -> None
     await run_monitor_once(watch)
     assert node.leader_id == 1
     refusal = find_refusal(watch)
-    assert isinstance(refusal, DiskFull)
+    assert is_error(refusal, reasons.disk_full)
     assert "/data has 900 B left" in str(refusal)
     assert int(refusal.fields["retry_ms"]) > 0
 
@@ -206,7 +210,7 @@ def test_leader_refuses_a_session_only_if_a_majority_has_no_reserve() -> None:
         pass
     node.report_disks(DiskState(disk_full=True, reserve_exhausted=True), 2)
     watch.exchange_disk_state()
-    with pytest.raises(DiskFull, match="node 2"), watch.admit_command(10, may_use_reserve=True):
+    with raises_error(reasons.disk_full, match="node 2"), watch.admit_command(10, may_use_reserve=True):
         pass
 
 
@@ -215,9 +219,9 @@ async def test_full_disk_refuses_growth_first_and_backups_last(free: int) -> Non
     node = FakeNode()
     proposals = Proposer(node, FakeLogClock(), ClusterLevel)  # type: ignore[arg-type]
     proposals.admit_command = make_monitor(free, node)[2].admit_command
-    with pytest.raises(DiskFull):
+    with raises_error(reasons.disk_full):
         await proposals.propose_writes([b"data"], timeout_s=1)
-    with pytest.raises(DiskFull):
+    with raises_error(reasons.disk_full):
         await proposals.propose(timeout_s=1, create_database={"name": "shop"})
     # A log-in begins with this.
     proposals.check_accepts_writes()
@@ -225,9 +229,9 @@ async def test_full_disk_refuses_growth_first_and_backups_last(free: int) -> Non
         await proposals.propose(timeout_s=1, **{command: {}})
     system = {"create_database": {"name": "system"}, "alter_schema": {"database": "system"}}
     for command, request in {"open_session": {}, "acquire_lease": {}, "checkpoint": {}, **system}.items():
-        with pytest.raises(DiskFull) if free < RESERVE // 8 else contextlib.nullcontext():
+        with raises_error(reasons.disk_full) if free < RESERVE // 8 else contextlib.nullcontext():
             await proposals.propose(timeout_s=1, **{command: request})
-    with pytest.raises(DiskFull) if free < RESERVE // 8 else contextlib.nullcontext():
+    with raises_error(reasons.disk_full) if free < RESERVE // 8 else contextlib.nullcontext():
         await proposals.propose(timeout_s=1, frees_space=True, alter_schema={"database": "shop"})
     # The leader elsewhere may have free space.
     node.leader_id = 2

@@ -7,7 +7,8 @@ import pytest
 from nodes.data_directory import NodeIdentity, read_identity, write_identity
 from nodes.membership.addresses import AddressReconciler
 from nodes.state import ReplicatedState
-from quiesce.errors import InvalidConfiguration, MembershipChangeRefused, NodeRemoved, NoLeader
+from quiesce import reasons
+from quiesce.errors import InvalidConfiguration, NoLeader, is_error
 from quiesce.v1.peer_pb2 import Command
 from scripts.harness.waiting import async_until
 from tests.support.nodes.entries import adopt, change, entry, readdress
@@ -85,7 +86,7 @@ def test_new_addresses_are_used_and_replicated_once(tmp_path):
     # It dies before the cluster has taken them in, and says so again.
     again = node.create_reconciler(moved)
     assert again.new_addresses == {1: "m:1"}
-    node.refusals = [MembershipChangeRefused(detail="not now"), NoLeader()]
+    node.refusals = [reasons.membership_change_refused(detail="not now"), NoLeader()]
     node.run(again, lambda: read_identity(tmp_path).configured == moved)
     assert node.get_replicated_addresses() == moved
     assert again.new_addresses == {}
@@ -97,7 +98,7 @@ def test_new_addresses_are_used_and_replicated_once(tmp_path):
 
 def test_return_to_the_old_addresses_counts_after_an_interrupted_move(tmp_path):
     node = FakeNode(tmp_path, adopt(1, 2, 3))
-    node.refusals = [MembershipChangeRefused(detail="not now")]
+    node.refusals = [reasons.membership_change_refused(detail="not now")]
     node.run(node.create_reconciler({**MEMBERS, 1: "m:1"}), lambda: node.proposed)
     # Another node has replicated the move, and this one has stopped before it noticed that.
     node.apply(readdress({1: "m:1"}))
@@ -127,7 +128,7 @@ def test_choice_of_own_address(tmp_path):
 def test_removal_is_persisted(tmp_path):
     node = FakeNode(tmp_path, adopt(1, 2, 3))
     error = node.create_reconciler().record_removal()
-    assert isinstance(error, NodeRemoved)
+    assert is_error(error, reasons.node_removed)
     assert read_identity(tmp_path).removed
 
 

@@ -20,9 +20,11 @@ from nodes.data_directory import (
     write_identity,
 )
 from nodes.membership.bootstrap import Bootstrap
-from quiesce.errors import DamagedStore, DirectoryLost, DiskFailed
+from quiesce import reasons
+from quiesce.errors import DamagedStore, DiskFailed, QuiesceError, is_error
 from quiesce.v1.peer_pb2 import MeetResponse
 from quiesce_core.snapshot.lineage import Lineage
+from tests.support.errors import raises_error
 from tests.support.sampling import EXHAUSTIVE
 
 INITIAL_MEMBERS = (1, 2, 3)
@@ -77,7 +79,7 @@ def test_member_with_recorded_response_may_already_participate(tmp_path: Path) -
 def test_participating_member_without_recorded_response_means_lost_directory(tmp_path: Path) -> None:
     meeting = create_node(tmp_path, 1)
     proposal = meeting.record_and_build_response(3).cluster_id
-    with pytest.raises(DirectoryLost, match="node 2 reports"):
+    with raises_error(reasons.directory_lost, match="node 2 reports"):
         meeting.process_response(2, build_participating_response(proposal))
 
 
@@ -85,7 +87,7 @@ def test_a_directory_of_an_earlier_installation_does_not_get_the_new_id(tmp_path
     meeting = create_node(tmp_path, 3)
     meeting.process_response(1, build_waiting_response("earlier"))
     meeting.record_and_build_response(1)
-    with pytest.raises(DirectoryLost):
+    with raises_error(reasons.directory_lost):
         restart(tmp_path).process_response(1, build_participating_response("new"))
 
 
@@ -94,7 +96,7 @@ def test_unrecorded_response_is_not_sent(tmp_path: Path) -> None:
     shutil.rmtree(tmp_path)
     with pytest.raises(DiskFailed):
         meeting.record_and_build_response(2)
-    with pytest.raises(DirectoryLost):
+    with raises_error(reasons.directory_lost):
         meeting.process_response(2, MeetResponse(has_met_all=True))
 
 
@@ -167,7 +169,9 @@ class Machine:
             try:
                 if not answer_lost:
                     self.meeting.process_response(other.node_id, answer)
-            except DirectoryLost:
+            except QuiesceError as error:
+                if not is_error(error, reasons.directory_lost):
+                    raise
                 self.refused = True
                 return
         if not self.meeting.missing_members:

@@ -13,9 +13,11 @@ from nodes.raft.checkpoint_receiver import CheckpointReceiver, CheckpointStaging
 from nodes.raft.checkpoint_sender import find_shared_files, list_files, read_missing_chunks, sum_file_sizes
 from nodes.raft.disk import Disk
 from nodes.raft.options import ConsensusOptions
-from quiesce.errors import DiskFailed, DiskFull, InvalidRequest, NodeOverloaded, NoSpaceOnDevice, NotLeader
+from quiesce import reasons
+from quiesce.errors import DiskFailed, InvalidRequest, NotLeader, suppress_errors
 from quiesce.v1.peer_pb2 import ReceivedState, StateChunk, StateOffer
 from scripts.harness.waiting import async_until
+from tests.support.errors import raises_error
 
 ID = "a" * 32
 
@@ -129,7 +131,7 @@ async def test_leader_retry_preempts_hanging_transfer(tmp_path):
     hanging = world.receive(first)
     await world.wait_for_bytes(5500)
     there = await world.send_offer(second)
-    with pytest.raises(NodeOverloaded):
+    with raises_error(reasons.node_overloaded):
         await hanging
     assert (list(there.files), there.file_name, there.offset) == (["0.sst", "1.sst"], "2.sst", 1000)
     second.send(there)
@@ -146,7 +148,7 @@ async def test_new_leader_preempts_transfer_of_old_leader(tmp_path):
     world.leader = 3
     new.send(await world.send_offer(new))
     await world.receive(new)
-    with pytest.raises(NodeOverloaded):
+    with raises_error(reasons.node_overloaded):
         await hanging
     with pytest.raises(NotLeader):
         await world.send_offer(old)
@@ -164,7 +166,7 @@ async def test_stalled_sender_times_out_and_received_data_stays(tmp_path):
 async def test_checkpoint_respects_disk_reserve(tmp_path):
     world = ReceiverHarness(tmp_path, get_reserve_bytes=lambda: 1 << 60)
     sender = world.sender()
-    with pytest.raises(DiskFull) as caught:
+    with raises_error(reasons.disk_full) as caught:
         await world.send_offer(sender)
     assert caught.value.fields["reserve"] == str((1 << 60) + 12_500)
     world.options = ConsensusOptions()
@@ -181,7 +183,7 @@ class FaultyDisk(Disk):
         super().write(descriptor, data, path)
 
 
-@pytest.mark.parametrize("error", [NoSpaceOnDevice, DiskFailed])
+@pytest.mark.parametrize("error", [reasons.no_space_on_device, DiskFailed])
 async def test_a_full_disk_ends_the_transfer_and_a_failing_disk_ends_the_node(tmp_path, error):
     disk, fatal = FaultyDisk(), []
     world = ReceiverHarness(tmp_path, disk=disk, on_fatal=fatal.append)
@@ -191,7 +193,7 @@ async def test_a_full_disk_ends_the_transfer_and_a_failing_disk_ends_the_node(tm
     await world.wait_for_bytes(3500)
     disk.error = error
     sender.queue.put_nowait(StateChunk(file_name="1.sst", offset=1000, data=b"x"))
-    with pytest.raises(error):
+    with raises_error(error):
         await receiving
     assert world.count_received_bytes() == 0
     assert [type(one) for one in fatal] == ([DiskFailed] if error is DiskFailed else [])
@@ -211,13 +213,13 @@ async def test_installation_continues_after_caller_is_cancelled(tmp_path):
     await async_until(lambda: world.installed)
     receiving.cancel()
     await asyncio.wait([receiving])
-    with pytest.raises(NodeOverloaded):
+    with raises_error(reasons.node_overloaded):
         await world.send_offer(sender)
     assert world.count_received_bytes() == 12_500
     world.install_result.set_result(True)
 
     async def accepts_offer() -> bool:
-        with contextlib.suppress(NodeOverloaded):
+        with suppress_errors(reasons.node_overloaded, reasons.user_throttled):
             await world.send_offer(sender)
             return True
         return False
@@ -437,10 +439,10 @@ def test_free_space_check_covers_only_missing_bytes(tmp_path, source):
     def room(size: int) -> None:
         asked.append(size)
         if size > 5000:
-            raise DiskFull(node_id=1, path="p", free=1, reserve=2)
+            raise reasons.disk_full(node_id=1, path="p", free=1, reserve=2)
 
     incoming = CheckpointStagingArea(tmp_path / "incoming", Disk(), room)
-    with pytest.raises(DiskFull):
+    with raises_error(reasons.disk_full):
         incoming.prepare_for_offer(offer(source))
     assert asked == [sum_file_sizes(source)]
     send(receiver(tmp_path), source, maximum=7)

@@ -22,9 +22,11 @@ from nodes.raft.log import (
 )
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.startup import align_log_with_store, recover_log
-from quiesce.errors import DamagedLog, DamagedStore, DirectoryNotEmpty
+from quiesce import reasons
+from quiesce.errors import DamagedStore
 from scripts.harness.paths import ROOT
 from tests.robustness.simulation.disk import PowerLoss, SimulatedDisk
+from tests.support.errors import raises_error
 from tests.support.nodes.durable_logs import entry, recover, write
 from tests.support.sampling import sample
 
@@ -61,7 +63,7 @@ def test_new_log_is_empty_after_its_base(raft):
 
 
 def test_a_log_is_not_initialised_twice(raft):
-    with pytest.raises(DirectoryNotEmpty):
+    with raises_error(reasons.directory_not_empty):
         initialise_log(raft, voters=[1])
 
 
@@ -137,7 +139,7 @@ def test_a_byte_that_was_flipped_anywhere_is_damage():
     for path in paths:
         for at in sample(range(len(disk.file(path).data)), one_in=3):
             disk.file(path).data[at] ^= 0x10
-            with pytest.raises(DamagedLog) as caught:
+            with raises_error(reasons.damaged_log) as caught:
                 recover_log(RAFT, disk=disk)
             assert caught.value.fields["file"] == str(path)
             assert int(caught.value.fields["byte"]) <= at
@@ -153,15 +155,15 @@ def test_a_segment_that_is_missing_or_cut_is_damage(raft):
     assert len(paths) > 3
     middle = paths[1].read_bytes()
     paths[1].unlink()
-    with pytest.raises(DamagedLog):
+    with raises_error(reasons.damaged_log):
         recover(raft)
     paths[1].write_bytes(middle[:-1])
-    with pytest.raises(DamagedLog):
+    with raises_error(reasons.damaged_log):
         recover(raft)
     paths[1].write_bytes(middle)
     first = paths[0].read_bytes()
     paths[0].unlink()
-    with pytest.raises(DamagedLog):
+    with raises_error(reasons.damaged_log):
         recover(raft)
     paths[0].write_bytes(first)
     recover(raft)
@@ -187,7 +189,7 @@ def test_a_flipped_bit_before_sectors_of_zeros_is_damage_and_no_torn_tail(raft):
         flipped = bytearray(sound)
         flipped[bit // 8] ^= 1 << bit % 8
         log.active_path.write_bytes(flipped)
-        with pytest.raises(DamagedLog, match="one bit"):
+        with raises_error(reasons.damaged_log, match="one bit"):
             recover(raft)
     # An unfinished write is still distinguished from a flipped bit.
     log.active_path.write_bytes(sound[:before] + bytes(512) + sound[before + 512 :])
@@ -201,7 +203,7 @@ def test_zeros_in_the_middle_of_the_last_segment_are_damage(raft):
     data = bytearray(log.active_path.read_bytes())
     data[1024:1536] = bytes(512)
     log.active_path.write_bytes(data)
-    with pytest.raises(DamagedLog):
+    with raises_error(reasons.damaged_log):
         recover(raft)
 
 
@@ -292,7 +294,7 @@ def test_a_store_that_contradicts_the_committed_log_is_refused(raft):
     log = recover_log(raft).log
     write(log, 6, 20)
     log.close()
-    with pytest.raises(DamagedLog):
+    with raises_error(reasons.damaged_log):
         align_log_with_store(recover(raft), (10, 2), "store")
 
 
@@ -359,7 +361,7 @@ def test_non_consecutive_entries_are_damage(tmp_path: Path, records: list[list[i
     for indexes in records:
         log.append(HARD, [StoredEntry(index, 2, b"x") for index in indexes])
     log.close()
-    with pytest.raises(DamagedLog, match="does not follow"):
+    with raises_error(reasons.damaged_log, match="does not follow"):
         recover_log(tmp_path)
 
 

@@ -4,13 +4,11 @@ import random
 from collections.abc import Sequence
 from pathlib import Path
 
-import pytest
-
 from nodes.raft.log import HardState, StoredEntry, initialise_log
 from nodes.raft.node import PeerMessages, Proposal, RaftNode, pack_proposals
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.startup import recover_log, recover_raft_state
-from quiesce.errors import LogRolledBack
+from quiesce import reasons
 from quiesce_core._native import RaftCore
 from tests.robustness.simulation.disk import SimulatedDisk
 from tests.robustness.simulation.durable import DurableState
@@ -25,6 +23,7 @@ from tests.robustness.simulation.messages import (
     VOTE_RESPONSE,
     read_message,
 )
+from tests.support.errors import raises_error
 
 RAFT = Path("/data/raft")
 
@@ -272,11 +271,11 @@ def test_follower_detects_that_its_log_lacks_acknowledged_entries():
     follower.check_log_has_acknowledged_entries(leader=2, term=2, index=6)
     # A later leader may have replaced the entries of an earlier term.
     follower.check_log_has_acknowledged_entries(leader=2, term=1, index=7)
-    with pytest.raises(LogRolledBack):
+    with raises_error(reasons.log_rolled_back):
         follower.check_log_has_acknowledged_entries(leader=2, term=2, index=7)
     # The leader sends the missing entry again before it confirms the index of its heartbeat.
     follower.process_events([PeerMessages(2, [commits(2, 2, 7)], 0)])
     follower.process_events([PeerMessages(2, [append(2, 2, after=(6, 2), commit=5)], 0)])
     assert follower.core.status().last_index == 7
-    with pytest.raises(LogRolledBack):
+    with raises_error(reasons.log_rolled_back):
         follower.check_log_has_acknowledged_entries(leader=2, term=2, index=7)

@@ -11,7 +11,7 @@ import pytest
 
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.transfer_pacing import StateTransferPacer
-from quiesce.errors import DiskFull
+from quiesce import reasons
 from quiesce.limits import MEBIBYTE
 
 RATE = 32 * MEBIBYTE
@@ -193,7 +193,7 @@ def test_full_disk_ends_the_limit_and_is_named_until_data_arrives():
     model = make_paced_model()
     for _ in range(3):
         assert not model.obstacle
-        model.pacer.record_failure(PEER, DiskFull(node_id=PEER, path="/data", free=1, reserve=2))
+        model.pacer.record_failure(PEER, reasons.disk_full(node_id=PEER, path="/data", free=1, reserve=2))
         assert model.limit == math.inf
     assert "/data" in model.obstacle
     model.run(1)

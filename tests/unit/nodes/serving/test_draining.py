@@ -18,8 +18,10 @@ from nodes.serving.gate import (
     Stopping,
 )
 from nodes.serving.proposals import LogClock
-from quiesce.errors import ClusterDegraded, InvalidRequest, LeaseInUse, UnknownNode
+from quiesce import reasons
+from quiesce.errors import ClusterDegraded, InvalidRequest, LeaseInUse
 from quiesce.v1 import node_pb2
+from tests.support.errors import raises_error
 
 
 class FakeClock:
@@ -227,14 +229,14 @@ def test_any_node_of_healthy_cluster_can_be_drained():
 
 
 def test_drain_of_unknown_node_is_refused():
-    with pytest.raises(UnknownNode, match="1, 2, 3"):
+    with raises_error(reasons.unknown_node, match="1, 2, 3"):
         check(9)
 
 
 def test_a_node_that_keeps_serving_needs_no_healthy_cluster():
     check(1, voters={1: PeerProgress(100, True)}, keep_serving=True)
     check(2, voters={**HEALTHY, 3: PeerProgress(0, False)}, keep_serving=True)
-    with pytest.raises(UnknownNode):
+    with raises_error(reasons.unknown_node):
         check(9, keep_serving=True)
 
 

@@ -14,11 +14,13 @@ import pytest
 from nodes.serving.gate import ApplyStallDetector
 from nodes.serving.pacing import ProposalPacer
 from nodes.serving.proposals import Proposer
-from quiesce.errors import DeadlineExceeded, UserThrottled
+from quiesce import reasons
+from quiesce.errors import DeadlineExceeded, ServerOverloaded, is_error, suppress_errors
 from quiesce.limits import APPLY_DELAY_S, APPLY_STALL_S, MEBIBYTE
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce_core.server.access import CALLER
+from tests.support.errors import raises_error
 from tests.support.virtual_time import in_virtual_time
 
 
@@ -52,7 +54,7 @@ class SlowApply:
     async def flood(self, user: str, seconds: float, callers: int, duration_s: float) -> None:
         async def call_forever() -> None:
             while True:
-                with contextlib.suppress(UserThrottled):
+                with suppress_errors(reasons.user_throttled):
                     await self.call(user, seconds)
 
         with contextlib.suppress(TimeoutError):
@@ -113,10 +115,10 @@ async def test_delay_debt_and_waiting_bytes_are_bounded() -> None:
     await apply.call("user", 500)
     waiting = asyncio.create_task(apply.call("user", 0, size=16 * MEBIBYTE))
     await asyncio.sleep(0)
-    with pytest.raises(UserThrottled):
+    with raises_error(reasons.user_throttled):
         await apply.call("user", 0)
     assert clock() == 500
-    with pytest.raises(UserThrottled):
+    with raises_error(reasons.user_throttled):
         await waiting
     assert clock() == 500 + APPLY_DELAY_S
     assert (apply.proposed, apply.read_metric("quiesce_apply_refusals_total", "user")) == (1, 2)
@@ -129,10 +131,10 @@ async def test_schema_change_holds_the_turn_after_its_caller_has_left() -> None:
     with pytest.raises(DeadlineExceeded):
         await apply.call("user", 30, timeout_s=0.01, alone=True)
     await asyncio.sleep(15)
-    with pytest.raises(UserThrottled):
+    with raises_error(reasons.user_throttled):
         await apply.call("user", 30, alone=True)
     await asyncio.sleep(11)
-    with pytest.raises(UserThrottled):
+    with raises_error(reasons.user_throttled):
         await apply.call("user", 30, alone=True)
     assert apply.proposed == 1
 
@@ -161,9 +163,9 @@ async def test_control_commands_and_coordinators_never_wait() -> None:
     proposals.compute_work_limit = lambda _: 7
     await proposals.propose_writes([b""], timeout_s=1)
     await proposals.propose(timeout_s=100, alter_schema={"database": "people"})
-    with pytest.raises(UserThrottled):
+    with raises_error(reasons.user_throttled):
         await proposals.propose_writes([b""], timeout_s=1)
-    with pytest.raises(UserThrottled):
+    with raises_error(reasons.user_throttled):
         await proposals.propose_writes([b""], timeout_s=1, may_use_reserve=True)
     await proposals.propose(timeout_s=1, acquire_lease={})
     await proposals.propose_writes([b""], timeout_s=1, is_control=True)
@@ -222,7 +224,9 @@ class SlowedLog:
             while True:
                 try:
                     await self.write(user, size)
-                except UserThrottled:
+                except ServerOverloaded as error:
+                    if not is_error(error, reasons.user_throttled):
+                        raise
                     await asyncio.sleep(0.5)
 
         with contextlib.suppress(TimeoutError):
@@ -253,7 +257,7 @@ async def test_users_get_equal_parts_of_the_write_limit() -> None:
 async def test_waiting_write_continues_when_the_write_limit_ends() -> None:
     log = SlowedLog()
     await log.write("user", 4 * MEBIBYTE)
-    with pytest.raises(UserThrottled):
+    with raises_error(reasons.user_throttled):
         await log.write("user", 1)
     asyncio.get_running_loop().call_later(1, setattr, log, "write_limit", math.inf)
     assert 1 <= await log.write("user", 1) < 1.5

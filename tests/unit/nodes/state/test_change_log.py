@@ -13,7 +13,8 @@ from rocksdict import Rdict
 from nodes.state import ReplicatedState, change_log, commands, replicated_state
 from nodes.store import SnapshotReader
 from nodes.store.engine import CHANGES, Engine
-from quiesce.errors import ChangeLogOff, ChangesTrimmed, ChangeTooLarge, DamagedStore, InvalidRequest
+from quiesce import reasons
+from quiesce.errors import ChangesTrimmed, DamagedStore, InvalidRequest
 from quiesce.records.changes import (
     ChangePosition,
     WatchToken,
@@ -24,6 +25,7 @@ from quiesce.records.changes import (
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.peer_pb2 import Command, Membership
 from quiesce.v1.record_pb2 import OpenSessionRequest
+from tests.support.errors import raises_error
 from tests.support.nodes.changes import ChangeReplay, LoggingReplica, read_changes, set_change_log, trim
 from tests.support.nodes.entries import (
     BLOB,
@@ -275,7 +277,7 @@ def test_salvage_deletes_the_change_log(replica: LoggingReplica) -> None:
     replica.state.start_new_cluster(100, 2, Membership(nodes=[Membership.Node(node_id=1, address="n:1")]))
     replica.reopen()
     assert dump_store(replica.state.store)[CHANGES] == []
-    with pytest.raises(ChangeLogOff):
+    with raises_error(reasons.change_log_off):
         replica.read_changes()
 
 
@@ -328,9 +330,12 @@ def test_changes_above_the_limits_are_refused_without_effect(
         write(create("Person", unindexed=text * 10)),
         alter(new_class("Large", custom_fields={"x": text * 10})),
     ):
-        assert replica.apply_refused(refused)[0] == ChangeTooLarge.reason()
+        assert replica.apply_refused(refused)[0] == reasons.change_too_large.reason
     replica.apply_ok(alter_in_steps(new_index("Person", "other", kind="DICTIONARY")), build_index_step(2))
-    assert replica.state.store.state.databases["people"].message.indexes[1].build.failure == ChangeTooLarge.reason()
+    assert (
+        replica.state.store.state.databases["people"].message.indexes[1].build.failure
+        == reasons.change_too_large.reason
+    )
     after = dump_store(replica.state.store)
     assert (after["records"], after["indexes"]) == (before["records"], before["indexes"])
     check_replay(replica)

@@ -7,11 +7,13 @@ import pytest
 from nodes import levels
 from nodes.api.validation import validate_alter_request
 from nodes.state import commands, databases
-from quiesce.errors import InvalidRequest, Scope, UpgradeRequired
+from quiesce import reasons
+from quiesce.errors import InvalidRequest, Scope
 from quiesce.limits import DEFINITION_BYTES, DEFINITIONS_BYTES, MESSAGE_BYTES
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import peer_pb2, record_pb2
 from quiesce_core.schema import changes
+from tests.support.errors import raises_error
 from tests.support.nodes.entries import (
     Entry,
     Replica,
@@ -57,7 +59,7 @@ def test_a_node_stops_before_an_entry_of_a_newer_version(
     known = write(create("Person", name="Bob"))
     entry = Entry(index, 1, peer_pb2.LogEntry(commands=[known, newer_commands()[problem]]).SerializeToString())
     for _ in range(2):
-        with pytest.raises(UpgradeRequired, match=problem) as raised:
+        with raises_error(reasons.upgrade_required, match=problem) as raised:
             replica.state.apply([entry])
         assert raised.value.scope is Scope.NODE
         replica.reopen()
@@ -75,7 +77,7 @@ def test_entries_before_it_are_applied_after_a_restart(replica: Replica) -> None
         Entry(index, 1, peer_pb2.LogEntry(commands=[write(create("Person"))]).SerializeToString()),
         Entry(index + 1, 1, peer_pb2.LogEntry(commands=[command()]).SerializeToString()),
     ]
-    with pytest.raises(UpgradeRequired):
+    with raises_error(reasons.upgrade_required):
         replica.state.apply(entries)
     replica.reopen()
     replica.state.apply(entries[:1])

@@ -8,10 +8,11 @@ from typing import Any
 import pytest
 
 from nodes.store.engine import PAGES
-from quiesce.errors import UnknownRecordCluster
+from quiesce import reasons
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import peer_pb2, record_pb2
 from quiesce.v1.record_pb2 import RecordId
+from tests.support.errors import raises_error
 from tests.support.nodes.entries import (
     BLOB,
     Replica,
@@ -200,7 +201,7 @@ def test_importing_cluster_is_invisible(merging: Replica) -> None:
     merging.apply_ok(bulk_load_person(3, name="Bob"), bulk_load_person(9, name="Ada"))
     with merging.state.store.open_view() as view:
         assert view.get("people", [RecordId(cluster=FILLED, position=3)])[0] == []
-        with pytest.raises(UnknownRecordCluster):
+        with raises_error(reasons.unknown_record_cluster):
             scan_cluster(view, "people", FILLED)
         assert view.list_class_clusters("people", "Person") == [EXISTING]
     changes = update(FILLED, 3, body("Person")), delete(FILLED, 3), create_in(FILLED, body("Person"))

@@ -12,8 +12,9 @@ from nodes.offline.check_content import ContentCheck
 from nodes.offline.check_files import Finding, Findings
 from nodes.store import keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS
-from quiesce.errors import IndexNotBuilt
+from quiesce import reasons
 from quiesce.v1 import database_pb2 as db
+from tests.support.errors import raises_error
 from tests.support.nodes.entries import (
     Replica,
     alter,
@@ -71,7 +72,7 @@ def test_an_index_is_used_only_after_its_last_step(people: Replica) -> None:
     people.apply_ok(alter_in_steps(new_index("Person", "name")))
     for records in (0, 2, 4):
         assert (definition(people).maintained, definition(people).build.records) == (False, records)
-        with pytest.raises(IndexNotBuilt, match="still being built"):
+        with raises_error(reasons.index_not_built, match="still being built"):
             people.read_index("Person.name")
         people.apply_ok(build_index_step(records=2))
         people.reopen()
@@ -125,7 +126,7 @@ def test_a_duplicate_key_ends_the_build_and_is_named(people: Replica) -> None:
     assert {found.build.fields["rid"], found.build.fields["other"]} == {"#6:5", "#6:0"}
     assert found.build.fields["key"] == '"a"'
     assert entries(people) == 0
-    with pytest.raises(IndexNotBuilt, match=r'has failed\. Key "a" of the unique index'):
+    with raises_error(reasons.index_not_built, match=r'has failed\. Key "a" of the unique index'):
         people.read_index("Person.name")
     # It affects no write, and can be created again.
     people.apply_ok(write(create("Person", name="a")), build_index_step())

@@ -10,9 +10,10 @@ from unittest.mock import Mock
 import pytest
 
 from nodes.worker.repository_check import RepositoryWriteChecks
-from quiesce.errors import NodeCannotWrite
+from quiesce import reasons
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
+from tests.support.errors import raises_error
 
 
 async def test_repository_error_names_the_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -21,7 +22,7 @@ async def test_repository_error_names_the_remedy(tmp_path: Path, monkeypatch: py
     monkeypatch.delenv("QUIESCE_KEY_FILE", raising=False)
     create_repository(str(tmp_path / "encrypted"), {"cluster": generate_key()}, 1)
     for place, remedy in (("missing", "Mount the same file system"), ("encrypted", "Set QUIESCE_KEY_FILE")):
-        with pytest.raises(NodeCannotWrite, match=f"Node 7 cannot write.*{remedy}"):
+        with raises_error(reasons.node_cannot_write, match=f"Node 7 cannot write.*{remedy}"):
             await RepositoryWriteChecks().run(7, str(tmp_path / place))
     assert not (tmp_path / "missing").exists()
 
@@ -39,7 +40,7 @@ async def test_a_file_system_that_hangs_blocks_one_thread_at_most(
     node = RepositoryWriteChecks()
     first = asyncio.create_task(node.run(7, str(tmp_path)))
     await asyncio.sleep(0)
-    with pytest.raises(NodeCannotWrite, match="has not ended"):
+    with raises_error(reasons.node_cannot_write, match="has not ended"):
         await node.run(7, str(tmp_path))
     await node.run(7, "/other")
     responds.set()

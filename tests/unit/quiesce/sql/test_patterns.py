@@ -7,9 +7,11 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from quiesce.errors import ServerDistributionMissing, UnfitValue
+from quiesce import reasons
+from quiesce.errors import UnfitValue
 from quiesce.sql.expressions.patterns import RegexMatcher
 from quiesce.sql.expressions.values import matches_like_pattern
+from tests.support.errors import raises_error
 from tests.support.sampling import examples
 
 
@@ -45,7 +47,7 @@ def test_unusable_patterns_are_refused() -> None:
 
 def test_matches_names_the_missing_distribution(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "quiesce_core.schema.patterns", None)
-    with pytest.raises(ServerDistributionMissing, match="quiesce-server"):
+    with raises_error(reasons.server_distribution_missing, match="quiesce-server"):
         RegexMatcher().matches("a", "a")
     assert matches_like_pattern("a", "?")
 

@@ -9,15 +9,8 @@ from typing import Any
 import pytest
 from hypothesis import example, given
 
-from quiesce.errors import (
-    DuplicateKeyInExport,
-    InvalidDatabaseName,
-    InvalidDocument,
-    InvalidRequest,
-    InvalidSchemaChange,
-    MalformedExport,
-    QuiesceError,
-)
+from quiesce import reasons
+from quiesce.errors import ErrorKind, InvalidDocument, InvalidRequest, InvalidSchemaChange, QuiesceError
 from quiesce.records import Byte, Document, decode_document, encode_document
 from quiesce.v1.database_pb2 import RecordCluster
 from quiesce.v1.record_pb2 import Record, RecordKind
@@ -45,6 +38,7 @@ from tests.support.core.export_builder import SCHEMA, build_record_json, write_e
 from tests.support.core.sample_database import (
     add_database,
 )
+from tests.support.errors import raises_error
 
 CASES = ROOT / "tests" / "compat" / "interop" / "cases"
 SKIP = ImportOptions(on_error=OnError.SKIP)
@@ -83,7 +77,7 @@ async def test_all_key_conflicts_are_reported_with_both_records(
     records = [build_record_json(14, n, code=f"k{n % 1990}") for n in range(2000)] + [
         build_record_json(15, 7, code="k5")
     ]
-    with pytest.raises(DuplicateKeyInExport) as caught:
+    with raises_error(reasons.duplicate_key_in_export) as caught:
         await import_database(cluster.async_client, write_export(tmp_path / "x.json", *records), "x", progress=told)
     expected = {(f'"k{n}"', f"#14:{n}", f"#14:{n + 1990}") for n in range(10)} | {('"k5"', "#14:5", "#15:7")}
     assert summarize_conflicts(told.shared) == expected
@@ -117,9 +111,9 @@ async def get_import_error(
     try:
         report = await import_database(cluster and cluster.async_client, path, "x", options)
     except QuiesceError as error:
-        return error.reason(), error.fields
+        return error.reason, error.fields
     assert report.error is not None
-    return report.error.reason(), report.error.fields
+    return report.error.reason, report.error.fields
 
 
 @pytest.mark.parametrize("fault", ["key", "value", "size"])
@@ -150,19 +144,19 @@ async def test_error_names_record_offset_and_value() -> None:
 @pytest.mark.parametrize(
     ("name", "classes", "error"),
     [
-        ("x y", '{"name":"A","cluster-ids":[14]}', InvalidDatabaseName),
+        ("x y", '{"name":"A","cluster-ids":[14]}', reasons.invalid_database_name),
         ("x", '{"name":"A","cluster-ids":[14]},{"name":"a","cluster-ids":[15]}', InvalidSchemaChange),
         ("x", '{"name":"A","cluster-ids":[14],"properties":[{"name":"n","type":"NUMBER"}]}', InvalidSchemaChange),
     ],
 )
 async def test_definitions_are_refused_before_anything_is_created(
-    cluster: InProcessCluster, tmp_path: Path, name: str, classes: str, error: type[QuiesceError]
+    cluster: InProcessCluster, tmp_path: Path, name: str, classes: str, error: ErrorKind
 ) -> None:
     path = write_export(
         tmp_path / "x.json", build_record_json(14, 0), sections=(CLUSTERS, f'"schema":{{"classes":[{classes}]}}')
     )
     for options in (ImportOptions(), DRY):
-        with pytest.raises(error):
+        with raises_error(error):
             await import_database(cluster.async_client, path, name, options)
     assert not cluster.calls["create_database"]
 
@@ -196,7 +190,7 @@ async def test_malformed_record_is_skipped(cluster: InProcessCluster, told: Reco
         '{"@type":"d"}',
         build_record_json(14, 2, code="y"),
     )
-    with pytest.raises(MalformedExport):
+    with raises_error(reasons.malformed_export):
         await import_database(cluster.async_client, path, "x")
     await import_database(cluster.async_client, path, "x", SKIP, progress=told)
     assert sorted(cluster.databases["x"].records) == [(14, 0), (14, 2)]

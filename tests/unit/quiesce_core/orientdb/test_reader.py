@@ -14,10 +14,12 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from quiesce.errors import FileUnusable, MalformedExport, OrientDbBackupFile, QuiesceError, TruncatedExport
+from quiesce import reasons
+from quiesce.errors import FileUnusable, QuiesceError, is_error
 from quiesce_core.orientdb.reader import ExportReader
 from scripts.harness.paths import EXAMPLES, SMALL_EXPORTS, WORLD
 from tests.support.core.reference_parser import assert_same_as_reference, read_sections_and_records
+from tests.support.errors import raises_error
 from tests.support.sampling import choose_seeds, examples, sample
 
 # --- files as an engine might write them
@@ -176,7 +178,7 @@ def test_truncation_at_every_byte_is_detected(small: tuple[Path, bytes], chunk_b
     path, data = small
     for end in sample(range(len(data)), one_in=7 if chunk_bytes == 1 else 1):
         path.write_bytes(data[:end])
-        with pytest.raises(TruncatedExport) as caught:
+        with raises_error(reasons.truncated_export) as caught:
             read_sections_and_records(path, chunk_bytes)
         assert caught.value.fields["byte"] == str(end)
         # From the end of its id on, the record that is cut off is named.
@@ -191,7 +193,7 @@ def test_gzip_truncation_at_every_byte_is_detected(small: tuple[Path, bytes]) ->
     packed = gzip.compress(data, mtime=0)
     for end in range(2, len(packed)):
         path.write_bytes(packed[:end])
-        with pytest.raises(TruncatedExport):
+        with raises_error(reasons.truncated_export):
             read_sections_and_records(path)
 
 
@@ -200,7 +202,7 @@ def test_corrupt_gzip_is_rejected(small: tuple[Path, bytes]) -> None:
     packed = bytearray(gzip.compress(data))
     packed[-6] ^= 1
     path.write_bytes(packed)
-    with pytest.raises(MalformedExport, match="gzip compression is damaged"):
+    with raises_error(reasons.malformed_export, match="gzip compression is damaged"):
         read_sections_and_records(path)
 
 
@@ -237,7 +239,7 @@ def test_concatenated_and_padded_gzip_is_read(small: tuple[Path, bytes]) -> None
 def test_syntax_error_names_cause_and_offset(tmp_path: Path, text: str, section: str, byte: int, says: str) -> None:
     path = tmp_path / "bad.json"
     path.write_text(text)
-    with pytest.raises(MalformedExport, match=says) as caught:
+    with raises_error(reasons.malformed_export, match=says) as caught:
         read_sections_and_records(path)
     assert caught.value.fields["section"] == section
     assert caught.value.fields["byte"] == str(byte)
@@ -246,7 +248,7 @@ def test_syntax_error_names_cause_and_offset(tmp_path: Path, text: str, section:
 def test_backup_of_orientdb_gets_the_steps_to_convert_it(tmp_path: Path) -> None:
     path = tmp_path / "backup.zip"
     path.write_bytes(b"PK\x03\x04\xff")
-    with pytest.raises(OrientDbBackupFile, match=f"RESTORE DATABASE {path}"):
+    with raises_error(reasons.orient_db_backup_file, match=f"RESTORE DATABASE {path}"):
         read_sections_and_records(path)
 
 
@@ -264,14 +266,14 @@ def test_malformed_record_can_be_skipped(tmp_path: Path) -> None:
 def test_invalid_utf8_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "bad.json"
     path.write_bytes(b'{"records":[{"@type":"d","@rid":"#9:2","@version":1,"a":"\xff"}]}')
-    with pytest.raises(MalformedExport, match="utf-8"):
+    with raises_error(reasons.malformed_export, match="utf-8"):
         read_sections_and_records(path)
 
 
 def test_deep_nesting_raises_error_without_crash(tmp_path: Path) -> None:
     path = tmp_path / "deep.json"
     path.write_text('{"records":[{"@type":"d","@rid":"#9:2","@version":1,"a":' + "[" * 100_000 + "]" * 100_000 + "}]}")
-    with pytest.raises(MalformedExport, match="nested too deeply"):
+    with raises_error(reasons.malformed_export, match="nested too deeply"):
         read_sections_and_records(path)
 
 
@@ -283,7 +285,9 @@ def test_any_depth_is_read_or_refused(tmp_path: Path, depth: int, brackets: str)
     path.write_text('{"records":[{"@type":"d","@rid":"#9:2","@version":1,"a":' + value + "}]}")
     try:
         [record] = read_sections_and_records(path)[1]
-    except MalformedExport:
+    except QuiesceError as error:
+        if not is_error(error, reasons.malformed_export, reasons.orient_db_backup_file):
+            raise
         refused = True
     else:
         refused = False
@@ -338,7 +342,9 @@ def get_read_error(path: Path, chunk_bytes: int) -> QuiesceError | None:
     """Why a file is refused; any other error than those of a damaged file is a fault."""
     try:
         read_sections_and_records(path, chunk_bytes)
-    except (MalformedExport, TruncatedExport) as error:
+    except QuiesceError as error:
+        if not is_error(error, reasons.malformed_export, reasons.orient_db_backup_file, reasons.truncated_export):
+            raise
         return error
     return None
 
@@ -372,7 +378,7 @@ def test_truncated_real_file_is_rejected(tmp_path: Path) -> None:
     every = 1 if DAMAGES >= 10_000 else 97
     for end in range(0, len(data), every):
         path.write_bytes(data[:end])
-        with pytest.raises(TruncatedExport) as caught:
+        with raises_error(reasons.truncated_export) as caught:
             read_sections_and_records(path)
         assert caught.value.fields["byte"] == str(end)
 

@@ -11,13 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.errors import (
-    ArchiveAdvanced,
-    ChangesNotArchived,
-    DamagedObject,
-    RepositoryKeyRequired,
-    RepositoryUnusable,
-)
+from quiesce import reasons
+from quiesce.errors import DamagedObject, RepositoryUnusable
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS, clock_ms, format_time
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
@@ -34,6 +29,7 @@ from quiesce_core.repository.upkeep.check import check_repository, repair_reposi
 from quiesce_core.repository.upkeep.garbage import collect_garbage
 from quiesce_tools.cli.main import run
 from scripts.harness.archives import START_MS, make_change, publish_empty_snapshot, read_timeline, write_archive
+from tests.support.errors import raises_error
 
 pytestmark = pytest.mark.usefixtures("no_power_is_lost", "small_groups")
 CLUSTER = "c0ffee"
@@ -224,7 +220,7 @@ def test_pruning_deletes_whole_old_groups_and_is_no_damage(tmp_path: Path) -> No
     collect_garbage(repository, clock_ms() + 9 * DAY_MS, grace_ms=0)
     assert archive.list_groups() == [2, 3]
     assert list(archive.read_changes(ChangePosition(7))) == CHANGES[7:]
-    with pytest.raises(ChangesNotArchived, match="it begins at"):
+    with raises_error(reasons.changes_not_archived, match="it begins at"):
         list(archive.read_changes(ChangePosition(6)))
     copy = Archive(create(tmp_path / "copy"), CLUSTER)
     assert copy_archive(archive, copy).files == 7
@@ -237,7 +233,7 @@ def test_a_writer_that_stood_still_does_not_write_into_a_pruned_group(tmp_path: 
     archive = fill(repository := create(tmp_path))
     old_end = archive_upkeep.ArchiveEnd.from_header(archive.read_file(2).header)
     prune_archive(archive, 2, clock_ms())
-    with pytest.raises(ArchiveAdvanced):
+    with raises_error(reasons.archive_advanced):
         Archive(repository, CLUSTER, lambda: START_MS + DAY_MS).append(old_end, [], ChangePosition(9), 0)
 
 
@@ -257,7 +253,7 @@ def test_a_reader_without_a_pin_does_not_take_pruning_for_damage(tmp_path: Path)
     archive = fill(create(tmp_path))
     numbers = archive.find_files(ORIGIN)
     prune_archive(archive, 1, clock_ms())
-    with pytest.raises(ChangesNotArchived, match="retention has just deleted it"):
+    with raises_error(reasons.changes_not_archived, match="retention has just deleted it"):
         list(archive.read_files(numbers))
 
 
@@ -305,7 +301,7 @@ def test_writers_and_readers_follow_a_rotation_of_the_keys(tmp_path: Path) -> No
     write_archive(writer, CLUSTER, CHANGES[3:])
     assert list(Archive(reader, CLUSTER).read_changes(ORIGIN)) == CHANGES
     assert Archive(thief, CLUSTER).read_file(1)
-    with pytest.raises(RepositoryKeyRequired):
+    with raises_error(reasons.repository_key_required):
         Archive(thief, CLUSTER).read_file(3)
     assert not any(b"Item" in path.read_bytes() for path in tmp_path.rglob("*.changes"))
 

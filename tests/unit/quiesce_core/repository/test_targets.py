@@ -15,7 +15,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from quiesce.errors import InvalidRequest, OutsideRecoveryWindow, SeveralClusters
+from quiesce import reasons
+from quiesce.errors import InvalidRequest
 from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import parse_statement_target, parse_target
 from quiesce.text import clock_ms, format_exact_time, format_rfc3339
@@ -25,6 +26,7 @@ from quiesce_core.repository.snapshots.targets import resolve_target
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor
 from quiesce_tools.cli.main import run
+from tests.support.errors import raises_error
 from tests.support.nodes.entries import alter, body, create, new_class, new_database, update, write
 from tests.support.repository.archived import START_MS, ArchivedReplica
 
@@ -134,7 +136,7 @@ def test_point_inside_a_statement_names_it(source: ArchivedReplica) -> None:
     assert not resolve(source, 5, database="other").warnings
     assert not resolve(source, 6).warnings
     assert not resolve(source, parse_statement_target(WRONG)).warnings
-    with pytest.raises(OutsideRecoveryWindow, match="no statement with this id"):
+    with raises_error(reasons.outside_recovery_window, match="no statement with this id"):
         resolve(source, RecoveryTarget(before_statement=1))
     with pytest.raises(InvalidRequest):
         resolve(source, RecoveryTarget())
@@ -142,7 +144,7 @@ def test_point_inside_a_statement_names_it(source: ArchivedReplica) -> None:
 
 def test_error_offers_the_nearest_points_and_they_work(source: ArchivedReplica) -> None:
     def list_offers(target: RecoveryTarget | int, reason: str) -> list[str]:
-        with pytest.raises(OutsideRecoveryWindow, match=reason) as raised:
+        with raises_error(reasons.outside_recovery_window, match=reason) as raised:
             resolve(source, target)
         return [
             resolve(source, parse_target(text)).snapshot_id for text in re.findall("`--at (.*?)`", str(raised.value))
@@ -163,7 +165,7 @@ def test_error_offers_the_nearest_points_and_they_work(source: ArchivedReplica) 
 def test_end_reports_a_missing_file_in_the_middle(source: ArchivedReplica) -> None:
     source.write_file()
     (Path(source.repository.location) / source.archive.format_name(2)).unlink()
-    with pytest.raises(OutsideRecoveryWindow, match="change file 2 is missing"):
+    with raises_error(reasons.outside_recovery_window, match="change file 2 is missing"):
         resolve(source, END)
 
 
@@ -179,7 +181,7 @@ def test_clocks_that_are_far_ahead_need_a_position(source: ArchivedReplica) -> N
     source.archive = Archive(source.repository, "c1", lambda: START_MS - 100_000)
     source.apply_ok(set_number(4), set_number(5))
     source.write_file()
-    with pytest.raises(OutsideRecoveryWindow, match=r"ahead.*Give a position"):
+    with raises_error(reasons.outside_recovery_window, match=r"ahead.*Give a position"):
         resolve(source, 10)
 
 
@@ -208,7 +210,7 @@ def test_two_time_lines_need_a_choice(source: ArchivedReplica, name: str, end_s:
     """pgbackrest/pgbackrest#2064: a stray time line broke restores."""
     lineage = add_successor(source, name, 6, end_s)
     for target in (7, END):
-        with pytest.raises(SeveralClusters, match="--source-cluster c2"):
+        with raises_error(reasons.several_clusters, match="--source-cluster c2"):
             resolve(source, target)
         assert resolve(source, target, source_cluster="c2").cluster_id == "c2"
         assert resolve(source, target, lineage=lineage).cluster_id == "c2"
@@ -224,5 +226,5 @@ def test_trial_after_a_new_history_needs_a_choice(source: ArchivedReplica) -> No
         source.repository.publish_manifest(
             replace(first, snapshot_id=snapshot_id, cluster_name="c1", log_position=position, **fields)
         )
-    with pytest.raises(SeveralClusters, match="snapshot u1"):
+    with raises_error(reasons.several_clusters, match="snapshot u1"):
         resolve(source, END)

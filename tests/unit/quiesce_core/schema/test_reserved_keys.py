@@ -16,7 +16,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from nodes.offline.check import measure_extent
-from quiesce.errors import InvalidDocument, MalformedExport, UnfitValue
+from quiesce import reasons
+from quiesce.errors import InvalidDocument, UnfitValue
 from quiesce.records import RID, Record, decode_document
 from quiesce.sql.rows import RecordRow
 from quiesce.v1 import record_pb2
@@ -35,6 +36,7 @@ from tests.support.core import export_builder
 from tests.support.core.sample_database import (
     add_database,
 )
+from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes.entries import BLOB, DOCUMENT, Replica, alter, create_in, fill, update, write
 from tests.support.sampling import examples
@@ -274,7 +276,7 @@ async def test_an_import_names_a_record_with_an_invalid_embedded_class(tmp_path:
         tmp_path / "export.json",
         export_builder.build_record_json(14, 0, inner={"@type": "d", "@class": [], "a": "#1:1"}),
     )
-    with pytest.raises(MalformedExport, match="record #14:0: @class is not a string"):
+    with raises_error(reasons.malformed_export, match="record #14:0: @class is not a string"):
         await import_database(InProcessCluster().async_client, path, "copy")
 
 

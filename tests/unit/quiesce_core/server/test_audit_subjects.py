@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Iterator
-from contextlib import suppress
 
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-from quiesce.errors import LogInFailed, UnknownDatabase
+from quiesce import reasons
+from quiesce.errors import UnknownDatabase, suppress_errors
 from quiesce.v1.access_pb2 import RIGHT_SCHEMA, ROLE_ADMIN, ROLE_PURGER, CreateUserRequest, LogInRequest
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS
 from quiesce.v1.database_pb2 import AlterSchemaRequest, DropDatabaseRequest
@@ -87,7 +87,7 @@ async def call(
             raise error
 
     CALLER.set(None if isinstance(request, LogInRequest) else Caller("ada", ALL_RIGHTS))
-    with suppress(asyncio.CancelledError, LogInFailed, UnknownDatabase):
+    with suppress_errors(asyncio.CancelledError, reasons.log_in_failed, UnknownDatabase):
         await MethodAccess(guard, f"/quiesce.v1.{method}").wrap_with_audit(handler)(request, Call(**options))
 
 
@@ -119,8 +119,8 @@ async def test_calls_without_an_effect_are_counted_outside_the_chain_of_administ
 
 async def test_failed_log_ins_keep_name_and_address_and_a_forwarded_address_replaces_none() -> None:
     guard = Authorizer(lambda: b"")
-    await call(guard, "Users/LogIn", LogInRequest(name="a"), LogInFailed(user="a"), forwarded="192.0.2.1")
-    await call(guard, "Users/LogIn", LogInRequest(name="b"), LogInFailed(user="b"), forwarded="192.0.2.1")
+    await call(guard, "Users/LogIn", LogInRequest(name="a"), reasons.log_in_failed(user="a"), forwarded="192.0.2.1")
+    await call(guard, "Users/LogIn", LogInRequest(name="b"), reasons.log_in_failed(user="b"), forwarded="192.0.2.1")
     await call(guard, "Users/LogIn", LogInRequest(name="c"), asyncio.CancelledError(), forwarded="1.1.1.1 via 2.2.2.2")
     assert [(entry.subject["name"], entry.source) for entry in guard.audit.pop_batch()] == [
         ("a", "192.0.2.1 via 10.0.0.7"),

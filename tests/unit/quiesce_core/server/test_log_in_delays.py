@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from asyncio import CancelledError
-from contextlib import suppress
 
-import pytest
-
-from quiesce.errors import TooManyLogIns
+from quiesce import reasons
+from quiesce.errors import suppress_errors
 from quiesce_core.server.log_in_delays import FAILURES_WITHOUT_DELAY, FORWARDED_HOSTS, LogInDelays, LogInSource
+from tests.support.errors import raises_error
 
 
 def count_allowed_guesses(delays: LogInDelays, sources: list[LogInSource]) -> int:
     allowed = 0
     for source in sources:
-        with suppress(TooManyLogIns, CancelledError), delays.track_attempt(source):
+        with suppress_errors(reasons.too_many_log_ins, CancelledError), delays.track_attempt(source):
             allowed += 1
             raise CancelledError
     return allowed
@@ -25,7 +24,7 @@ def test_each_failure_after_the_first_ones_doubles_the_wait() -> None:
     delays = LogInDelays(lambda: now)
     for _ in range(8):
         count_allowed_guesses(delays, [source] * 10)
-        with pytest.raises(TooManyLogIns) as refused:
+        with raises_error(reasons.too_many_log_ins) as refused:
             delays.check(source)
         waits.append(int(refused.value.fields["retry_ms"]) // 1000)
         now += waits[-1] + 1

@@ -11,7 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from quiesce.errors import SnapshotUnreadable
+from quiesce import reasons
+from quiesce.errors import QuiesceError, is_error
 from quiesce.limits import DEFINITION_BYTES
 from quiesce.v1 import database_pb2 as db
 from quiesce_core.snapshot import (
@@ -32,6 +33,7 @@ from quiesce_core.snapshot import (
     parse_pack_index,
 )
 from quiesce_core.snapshot.pages import decode_key_owners, encode_key_owners
+from tests.support.errors import raises_error
 from tests.support.repository.manifests import MANIFEST
 from tests.support.sampling import examples
 
@@ -93,7 +95,7 @@ def test_the_largest_definition_fits_its_page(part: db.Database) -> None:
 
 def test_a_page_that_readers_refuse_is_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pages, "MAX_PAGE_BYTES", 100)
-    with pytest.raises(SnapshotUnreadable, match="database `shop`"):
+    with raises_error(reasons.snapshot_unreadable, match="database `shop`"):
         encode_database_segments(db.Database(name="shop", preserved={"x": bytes(100)}))
 
 
@@ -105,7 +107,7 @@ def test_any_text_or_measurement_leaves_the_manifest_readable(software: str, val
 
 @pytest.mark.parametrize("change", [{"policy": "x" * 513}, {"started_ms": 10**15}, {"node_id": 2**63}])
 def test_a_manifest_that_readers_refuse_is_not_written(change: dict[str, Any]) -> None:
-    with pytest.raises(SnapshotUnreadable, match="manifest"):
+    with raises_error(reasons.snapshot_unreadable, match="manifest"):
         encode_manifest(replace(MANIFEST, **change))
 
 
@@ -115,7 +117,11 @@ def test_a_page_table_is_readable_or_not_written(field: str, number: int) -> Non
     table = PageTable([TableDatabase("a", 1)], [bytes(32)], [row])
     try:
         data = encode_table(table)
-    except (SnapshotUnreadable, MalformedObject):
+    except MalformedObject:
+        return
+    except QuiesceError as error:
+        if not is_error(error, reasons.snapshot_unreadable):
+            raise
         return
     assert decode_table(data) == table
 

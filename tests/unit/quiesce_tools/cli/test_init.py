@@ -17,8 +17,9 @@ from coordinator.config import KEYS as COORDINATOR_KEYS
 from coordinator.config import parse_coordinator_config
 from nodes.config import KEYS, NodeConfig, parse_node_config
 from nodes.restore_mode import needs_restore
+from quiesce import reasons
 from quiesce.contexts import read_contexts
-from quiesce.errors import FileUnusable, InvalidConfiguration, RepositoryKeyRequired, RepositoryMissing
+from quiesce.errors import FileUnusable, InvalidConfiguration, RepositoryMissing
 from quiesce_core.daemon.configuration import read_toml
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import KeyFile, read_key_file, read_kit
@@ -27,6 +28,7 @@ from quiesce_core.server.certificates import create_authority
 from quiesce_core.server.signed_tokens import compute_authority_fingerprints
 from quiesce_tools.cli.main import run
 from quiesce_tools.host_directories import parse_hosts
+from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 
 INIT = ["init", "shop", "--host", "db1", "--repository", "./first", "--repositories", "offsite=./second"]
@@ -242,7 +244,7 @@ def test_new_node_waits_only_for_snapshots_of_its_cluster(tmp_path: Path) -> Non
 def test_new_node_does_not_start_without_its_encrypted_repository(monkeypatch: pytest.MonkeyPatch) -> None:
     assert run(INIT) == 0
     config = read_node_config("shop/db1")
-    with pytest.raises(RepositoryKeyRequired):
+    with raises_error(reasons.repository_key_required):
         asyncio.run(needs_restore(config))
     monkeypatch.setenv("QUIESCE_KEY_FILE", str(config.key_file))
     assert not asyncio.run(needs_restore(config))

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from quiesce.errors import MembershipChangeRefused
+from quiesce import reasons
 from quiesce.v1.node_pb2 import MemberList
 from quiesce_tools.cli.commands.cluster import nodes
 from quiesce_tools.cli.main import run
@@ -24,7 +24,7 @@ def test_stalled_promotion_reports_its_reason(
 
     def promote(_node: int) -> None:
         if (match := next(matches, None)) is not None:
-            raise MembershipChangeRefused(detail="node 4 does not answer", match_index=match, last_index=30)
+            raise reasons.membership_change_refused(detail="node 4 does not answer", match_index=match, last_index=30)
 
     admin = SimpleNamespace(
         add_node=lambda *_: MemberList(members=[{"node_id": 1, "address": "a:1"}]), promote_node=promote

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import click
 import pytest
 
-from quiesce import errors
+from quiesce.reasons import list_error_kinds, reasons
 from quiesce_tools.cli.main import cli
 from scripts.harness.paths import ROOT
 
@@ -41,11 +41,7 @@ def iter_texts(node: ast.AST) -> Iterator[str]:
 
 def iter_offered_commands() -> Iterator[tuple[str, str]]:
     """Yield each command with its origin."""
-    texts = [
-        (name, re.sub(r"\{[\w:]+\}", _VALUE, " ".join(value.__doc__.split())))
-        for name, value in vars(errors).items()
-        if isinstance(value, type) and issubclass(value, errors.QuiesceError) and value.__doc__
-    ]
+    texts = [(kind.name, re.sub(r"\{[\w:]+\}", _VALUE, kind.template)) for kind in list_error_kinds()]
     for path in (path for package in _PACKAGES for path in (ROOT / package).rglob("*.py")):
         if re.search(r"(`|: |\")quiesce [a-z]", source := path.read_text()):
             texts += [(str(path.relative_to(ROOT)), text) for text in iter_texts(ast.parse(source))]
@@ -90,7 +86,7 @@ def test_incomplete_command_is_found(line: str) -> None:
 
 
 def test_path_in_a_command_is_quoted() -> None:
-    assert "`quiesce check '/my data'`" in errors.ChecksumMismatch(node_id=1, detail="x", path="/my data").message()
+    assert "`quiesce check '/my data'`" in reasons.checksum_mismatch(node_id=1, detail="x", path="/my data").message()
 
 
 def test_offered_commands_are_complete() -> None:

@@ -16,7 +16,8 @@ from rich.console import Console
 
 import quiesce
 from coordinator.jobs.backup.impact import describe_impact
-from quiesce.errors import ConfirmationRequired, UnknownDatabase
+from quiesce import reasons
+from quiesce.errors import UnknownDatabase
 from quiesce.v1.latency_pb2 import ClientImpact, ClientWait
 from quiesce_core.base.client_impact import impact_to_json
 from quiesce_core.daemon.process import configure_logs
@@ -24,6 +25,7 @@ from quiesce_tools.cli.formatting import build_impact_properties
 from quiesce_tools.cli.main import run
 from quiesce_tools.cli.output import Output
 from quiesce_tools.cli.progress_bar import BarProgress
+from tests.support.errors import raises_error
 from tests.support.tools.output import Terminal
 
 
@@ -193,7 +195,7 @@ def test_data_loss_prompts_for_confirmation(
 def test_without_a_terminal_a_loss_needs_yes(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     said = CapturedOutput(clock)
     monkeypatch.setattr("sys.stdin", Terminal("y\n"))
-    with pytest.raises(ConfirmationRequired, match=r"This deletes 12 records\. .* --yes"):
+    with raises_error(reasons.confirmation_required, match=r"This deletes 12 records\. .* --yes"):
         said.output.confirm_change(lambda: "This deletes 12 records.")
     said.output.confirmed = True
     said.output.confirm_change(lambda: pytest.fail("--yes needs no numbers"))

@@ -8,13 +8,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from quiesce.errors import ExitCode, RepositoryUnusable, SnapshotDeleted, UnknownRepository
+from quiesce import reasons
+from quiesce.errors import ExitCode, RepositoryUnusable
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce_core.repository import open_repository, removal
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_tools.cli.console.session import SnapshotSession
 from quiesce_tools.cli.main import run
 from quiesce_tools.cli.snapshot_source import SnapshotLocation
+from tests.support.errors import raises_error
 from tests.support.nodes.entries import alter, create, delete, new_class, update, write
 from tests.support.nodes.restored import back_up, new_replica
 from tests.support.repository.points import fill_replica
@@ -105,7 +107,7 @@ def test_console_without_a_pin_names_the_deletion_of_its_snapshot(
     session = SnapshotSession(SnapshotLocation(str(copy), "", ""), "s1", "shop")
     for name in ("snapshots", "packs"):
         shutil.rmtree(copy / name)
-    with pytest.raises(SnapshotDeleted):
+    with raises_error(reasons.snapshot_deleted):
         session.script.execute(parse_statement("SELECT FROM City"))
     session.close()
 
@@ -146,6 +148,8 @@ def test_export_asks_coordinator_for_a_name_that_is_also_a_folder(
     repository: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(Path(repository).parent)
-    monkeypatch.setattr("quiesce.client.SnapshotRecords.open", Mock(side_effect=UnknownRepository))
+    monkeypatch.setattr(
+        "quiesce.client.SnapshotRecords.open", Mock(side_effect=reasons.unknown_repository(repository="", known=""))
+    )
     arguments = ["export", "shop", str(tmp_path / "shop.json.gz"), "--snapshot=s1", "--repository=repository"]
-    assert run(arguments) == UnknownRepository.exit_code
+    assert run(arguments) == reasons.unknown_repository.exit_code
