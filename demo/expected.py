@@ -15,7 +15,7 @@ from quiesce.rpc import open_channel
 from quiesce.rpc.credentials import build_auth_metadata, resolve_credentials
 from quiesce.v1 import database_pb2, record_pb2, record_pb2_grpc
 from quiesce_core.schema.bodies import validate_and_read_class
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 
 Place = tuple[int, int]
 
@@ -63,7 +63,7 @@ def expected_entries(
     database: database_pb2.Database, records: dict[Place, tuple[int, bytes]]
 ) -> dict[str, set[tuple[bytes, Place]]]:
     """Return the entries that each index that is kept must have for these records."""
-    schema = DatabaseSchema(database)
+    schema = CompiledSchema(database)
     entries: dict[str, set[tuple[bytes, Place]]] = {index.name: set() for index in database.indexes if index.maintained}
     for place, (_, body) in records.items():
         if place[0] not in schema.owners or (name := validate_and_read_class(body, str(place))) is None:

@@ -32,7 +32,7 @@ from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.unicode import to_lower_case
 from quiesce.v1 import database_pb2, record_pb2
 from quiesce_core._native import created_sizes
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 
 _KINDS = (record_pb2.RECORD_KIND_DOCUMENT, record_pb2.RECORD_KIND_BLOB)
 # The preserved sections that an export interprets. It copies the others.
@@ -106,7 +106,7 @@ def needs_stepwise_index_build(request: database_pb2.AlterSchemaRequest, view: S
     records = {cluster.id: cluster.records for cluster in view.get_database(request.database).clusters}
     return (
         sum(
-            index_count * sum(records[cluster] for cluster in schema.list_class_clusters(name))
+            index_count * sum(records[cluster] for cluster in schema.list_cluster_ids(name))
             for name, index_count in created.items()
             if name in schema.classes
         )
@@ -114,7 +114,7 @@ def needs_stepwise_index_build(request: database_pb2.AlterSchemaRequest, view: S
     )
 
 
-def only_frees_space(request: database_pb2.AlterSchemaRequest, schema: DatabaseSchema) -> bool:
+def only_frees_space(request: database_pb2.AlterSchemaRequest, schema: CompiledSchema) -> bool:
     """Return whether a request only drops data, and writes almost nothing for that. A full disk accepts it.
 
     An index that stays loses the dropped records one by one. That could take the last free space of all nodes.
@@ -122,11 +122,9 @@ def only_frees_space(request: database_pb2.AlterSchemaRequest, schema: DatabaseS
     kinds = {change.WhichOneof("change") for change in request.changes}
     if not kinds <= {"drop_class", "drop_cluster", "drop_index", "discard_cluster"}:
         return False
-    indexed_classes = {to_lower_case(index.class_name) for index in schema.message.indexes}
+    indexed_classes = {to_lower_case(index.class_name) for index in schema.definition.indexes}
     # The classes whose records are in an index of a super-class.
-    inheriting_classes, frontier = set[str](), indexed_classes
-    while frontier := {child for name in frontier for child in schema.subclasses.get(name, ())} - inheriting_classes:
-        inheriting_classes |= frontier
+    inheriting_classes = schema.collect_descendants(indexed_classes)
     indexed_classes |= inheriting_classes
     indexed_clusters = {
         to_lower_case(schema.clusters[cluster].name)

@@ -28,7 +28,7 @@ from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce.v1.peer_pb2 import FormerDatabases, Outcome
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core._native import record_hash
-from quiesce_core.schema.database_schema import ClassPlan, DatabaseSchema
+from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, add_to_checksum
 
 _INDEX_KEY_PREFIX = struct.Struct(">II")
@@ -171,7 +171,7 @@ class ContentCheck:
                 self._add_finding(f"database `{schema.name}`", f"its id {schema.id} is still to be given")
             for kind, next_id, used_ids in (
                 ("clusters", clusters, schema.clusters),
-                ("indexes", indexes, [index.id for index in schema.message.indexes]),
+                ("indexes", indexes, [index.id for index in schema.definition.indexes]),
             ):
                 if any(used_id >= next_id for used_id in used_ids):
                     self._add_finding(
@@ -278,7 +278,7 @@ class ContentCheck:
         self.counts.entries = self.indexes.compare_entries(next_ids, self._findings.add_note)
 
     def _get_clusters(self, database: int) -> dict[int, object]:
-        schema: DatabaseSchema | None = self._schemas.get(database)
+        schema: CompiledSchema | None = self._schemas.get(database)
         return dict(schema.clusters) if schema else {}
 
     def _format_database_name(self, database: int) -> str:
@@ -305,7 +305,7 @@ class IndexCheck:
     def __init__(
         self,
         engine: Engine,
-        schemas: dict[int, DatabaseSchema],
+        schemas: dict[int, CompiledSchema],
         add_finding: AddFinding,
         progress: Callable[[int], None],
     ) -> None:
@@ -320,7 +320,10 @@ class IndexCheck:
         # The key is (database id, index id).
         self._indexes: dict[IdPair, IndexPlan] = {}
         self._maintained = {
-            (schema.id, index.id) for schema in schemas.values() for index in schema.message.indexes if index.maintained
+            (schema.id, index.id)
+            for schema in schemas.values()
+            for index in schema.definition.indexes
+            if index.maintained
         }
         self._building = {(schema.id, index.id) for schema in schemas.values() for index in schema.building_indexes}
 
@@ -489,7 +492,7 @@ class IndexCheck:
     def _get_index_plan(self, index_ref: IdPair) -> IndexPlan:
         if index_ref not in self._indexes:
             definition = next(
-                index for index in self._schemas[index_ref[0]].message.indexes if index.id == index_ref[1]
+                index for index in self._schemas[index_ref[0]].definition.indexes if index.id == index_ref[1]
             )
             self._indexes[index_ref] = plan_index(index_ref[0], definition)
         return self._indexes[index_ref]

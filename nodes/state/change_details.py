@@ -20,7 +20,7 @@ from quiesce.limits import HISTORY_COMPARED_VALUES, HISTORY_NAMES
 from quiesce.unicode import to_lower_case
 from quiesce.v1.change_pb2 import Change, UpdatedFields
 from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.write_budget import WriteBudget
 
 _FIELD_CHARACTERS, _EDIT_CHARACTERS = 60, 200
@@ -30,7 +30,7 @@ _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_value = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
-def encode_updated_fields(schema: DatabaseSchema, write_set: WriteSet, budget: WriteBudget) -> bytes:
+def encode_updated_fields(schema: CompiledSchema, write_set: WriteSet, budget: WriteBudget) -> bytes:
     """Return an encoded `Change` that has only `updated_fields`."""
     names_by_class: dict[str, set[str]] = {}
     incomplete_classes, values_left = set(), HISTORY_COMPARED_VALUES
@@ -87,7 +87,7 @@ def _has_other_value(old: msgspec.Raw, new: msgspec.Raw) -> bool:
     return old_value != new_value or type(old_value) is not type(new_value)
 
 
-def moves_records_between_classes(old: DatabaseSchema, new: DatabaseSchema) -> bool:
+def moves_records_between_classes(old: CompiledSchema, new: CompiledSchema) -> bool:
     """Return whether the scan of a class, which includes its sub-classes, may gain or lose existing records."""
     has_other_owner = any(
         new.cluster_labels.get(cluster, label) != label for cluster, label in old.cluster_labels.items()
@@ -98,18 +98,18 @@ def moves_records_between_classes(old: DatabaseSchema, new: DatabaseSchema) -> b
     )
 
 
-def list_schema_edits(old: DatabaseSchema, new: DatabaseSchema) -> list[str]:
+def list_schema_edits(old: CompiledSchema, new: CompiledSchema) -> list[str]:
     """Return the texts for `DefinitionChange.edits`."""
     edits = (edit[:_EDIT_CHARACTERS] for edit in _iterate_edits(old, new))
     return [*islice(edits, HISTORY_NAMES), *(["…"] if any(edits) else [])]
 
 
-def _iterate_edits(old: DatabaseSchema, new: DatabaseSchema) -> Iterator[str]:
-    yield from _compare_definitions("class ", old.message.classes, new.message.classes)
+def _iterate_edits(old: CompiledSchema, new: CompiledSchema) -> Iterator[str]:
+    yield from _compare_definitions("class ", old.definition.classes, new.definition.classes)
     for name, definition in old.classes.items():
         if (altered := new.classes.get(name, definition)) != definition:
             yield from _compare_definitions(f"property {definition.name}.", definition.properties, altered.properties)
-    yield from _compare_definitions("index ", old.message.indexes, new.message.indexes)
+    yield from _compare_definitions("index ", old.definition.indexes, new.definition.indexes)
     for cluster in sorted(old.clusters.keys() | new.clusters.keys()):
         before, after = (_get_visible_cluster_name(schema, cluster) for schema in (old, new))
         owner = old.owners.get(cluster) or new.owners.get(cluster)
@@ -120,12 +120,12 @@ def _iterate_edits(old: DatabaseSchema, new: DatabaseSchema) -> Iterator[str]:
             owner is None or all(to_lower_case(owner.name) in side.classes for side in (old, new))
         ):
             yield f"drop record cluster {before}" if before else f"create record cluster {after}"
-    for section in sorted({*old.message.preserved, *new.message.preserved}):
-        if old.message.preserved.get(section) != new.message.preserved.get(section):
+    for section in sorted({*old.definition.preserved, *new.definition.preserved}):
+        if old.definition.preserved.get(section) != new.definition.preserved.get(section):
             yield f"alter database ({section})"
 
 
-def _get_visible_cluster_name(schema: DatabaseSchema, cluster_id: int) -> str:
+def _get_visible_cluster_name(schema: CompiledSchema, cluster_id: int) -> str:
     cluster = schema.clusters.get(cluster_id)
     return "" if cluster is None or cluster.importing else cluster.name
 

@@ -27,7 +27,7 @@ from quiesce.v1.database_pb2 import Database
 from quiesce.v1.peer_pb2 import Command, TrimChanges
 from quiesce_core._native import encode_change
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.schema.write_budget import WriteBudget
 
@@ -129,7 +129,7 @@ def record_write(
     working: WorkingState,
     command: Command,
     position: ChangePosition,
-    schema: DatabaseSchema,
+    schema: CompiledSchema,
     write_set: WriteSet,
     budget: WriteBudget,
 ) -> None:
@@ -171,7 +171,7 @@ def check_dictionary_keys(entry_keys: Iterable[bytes]) -> None:
         raise ChangeTooLarge(size=size_bytes, unit="bytes of DICTIONARY keys", limit=CHANGE_KEYS_BYTES)
 
 
-def _add_key_owners(change: Change, schema: DatabaseSchema, entries: Changes) -> None:
+def _add_key_owners(change: Change, schema: CompiledSchema, entries: Changes) -> None:
     """Add the changed entries of DICTIONARY indexes. Unlike other entries, they do not follow from the records."""
     prefix_size = keys.INDEX.size
     # The key that is only a prefix holds the progress of a build.
@@ -196,7 +196,7 @@ def record_command(
     working: WorkingState,
     command: Command,
     position: ChangePosition,
-    databases_before: Mapping[str, DatabaseSchema],
+    databases_before: Mapping[str, CompiledSchema],
     index_entries: Changes,
 ) -> None:
     """Add the changes of a command that is no write. The change log must be on, and the command not flushed yet.
@@ -245,7 +245,7 @@ def _append_command_change(working: WorkingState, command: Command, position: Ch
 
 
 def _describe_definition_change(
-    working: WorkingState, change: Change, old: DatabaseSchema | None, new: DatabaseSchema | None
+    working: WorkingState, change: Change, old: CompiledSchema | None, new: CompiledSchema | None
 ) -> None:
     """Set `schema` and `hidden` of a change. None stands for a database that does not exist."""
     was_visible, described = old is not None and not old.importing, change.schema
@@ -267,12 +267,12 @@ def _describe_definition_change(
     kept_clusters = new.clusters.keys() - dropped_clusters
     described.published_clusters.extend(
         cluster.id
-        for cluster in old.message.clusters
+        for cluster in old.definition.clusters
         if cluster.importing and cluster.id in kept_clusters and not new.clusters[cluster.id].importing
     )
     described.published = old.importing and not new.importing
     described.former_name = "" if old.name == new.name else old.name
-    lost_ids = dropped_clusters & {cluster.id for cluster in old.message.clusters if not cluster.importing}
+    lost_ids = dropped_clusters & {cluster.id for cluster in old.definition.clusters if not cluster.importing}
     described.dropped_from_classes.extend(sorted({old.owners[lost].name for lost in lost_ids & old.owners.keys()}))
     change.hidden = new.importing or not (lost_ids or _get_visible_part(old) != _get_visible_part(new))
     if described.published or described.former_name:
@@ -282,17 +282,17 @@ def _describe_definition_change(
         described.edits.extend(list_schema_edits(old, new))
 
 
-def _get_visible_part(schema: DatabaseSchema) -> Database:
+def _get_visible_part(schema: CompiledSchema) -> Database:
     """Return a definition without what the first steps of a merge change."""
     message = Database()
-    message.CopyFrom(schema.message)
+    message.CopyFrom(schema.definition)
     del message.clusters[:]
-    message.clusters.extend(cluster for cluster in schema.message.clusters if not cluster.importing)
+    message.clusters.extend(cluster for cluster in schema.definition.clusters if not cluster.importing)
     message.changed_at = 0
     return message
 
 
-def _build_full_definition(working: WorkingState, schema: DatabaseSchema) -> Database:
+def _build_full_definition(working: WorkingState, schema: CompiledSchema) -> Database:
     """Return a definition with its counters and its allocation, as `SnapshotReader.list_databases` does."""
     message, pending = working.get_definition_with_counters(schema), working.pending
     stored_rows = working.store.engine.scan(META, *keys.get_counters_range(schema.id))

@@ -44,7 +44,7 @@ from quiesce_core.schema.changes import (
     check_definition_size,
     measure_definition_bytes,
 )
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.patterns import check_pattern_steps, list_class_patterns, list_new_patterns
 from quiesce_core.schema.write_budget import ClassPrices, WriteBudget, price_definition
 
@@ -59,7 +59,7 @@ def create_database(working: WorkingState, request: CreateDatabaseRequest, log_i
     name = request.name
     existing = working.state.databases.get(name)
     if existing is not None:
-        if request.request_id and request.request_id == existing.message.request_id:
+        if request.request_id and request.request_id == existing.definition.request_id:
             # The client got no answer and sent the request again.
             return working.get_definition_with_counters(existing)
         raise DatabaseExists(database=name)
@@ -85,7 +85,7 @@ def publish_database(working: WorkingState, request: PublishDatabaseRequest, log
     if not schema.importing:
         raise DatabaseNotImporting(database=request.name)
     message = Database()
-    message.CopyFrom(schema.message)
+    message.CopyFrom(schema.definition)
     message.state = DatabaseState.DATABASE_STATE_ONLINE
     message.changed_at = log_index
     if not request.replaces:
@@ -110,7 +110,7 @@ def drop_database(working: WorkingState, request: DropDatabaseRequest) -> None:
     _remove_database(working, working.get_schema(request.name))
 
 
-def _remove_database(working: WorkingState, schema: DatabaseSchema) -> None:
+def _remove_database(working: WorkingState, schema: CompiledSchema) -> None:
     """Remove a database and all its data.
 
     A batch removes ranges before it writes keys. So earlier changes must be in the store already.
@@ -140,11 +140,11 @@ def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: 
     old_schema = working.get_schema(request.database)
     next_cluster, next_index = working.get_next_ids(old_schema.id)
     budget = WriteBudget(enforced=True, limit=SCHEMA_CHANGE_WORK)
-    budget.pay_for_schema_changes(old_schema.message, request.changes)
+    budget.pay_for_schema_changes(old_schema.definition, request.changes)
     result = change_schema(
-        old_schema.message, request.changes, next_cluster=next_cluster, next_index=next_index, budget=budget
+        old_schema.definition, request.changes, next_cluster=next_cluster, next_index=next_index, budget=budget
     )
-    new_schema = DatabaseSchema(result.message)
+    new_schema = CompiledSchema(result.message)
     budget.spent += _check_definition_work(old_schema, new_schema)
     filled_clusters = set(working.list_filled_clusters(old_schema.id, old_schema.clusters))
     fills, additions, removals = index_entries.plan_index_changes(
@@ -177,16 +177,16 @@ def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: 
     return working.get_definition_with_counters(_store_definition(working, result, log_index))
 
 
-def _check_definition_work(old_schema: DatabaseSchema, new_schema: DatabaseSchema) -> int:
+def _check_definition_work(old_schema: CompiledSchema, new_schema: CompiledSchema) -> int:
     """Return the price of a new definition. Raises DefinitionTooLarge if it grows above the budget."""
-    work = price_definition(new_schema.message)
-    if work > SCHEMA_CHANGE_WORK and work > price_definition(old_schema.message):
+    work = price_definition(new_schema.definition)
+    if work > SCHEMA_CHANGE_WORK and work > price_definition(old_schema.definition):
         raise DefinitionTooLarge(database=new_schema.name, size=work, unit="units of work", limit=SCHEMA_CHANGE_WORK)
     return work
 
 
 def _find_unaffordable_index(
-    working: WorkingState, schema: DatabaseSchema, changes: IndexClusters, budget: WriteBudget, *, checks_keys: bool
+    working: WorkingState, schema: CompiledSchema, changes: IndexClusters, budget: WriteBudget, *, checks_keys: bool
 ) -> IndexPlan | None:
     """Pay for the entries of record clusters in indexes. Return the index at which the budget ends, or None."""
     engine = working.store.engine
@@ -204,13 +204,13 @@ def _find_unaffordable_index(
     return None
 
 
-def _needs_key_check(schema: DatabaseSchema, index: IndexPlan) -> bool:
+def _needs_key_check(schema: CompiledSchema, index: IndexPlan) -> bool:
     """Other indexes add one key to a record. And a recovery must bring back all that has existed."""
     return bool(index.list_fields) and not schema.importing
 
 
 def _pay_for_entries(
-    schema: DatabaseSchema,
+    schema: CompiledSchema,
     index: IndexPlan,
     rows: Iterable[tuple[bytes, bytes]],
     budget: WriteBudget,
@@ -252,7 +252,7 @@ def build_index_step(working: WorkingState, request: BuildIndex, log_index: int)
         return
     schema, definition = build
     plan = plan_index(schema.id, definition)
-    clusters = working.list_filled_clusters(schema.id, schema.list_class_clusters(definition.class_name))
+    clusters = working.list_filled_clusters(schema.id, schema.list_cluster_ids(definition.class_name))
     engine, max_records = working.store.engine, request.records
     if plan.list_fields:
         # The bytes of a step do not bound its work, because repeated items give only one key.
@@ -286,7 +286,7 @@ def fail_index_build(working: WorkingState, request: BuildIndex, failure: Failur
         working.pending.deleted_ranges.append((INDEXES, *keys.get_index_range(schema.id, definition.id)))
 
 
-def _find_index_build(working: WorkingState, request: BuildIndex) -> tuple[DatabaseSchema, IndexDefinition] | None:
+def _find_index_build(working: WorkingState, request: BuildIndex) -> tuple[CompiledSchema, IndexDefinition] | None:
     """Return the index that a step belongs to, or None if it is not being built any more."""
     for schema in working.state.databases.values():
         if schema.id == request.database_id:
@@ -298,10 +298,10 @@ def _find_index_build(working: WorkingState, request: BuildIndex) -> tuple[Datab
 
 
 def _finish_index_build(
-    working: WorkingState, schema: DatabaseSchema, index_id: int, log_index: int, failure: Failure | None
+    working: WorkingState, schema: CompiledSchema, index_id: int, log_index: int, failure: Failure | None
 ) -> None:
     message = Database()
-    message.CopyFrom(schema.message)
+    message.CopyFrom(schema.definition)
     message.changed_at = log_index
     definition = next(candidate for candidate in message.indexes if candidate.id == index_id)
     if failure is None:
@@ -336,7 +336,7 @@ def _check_definition_size(working: WorkingState, result: SchemaResult) -> None:
         raise DefinitionTooLarge(database=message.name, size=total_bytes, unit=unit, limit=DEFINITIONS_BYTES)
 
 
-def _store_definition(working: WorkingState, result: SchemaResult, log_index: int) -> DatabaseSchema:
+def _store_definition(working: WorkingState, result: SchemaResult, log_index: int) -> CompiledSchema:
     result.message.changed_at = log_index
     working.set_next_ids(result.message.id, result.next_cluster, result.next_index)
     return working.set_database(result.message)

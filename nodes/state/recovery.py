@@ -23,7 +23,7 @@ from quiesce.records.types import MAX_POSITION
 from quiesce.v1.database_pb2 import Database, DatabaseState, PublishRecoveredRequest, SetKeyOwnersRequest
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core.schema.changes import check_database_name
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.schema.write_budget import ClassPrices, WriteBudget
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, RecordTally, describe_differences
@@ -58,7 +58,7 @@ def set_key_owners(working: WorkingState, request: SetKeyOwnersRequest) -> None:
 
 
 def _list_record_keys(
-    working: WorkingState, schema: DatabaseSchema, index: IndexPlan, budget: WriteBudget, cluster: int, position: int
+    working: WorkingState, schema: CompiledSchema, index: IndexPlan, budget: WriteBudget, cluster: int, position: int
 ) -> list[bytes]:
     """Return the keys that a record has in an index. A missing record has none."""
     plan = schema.get_cluster_plan(cluster) if cluster in schema.clusters and position <= MAX_POSITION else None
@@ -102,14 +102,14 @@ def publish_recovered(working: WorkingState, request: PublishRecoveredRequest, l
     _put_into_service(working, schema, request.new_name, log_index)
 
 
-def _get_hidden_schema(working: WorkingState, name: str) -> DatabaseSchema:
+def _get_hidden_schema(working: WorkingState, name: str) -> CompiledSchema:
     schema = working.get_schema(name)
     if not schema.importing:
         raise DatabaseNotImporting(database=name)
     return schema
 
 
-def _check_records(working: WorkingState, schema: DatabaseSchema, request: PublishRecoveredRequest) -> None:
+def _check_records(working: WorkingState, schema: CompiledSchema, request: PublishRecoveredRequest) -> None:
     pending, name = working.pending, request.new_name
     stored = {
         (name, cluster): RecordTally(
@@ -123,13 +123,13 @@ def _check_records(working: WorkingState, schema: DatabaseSchema, request: Publi
         raise RecoveredDatabaseDiffers(detail=difference)
 
 
-def _put_into_service(working: WorkingState, schema: DatabaseSchema, name: str, log_index: int) -> None:
+def _put_into_service(working: WorkingState, schema: CompiledSchema, name: str, log_index: int) -> None:
     """Give a database a free name. Its records stay where they are, because their keys have its id."""
     check_database_name(name)
     if name in working.state.databases or SYSTEM in (name, schema.name):
         raise DatabaseExists(database=SYSTEM if schema.name == SYSTEM else name)
     message = Database()
-    message.CopyFrom(schema.message)
+    message.CopyFrom(schema.definition)
     message.name, message.state, message.changed_at = name, DatabaseState.DATABASE_STATE_ONLINE, log_index
     working.remove_database(schema.name)
     working.set_database(message)

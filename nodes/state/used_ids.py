@@ -14,14 +14,14 @@ from quiesce.limits import FORMER_DATABASES, FORMER_DATABASES_BYTES
 from quiesce.records.types import MAX_CHOSEN_POSITION, MAX_CLUSTER_ID
 from quiesce.v1.database_pb2 import UsedIds
 from quiesce.v1.peer_pb2 import FormerDatabases
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 
 # How far the ids jump if the later ones are not known.
 POSITION_JUMP = 1_000_000_000
 CLUSTER_JUMP = 1_000
 
 
-def remember_used_ids(working: WorkingState, schema: DatabaseSchema) -> None:
+def remember_used_ids(working: WorkingState, schema: CompiledSchema) -> None:
     """Add a database that loses its name to the list. All earlier changes must be in the store."""
     # No client has seen the ids of a hidden database.
     if schema.importing:
@@ -33,7 +33,7 @@ def remember_used_ids(working: WorkingState, schema: DatabaseSchema) -> None:
     working.pending.put(META, keys.FORMER_DATABASES, former.SerializeToString(deterministic=True))
 
 
-def skip_used_ids(working: WorkingState, schema: DatabaseSchema, name: str, source: UsedIds) -> None:
+def skip_used_ids(working: WorkingState, schema: CompiledSchema, name: str, source: UsedIds) -> None:
     """Move the next ids of a recovered database past all that may be used. All earlier changes must be in the store.
 
     Args:
@@ -57,7 +57,7 @@ def skip_used_ids(working: WorkingState, schema: DatabaseSchema, name: str, sour
                 working.pending.set_counter(schema.id, cluster, (position, count))
 
 
-def _guess_used_ids(source: UsedIds, schema: DatabaseSchema) -> UsedIds:
+def _guess_used_ids(source: UsedIds, schema: CompiledSchema) -> UsedIds:
     """Return ids far ahead of a snapshot."""
     # A later recovery has a higher database id. So it also passes the positions that this one gives out.
     jump = POSITION_JUMP * schema.id
@@ -74,7 +74,7 @@ def _read_former_databases(working: WorkingState) -> FormerDatabases:
     return FormerDatabases.FromString(working.pending.get(META, keys.FORMER_DATABASES) or b"")
 
 
-def _read_used_ids(working: WorkingState, schema: DatabaseSchema) -> UsedIds:
+def _read_used_ids(working: WorkingState, schema: CompiledSchema) -> UsedIds:
     used = UsedIds(name=schema.name, database_id=schema.id, next_cluster=working.get_next_ids(schema.id)[0])
     # These counters include dropped record clusters.
     for key, value in working.store.engine.scan(META, *keys.get_counters_range(schema.id)):

@@ -24,7 +24,7 @@ from quiesce.errors import UnknownDatabase
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import ClusterLevel, ReplicaLease
 from quiesce.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 
 
 class WorkingState:
@@ -137,7 +137,7 @@ class WorkingState:
 
     # --- databases
 
-    def get_schema(self, name: str) -> DatabaseSchema:
+    def get_schema(self, name: str) -> CompiledSchema:
         """Return the schema of a database.
 
         Raises:
@@ -148,9 +148,9 @@ class WorkingState:
             raise UnknownDatabase(database=name)
         return schema
 
-    def set_database(self, message: Database) -> DatabaseSchema:
+    def set_database(self, message: Database) -> CompiledSchema:
         """Set the definition of a database. It replaces an existing one with the same name."""
-        schema = DatabaseSchema(message)
+        schema = CompiledSchema(message)
         self.pending.put(SCHEMA, keys.DATABASE.pack(message.id), encode_database(message))
         self.state = replace(self.state, databases=MappingProxyType({**self.state.databases, message.name: schema}))
         return schema
@@ -187,10 +187,10 @@ class WorkingState:
         """Return those of `clusters` that have records. Seeks in the others could all step over the same tombstones."""
         return [cluster for cluster in clusters if self.pending.get_counter(database_id, cluster)[1]]
 
-    def get_definition_with_counters(self, schema: DatabaseSchema) -> Database:
+    def get_definition_with_counters(self, schema: CompiledSchema) -> Database:
         """Return the definition of a database, with the counters of its record clusters."""
         message = Database()
-        message.CopyFrom(schema.message)
+        message.CopyFrom(schema.definition)
         for cluster in message.clusters:
             cluster.next_position, cluster.records = self.pending.get_counter(schema.id, cluster.id)
         return message

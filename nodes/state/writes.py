@@ -50,8 +50,8 @@ from quiesce.v1.record_pb2 import (
 )
 from quiesce_core._native import created_records, doubtful_bodies, stored_records
 from quiesce_core.schema.bodies import validate_and_read_class, validate_strictly_and_read_class
+from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema
 from quiesce_core.schema.constraints import check_constraints, check_read_only_unchanged
-from quiesce_core.schema.database_schema import ClassPlan, DatabaseSchema
 from quiesce_core.schema.write_budget import WriteBudget
 
 _DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
@@ -60,7 +60,7 @@ _BLOB = RecordKind.RECORD_KIND_BLOB
 
 def apply_write_request(
     write_set: WriteSet,
-    schema: DatabaseSchema,
+    schema: CompiledSchema,
     request: WriteRequest,
     encoded: bytes,
     log_index: int,
@@ -87,14 +87,14 @@ def apply_write_request(
         for operation in request.operations:
             writer.apply(operation)
         writer.store_highest_versions()
-        if schema.message.indexes:
+        if schema.definition.indexes:
             writer.indexes.apply_to(write_set)
     write_set.finish()
 
 
 def _try_native_creates(
     write_set: WriteSet,
-    schema: DatabaseSchema,
+    schema: CompiledSchema,
     request: WriteRequest,
     encoded: bytes,
     log_index: int,
@@ -133,7 +133,7 @@ class _WriteApplier:
     def __init__(
         self,
         write_set: WriteSet,
-        schema: DatabaseSchema,
+        schema: CompiledSchema,
         log_index: int,
         response: WriteResponse,
         budget: WriteBudget,

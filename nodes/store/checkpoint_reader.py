@@ -123,10 +123,10 @@ class SnapshotReader:
         if not (indexes := _list_dictionaries(database)):
             return set()
         # Imported late, as in `iter_owner_pages`.
-        from quiesce_core.schema.database_schema import DatabaseSchema
+        from quiesce_core.schema.compiled_schema import CompiledSchema
 
-        schema = DatabaseSchema(database)
-        return {cluster for index in indexes for cluster in schema.list_class_clusters(index.class_name)}
+        schema = CompiledSchema(database)
+        return {cluster for index in indexes for cluster in schema.list_cluster_ids(index.class_name)}
 
     def iter_owner_pages(self, database: Database, on_read: Callable[[int], None]) -> Iterator[tuple[int, bytes]]:
         """Yield (page number, bytes) of the owner pages of a database. Format: docs/formats/snapshot.md.
@@ -138,11 +138,11 @@ class SnapshotReader:
         # These modules take as long to import as all others that a worker needs.
         from nodes.store.index_entries import find_irregular_key_owners
         from quiesce.indexing import plan_index
-        from quiesce_core.schema.database_schema import DatabaseSchema
+        from quiesce_core.schema.compiled_schema import CompiledSchema
 
-        schema = DatabaseSchema(database)
+        schema = CompiledSchema(database)
         for index in sorted(indexes, key=lambda index: index.id):
-            plan, clusters = plan_index(database.id, index), schema.list_class_clusters(index.class_name)
+            plan, clusters = plan_index(database.id, index), schema.list_cluster_ids(index.class_name)
             owners = find_irregular_key_owners(self._engine, database.id, plan, clusters, on_read)
             # Each page of records has its own owner pages, so that a change leaves the others as they are.
             pages = (

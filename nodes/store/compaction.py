@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from nodes.store import keys
 from nodes.store.change_log import CHANGE_KEY, KEYS_END, ChangeLogState, get_key_after
 from nodes.store.engine import CHANGES, INDEXES, PAGES, RECORDS, KeyRange, Table
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 
 
 def estimate_compaction_bytes(tables: Iterable[Table], base_level: int, dropped: Sequence[KeyRange] = ()) -> int:
@@ -61,7 +61,7 @@ def find_trimmed_ranges(tables: Iterable[Table], change_log: ChangeLogState | No
     return {KeyRange(CHANGES, b"", end)} if has_trimmed else set()
 
 
-def find_dropped_ranges(family: str, tables: Iterable[Table], databases: Mapping[str, DatabaseSchema]) -> set[KeyRange]:
+def find_dropped_ranges(family: str, tables: Iterable[Table], databases: Mapping[str, CompiledSchema]) -> set[KeyRange]:
     """Return the ranges of dropped databases, record clusters and indexes in which a table begins or ends."""
     if family not in (RECORDS, INDEXES, PAGES):
         return set()
@@ -69,7 +69,7 @@ def find_dropped_ranges(family: str, tables: Iterable[Table], databases: Mapping
         (keys.INDEX, keys.get_index_range) if family == INDEXES else (keys.CLUSTER, keys.get_cluster_range)
     )
     live_ids = {
-        schema.id: {index.id for index in schema.message.indexes} if family == INDEXES else set(schema.clusters)
+        schema.id: {index.id for index in schema.definition.indexes} if family == INDEXES else set(schema.clusters)
         for schema in databases.values()
     }
     dropped = set()

@@ -34,7 +34,7 @@ from quiesce.unicode import to_lower_case
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core._native import index_keys
 from quiesce_core.schema.bodies import make_field_reader
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.snapshot.pages import KeyOwner
 
 # The most records whose keys are computed at once, and their size with the keys: usually up to 10,000 entries. Native
@@ -51,7 +51,7 @@ _decode_json_array = msgspec.json.Decoder(list, float_hook=Decimal).decode
 
 
 def plan_index_changes(
-    old_schema: DatabaseSchema, new_schema: DatabaseSchema, filled_clusters: set[int], dropped_clusters: Iterable[int]
+    old_schema: CompiledSchema, new_schema: CompiledSchema, filled_clusters: set[int], dropped_clusters: Iterable[int]
 ) -> tuple[IndexClusters, IndexClusters, IndexClusters]:
     """Return the record clusters that new indexes get, that existing indexes get, and that existing indexes lose.
 
@@ -59,8 +59,8 @@ def plan_index_changes(
     """
     before = old_schema.group_clusters_by_indexed_class(filled_clusters)
     after = new_schema.group_clusters_by_indexed_class(filled_clusters.difference(dropped_clusters))
-    old_ids = {index.id for index in old_schema.message.indexes}
-    indexes = sorted(filter(is_updated_by_writes, new_schema.message.indexes), key=lambda index: index.id)
+    old_ids = {index.id for index in old_schema.definition.indexes}
+    indexes = sorted(filter(is_updated_by_writes, new_schema.definition.indexes), key=lambda index: index.id)
 
     def subtract(groups: dict[str, set[int]], excluded: dict[str, set[int]], *, existing: bool) -> IndexClusters:
         differences = {name: sorted(group.difference(excluded.get(name, ()))) for name, group in groups.items()}

@@ -34,7 +34,7 @@ from quiesce.v1.database_pb2 import Database, IndexDefinition
 from quiesce.v1.peer_pb2 import Account
 from quiesce_core._native import segment_checksum
 from quiesce_core.base import durable_files
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, add_to_checksum
 from quiesce_core.snapshot.pages import KeyOwner, get_id_allocation, get_position_range, parse_record_count
 
@@ -74,7 +74,7 @@ class StoreLoader:
             batch = self._engine.create_batch()
             self._engine.add_changes(batch, {META: {keys.CLOCK: bytes(8)}})
             self._engine.write(batch)
-        self._databases: dict[int, DatabaseSchema] = {}
+        self._databases: dict[int, CompiledSchema] = {}
         # (next position, number of records) by (database, record cluster).
         self._counters: dict[tuple[int, int], tuple[int, int]] = {}
         self._hash_sums: Counter[tuple[int, int]] = Counter()
@@ -106,7 +106,7 @@ class StoreLoader:
             self._counters[message.id, cluster.id] = (cluster.next_position, 0)
             cluster.ClearField("next_position")
             cluster.ClearField("records")
-        self._databases[message.id] = DatabaseSchema(message)
+        self._databases[message.id] = CompiledSchema(message)
         return message.id
 
     def add_accounts(self, accounts: Iterable[Account]) -> None:
@@ -188,7 +188,7 @@ class StoreLoader:
             on_progress(entry_count)
 
         for database_id, schema in sorted(self._databases.items()):
-            for definition in sorted(schema.message.indexes, key=lambda definition: definition.id):
+            for definition in sorted(schema.definition.indexes, key=lambda definition: definition.id):
                 if definition.maintained:
                     self._build_index(
                         schema, definition, get_owner_pages(database_id, definition.id), count_written_entries
@@ -198,7 +198,7 @@ class StoreLoader:
         batch = self._engine.create_batch()
         self._engine.select_column_family(batch, SCHEMA)
         for database_id, schema in sorted(self._databases.items()):
-            batch[keys.DATABASE.pack(database_id)] = encode_database(schema.message)
+            batch[keys.DATABASE.pack(database_id)] = encode_database(schema.definition)
         self._engine.select_column_family(batch, META)
         for (database_id, cluster), counter in sorted(self._counters.items()):
             if any(counter):
@@ -224,12 +224,12 @@ class StoreLoader:
 
     def _build_index(
         self,
-        schema: DatabaseSchema,
+        schema: CompiledSchema,
         definition: IndexDefinition,
         owner_pages: Iterable[list[KeyOwner]],
         on_written: Callable[[int], None],
     ) -> None:
-        plan, clusters = plan_index(schema.id, definition), schema.list_class_clusters(definition.class_name)
+        plan, clusters = plan_index(schema.id, definition), schema.list_cluster_ids(definition.class_name)
         batches = compute_entries(self._engine, schema.id, plan, clusters, lambda _: on_written(0))
         try:
             with closing(sort_entries(plan, batches, self._table_directory)) as parts:

@@ -21,7 +21,7 @@ from quiesce.v1.node_pb2 import ClusterLevel, ReplicaLease
 from quiesce.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
 
 if TYPE_CHECKING:
-    from quiesce_core.schema.database_schema import DatabaseSchema
+    from quiesce_core.schema.compiled_schema import CompiledSchema
 
 STORE_FORMAT = b"\x00\x00\x00\x03"
 
@@ -41,7 +41,7 @@ class StoreState(Struct, frozen=True):
     # None until the cluster has replicated a membership. Until then, the members from the start of the node are used.
     membership: Membership | None = None
     level: ClusterLevel = field(default_factory=lambda: ClusterLevel(level=FIRST_LEVEL))
-    databases: Mapping[str, DatabaseSchema] = field(default_factory=lambda: MappingProxyType({}))
+    databases: Mapping[str, CompiledSchema] = field(default_factory=lambda: MappingProxyType({}))
     # The users by name.
     accounts: Mapping[str, Account] = field(default_factory=lambda: MappingProxyType({}))
     # Where the audit log begins and ends. Must not be changed.
@@ -73,11 +73,11 @@ def load_state(engine: Engine) -> StoreState:
         DamagedStore: the store has an unknown format, or a value is invalid.
     """
     # The workers of backups do without the schema, whose modules take as long to import as all that they need.
-    from quiesce_core.schema.database_schema import DatabaseSchema
+    from quiesce_core.schema.compiled_schema import CompiledSchema
 
     state, databases = read_state_and_definitions(engine)
     return replace(
-        state, databases=MappingProxyType({database.name: DatabaseSchema(database) for database in databases})
+        state, databases=MappingProxyType({database.name: CompiledSchema(database) for database in databases})
     )
 
 

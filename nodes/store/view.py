@@ -51,7 +51,7 @@ from quiesce.v1.record_pb2 import (
     RecordId,
 )
 from quiesce_core._native import pack_records
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 
 # The limits of one step. Other threads must wait during a step, so it covers only a few blocks of a table.
 STEP_RECORDS = 250
@@ -194,7 +194,7 @@ class StoreView:
         """Return a database with the counters of its record clusters."""
         return self._build_database_with_counters(self.get_schema(name))
 
-    def get_schema(self, name: str) -> DatabaseSchema:
+    def get_schema(self, name: str) -> CompiledSchema:
         """Return the decoded schema of a database. It must not be changed."""
         schema = self._state.databases.get(name)
         if schema is None:
@@ -207,7 +207,8 @@ class StoreView:
         Raises:
             UnknownClass: there is no class with that name.
         """
-        return self._get_readable_schema(database).list_class_clusters(class_name)
+        schema = self._get_readable_schema(database)
+        return schema.list_cluster_ids(schema.get_class(class_name).name)
 
     # --- records
 
@@ -374,7 +375,7 @@ class StoreView:
 
         return self._scan_with_iterator(INDEXES, scan_rows)
 
-    def _read_indexed_record(self, schema: DatabaseSchema, index: IndexPlan, rid: tuple[int, int]) -> bytes:
+    def _read_indexed_record(self, schema: CompiledSchema, index: IndexPlan, rid: tuple[int, int]) -> bytes:
         key = keys.RECORD.pack(schema.id, *rid)
         value = get_from_snapshot(self._get_family_snapshot(RECORDS), key, self._directory)
         if value is None:
@@ -419,15 +420,15 @@ class StoreView:
 
     # --- internal
 
-    def _get_readable_schema(self, name: str) -> DatabaseSchema:
+    def _get_readable_schema(self, name: str) -> CompiledSchema:
         schema = self.get_schema(name)
         if schema.importing:
             raise DatabaseImporting(database=name)
         return schema
 
-    def _build_database_with_counters(self, schema: DatabaseSchema) -> Database:
+    def _build_database_with_counters(self, schema: CompiledSchema) -> Database:
         message = Database()
-        message.CopyFrom(schema.message)
+        message.CopyFrom(schema.definition)
         begin, end = keys.get_counters_range(schema.id)
         by_id = {cluster.id: cluster for cluster in message.clusters}
         for index in schema.building_indexes:

@@ -52,7 +52,7 @@ class CheckpointDigests:
 
     def __init__(self, state: StoreState, view: StoreView) -> None:
         with view:
-            definitions = (schema.message for schema in state.databases.values())
+            definitions = (schema.definition for schema in state.databases.values())
             self._databases: list[Database] = read_snapshot_databases(definitions, view.scan_meta)
             self._tallies = {
                 database.name: read_cluster_tallies(database, view.scan_meta) for database in self._databases

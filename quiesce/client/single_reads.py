@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, NamedTuple, NoReturn
 
 from quiesce.errors import QuiesceError
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
 from quiesce.sql.rows import Row
 from quiesce.sql.syntax import ClassTarget, FunctionCall, MemberAccess, MethodCall, Select
@@ -32,13 +32,13 @@ class ViewNeeded(Exception):
 class KnownDefinition(NamedTuple):
     """The definition of a database in an earlier view. Its numbers of records are out of date."""
 
-    catalog: Catalog
+    schema: Schema
     digest: bytes
 
     @classmethod
     def from_view(cls, database: Database, digest: bytes) -> KnownDefinition:
         """Keep a copy of a definition, because the statement of the view may change its own."""
-        return cls(Catalog(copy.deepcopy(database)), digest)
+        return cls(Schema(copy.deepcopy(database)), digest)
 
 
 def may_need_one_read(select: Select) -> bool:
@@ -96,7 +96,7 @@ class SingleRead:
         if self._has_sent or not isinstance(request, LookupRequest | ReadRangesRequest):
             raise ViewNeeded
         self._has_sent = True
-        request.database, request.definition_digest = self._definition.catalog.name, self._definition.digest
+        request.database, request.definition_digest = self._definition.schema.name, self._definition.digest
         try:
             response = await self._send(select_method, request)
         except QuiesceError as error:

@@ -32,7 +32,7 @@ from quiesce.errors import (
 from quiesce.indexing import KeyInterval
 from quiesce.limits import INDEX_PAGE_ENTRIES, INDEX_RANGES, MESSAGE_BYTES
 from quiesce.records import RID, Record, arguments, encode_key
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.database_access import IndexPage
 from quiesce.sql.execution import CommandResult, WriteStatement, run_command, run_query
 from quiesce.sql.parsing.parameters import Parameters
@@ -109,7 +109,7 @@ def execute_query(
 
     def try_single_read() -> Generator[Row]:
         read = SingleRead(definition, client._read_without_view)  # noqa: SLF001
-        view = ClientView(definition.catalog, read, loop)
+        view = ClientView(definition.schema, read, loop)
         rows: Iterable[Row]
         try:
             rows = read.collect_rows(lambda: QueryExecutor(view).execute_select(select))
@@ -293,7 +293,7 @@ class ClientDatabase:
             if self._database_id not in (0, node_view.database.id):
                 raise DatabaseReplaced(database=self._name)
             self._database_id = node_view.database.id
-            yield ClientView(Catalog(node_view.database), node_view, self._loop)
+            yield ClientView(Schema(node_view.database), node_view, self._loop)
         finally:
             self._open_views.discard(node_view)
             self._view_error = node_view.end_error or self._view_error
@@ -323,8 +323,8 @@ class ClientDatabase:
 class ClientView:
     """One state of a database, as `quiesce.sql` reads it (`DatabaseView`)."""
 
-    def __init__(self, catalog: Catalog, view: NodeView | SingleRead, loop: CoroutineRunner) -> None:
-        self.catalog = catalog
+    def __init__(self, schema: Schema, view: NodeView | SingleRead, loop: CoroutineRunner) -> None:
+        self.schema = schema
         self._view = view
         self._loop = loop
 
@@ -356,7 +356,7 @@ class ClientView:
             index_name=index,
             keys=map(encode_key, keys),
             # With a small limit, the node needs no thread.
-            limit=1 if self.catalog.get_index(index).type.upper().startswith("UNIQUE") else MAX_LOOKUP_RECORDS,
+            limit=1 if self.schema.get_index(index).type.upper().startswith("UNIQUE") else MAX_LOOKUP_RECORDS,
             max_response_bytes=MESSAGE_BYTES,
         )
         response = self._loop.run(self._view.call_unary(lambda node: node.records.Lookup, request))

@@ -14,7 +14,7 @@ from quiesce.errors import InvalidDocument, QuiesceError
 from quiesce.indexing import InvalidKeyValue, KeyField, KeyInterval, decode_key
 from quiesce.records import RID, Long, Record
 from quiesce.records.encoding import EPOCH, MILLISECOND
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.v1.database_pb2 import Database, IndexField, SchemaChange
 
@@ -34,7 +34,7 @@ class DatabaseView(Protocol):
     """One state of a database."""
 
     @property
-    def catalog(self) -> Catalog:
+    def schema(self) -> Schema:
         """The definition of the database."""
 
     def scan(

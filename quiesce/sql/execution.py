@@ -132,7 +132,7 @@ def execute_write_statement(
     check_calls(statement)
     if isinstance(statement, SchemaStatement):
         with database.open_view() as view:
-            changes = plan_schema_changes(statement, view.catalog)
+            changes = plan_schema_changes(statement, view.schema)
         return CommandResult(database=database.alter_schema(changes) if changes else None)
     executor = WriteExecutor(database, progress)
     return replace(_change_records(executor, statement), rows=executor.compute_returned_rows() or ())

@@ -13,7 +13,7 @@ from quiesce.errors import DatabaseImporting, IndexNotInSnapshot, QuiesceError, 
 from quiesce.indexing import KeyInterval
 from quiesce.records import RID, Record
 from quiesce.records.point_database import PageSummary, PointDatabase
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.execution import CommandResult, WriteStatement, run_query
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.record_writes import RecordWrite
@@ -78,8 +78,8 @@ class PointView:
 
     def __init__(self, database: PointDatabase) -> None:
         self._database = database
-        self.catalog = Catalog(build_visible_definition(database), has_index_entries=False)
-        self._cluster_ids = {cluster.id for cluster in self.catalog.database.clusters}
+        self.schema = Schema(build_visible_definition(database), has_index_entries=False)
+        self._cluster_ids = {cluster.id for cluster in self.schema.definition.clusters}
 
     # --- DatabaseView
 
@@ -89,7 +89,7 @@ class PointView:
         """Yield records as described in DatabaseView.scan. With a limit, only the pages that it needs are read."""
         cluster_ids = self._cluster_ids
         if class_name is not None:
-            cluster_ids = set(self.catalog.list_cluster_ids(class_name))
+            cluster_ids = set(self.schema.list_cluster_ids(class_name))
         elif cluster is not None:
             cluster_ids = cluster_ids & {cluster}
         pages = _limit_pages((page for page in self._database.list_pages() if page.cluster in cluster_ids), limit)
@@ -125,11 +125,11 @@ class PointView:
 
     def write_records(self, writes: Sequence[RecordWrite], statement_id: int) -> NoReturn:  # noqa: ARG002
         """Raise SnapshotReadOnly."""
-        raise SnapshotReadOnly(database=self.catalog.name)
+        raise SnapshotReadOnly(database=self.schema.name)
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> NoReturn:  # noqa: ARG002
         """Raise SnapshotReadOnly."""
-        raise SnapshotReadOnly(database=self.catalog.name)
+        raise SnapshotReadOnly(database=self.schema.name)
 
     def is_view_lost(self, error: QuiesceError) -> bool:  # noqa: ARG002
         """Return False, because the state never ends."""

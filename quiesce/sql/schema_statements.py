@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from quiesce.errors import InvalidSchemaChange, StatementNotSupported, UnfitValue
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.unicode import to_lower_case
 from quiesce.v1 import database_pb2
 from quiesce.v1.database_pb2 import (
@@ -164,7 +164,7 @@ _LINK_TYPES = frozenset(("LINK", "LINKLIST", "LINKSET", "LINKMAP", "LINKBAG"))
 _CUSTOM_FIELD = re.compile(r"([^=]+)=(.*)", re.DOTALL)
 
 
-def plan_schema_changes(statement: SchemaStatement, catalog: Catalog) -> list[SchemaChange]:  # noqa: C901  one case for each form
+def plan_schema_changes(statement: SchemaStatement, schema: Schema) -> list[SchemaChange]:  # noqa: C901  one case for each form
     """Return the schema changes of a statement. IF EXISTS and IF NOT EXISTS can make the list empty.
 
     Raises:
@@ -175,55 +175,55 @@ def plan_schema_changes(statement: SchemaStatement, catalog: Catalog) -> list[Sc
     """
     match statement:
         case CreateClass():
-            return _plan_create_class(statement, catalog)
+            return _plan_create_class(statement, schema)
         case AlterClass():
-            return [SchemaChange(alter_class=_plan_alter_class(statement, catalog))]
+            return [SchemaChange(alter_class=_plan_alter_class(statement, schema))]
         case DropClass():
-            return _plan_drop_class(statement, catalog)
+            return _plan_drop_class(statement, schema)
         case CreateProperty():
-            return _plan_create_property(statement, catalog)
+            return _plan_create_property(statement, schema)
         case AlterProperty():
-            return _plan_alter_property(statement, catalog)
+            return _plan_alter_property(statement, schema)
         case DropProperty():
-            return _plan_drop_property(statement, catalog)
+            return _plan_drop_property(statement, schema)
         case CreateCluster(name, cluster_id, if_not_exists):
-            if if_not_exists and catalog.find_cluster(name):
+            if if_not_exists and schema.find_cluster(name):
                 return []
             return [SchemaChange(create_cluster=RecordCluster(name=name, id=cluster_id or 0))]
         case AlterCluster():
-            return [_plan_alter_cluster(statement, catalog)]
+            return [_plan_alter_cluster(statement, schema)]
         case DropCluster(name, if_exists):
-            if if_exists and not catalog.find_cluster(name):
+            if if_exists and not schema.find_cluster(name):
                 return []
-            return [SchemaChange(drop_cluster=catalog.get_cluster(name).name)]
+            return [SchemaChange(drop_cluster=schema.get_cluster(name).name)]
         case CreateIndex():
-            return _plan_create_index(statement, catalog)
+            return _plan_create_index(statement, schema)
         case DropIndex(name, if_exists):
-            if if_exists and not catalog.find_index(name):
+            if if_exists and not schema.indexes.get(name):
                 return []
-            return [SchemaChange(drop_index=catalog.get_index(name).name)]
+            return [SchemaChange(drop_index=schema.get_index(name).name)]
 
 
 # --- classes
 
 
-def _plan_create_class(statement: CreateClass, catalog: Catalog) -> list[SchemaChange]:
-    if statement.if_not_exists and catalog.find_class(statement.name):
+def _plan_create_class(statement: CreateClass, schema: Schema) -> list[SchemaChange]:
+    if statement.if_not_exists and schema.find_class(statement.name):
         return []
-    super_classes = [catalog.get_class(name).name for name in statement.super_classes]
+    super_classes = [schema.get_class(name).name for name in statement.super_classes]
     definition = ClassDefinition(
         name=statement.name, super_classes=super_classes, abstract=statement.abstract, cluster_ids=statement.clusters
     )
     return [SchemaChange(create_class=definition)]
 
 
-def _plan_drop_class(statement: DropClass, catalog: Catalog) -> list[SchemaChange]:
-    if statement.if_exists and not catalog.find_class(statement.name):
+def _plan_drop_class(statement: DropClass, schema: Schema) -> list[SchemaChange]:
+    if statement.if_exists and not schema.find_class(statement.name):
         return []
-    definition = catalog.get_class(statement.name)
-    if not statement.unsafe and catalog.count_records(list(definition.cluster_ids)):
+    definition = schema.get_class(statement.name)
+    if not statement.unsafe and schema.count_records(list(definition.cluster_ids)):
         for parent, element_kind in (("V", "vertices"), ("E", "edges")):
-            if catalog.is_subclass(definition.name, parent):
+            if schema.is_subclass(definition.name, parent):
                 raise UnfitValue(
                     detail=f"class `{definition.name}` holds {element_kind}, to which links would be left: "
                     "delete them first, "
@@ -232,13 +232,13 @@ def _plan_drop_class(statement: DropClass, catalog: Catalog) -> list[SchemaChang
     return [SchemaChange(drop_class=definition.name)]
 
 
-def _plan_alter_class(statement: AlterClass, catalog: Catalog) -> database_pb2.AlterClass:
+def _plan_alter_class(statement: AlterClass, schema: Schema) -> database_pb2.AlterClass:
     definition = ClassDefinition()
-    definition.CopyFrom(catalog.get_class(statement.name))
+    definition.CopyFrom(schema.get_class(statement.name))
     value = statement.value
     match statement.attribute:
         case "SUPERCLASS" | "SUPERCLASSES":
-            _set_super_classes(definition, value, catalog)
+            _set_super_classes(definition, value, schema)
         case "STRICTMODE" | "STRICT_MODE":
             definition.strict_mode = _parse_boolean(value)
         case "ABSTRACT":
@@ -250,11 +250,11 @@ def _plan_alter_class(statement: AlterClass, catalog: Catalog) -> database_pb2.A
         case "CLUSTERSELECTION" | "CLUSTER_SELECTION":
             definition.cluster_selection = value or ""
         case "DEFAULTCLUSTER" | "DEFAULT_CLUSTER":
-            definition.default_cluster_id = catalog.get_cluster(value or "").id
+            definition.default_cluster_id = schema.get_cluster(value or "").id
         case "ADDCLUSTER":
-            definition.cluster_ids.append(catalog.get_cluster(value or "").id)
+            definition.cluster_ids.append(schema.get_cluster(value or "").id)
         case "REMOVECLUSTER":
-            _remove_cluster(definition, catalog.get_cluster(value or ""))
+            _remove_cluster(definition, schema.get_cluster(value or ""))
         case "CUSTOM":
             _set_custom_field(definition.custom_fields, value)
         case other:
@@ -263,18 +263,18 @@ def _plan_alter_class(statement: AlterClass, catalog: Catalog) -> database_pb2.A
     return database_pb2.AlterClass(definition=definition)
 
 
-def _set_super_classes(definition: ClassDefinition, value: str | None, catalog: Catalog) -> None:
+def _set_super_classes(definition: ClassDefinition, value: str | None, schema: Schema) -> None:
     if value is None:
         del definition.super_classes[:]
         return
-    name = catalog.get_class(value.lstrip("+-")).name
+    name = schema.get_class(value.lstrip("+-")).name
     if value[0] == "+":
         if name not in definition.super_classes:
             definition.super_classes.append(name)
     elif value[0] == "-":
         if name not in definition.super_classes:
             raise InvalidSchemaChange(
-                database=catalog.name, detail=f"`{name}` is not a super-class of class `{definition.name}`"
+                database=schema.name, detail=f"`{name}` is not a super-class of class `{definition.name}`"
             )
         definition.super_classes.remove(name)
     else:
@@ -293,48 +293,48 @@ def _remove_cluster(definition: ClassDefinition, cluster: RecordCluster) -> None
 # --- properties
 
 
-def _plan_create_property(statement: CreateProperty, catalog: Catalog) -> list[SchemaChange]:
-    definition = catalog.get_class(statement.class_name)
+def _plan_create_property(statement: CreateProperty, schema: Schema) -> list[SchemaChange]:
+    definition = schema.get_class(statement.class_name)
     if statement.if_not_exists and any(existing.name == statement.name for existing in definition.properties):
         return []
     declared = PropertyDefinition(name=statement.name, type=statement.type)
     if statement.linked is not None:
-        _set_linked_class_or_type(declared, statement.linked, catalog)
+        _set_linked_class_or_type(declared, statement.linked, schema)
     for attribute, value in statement.attributes:
-        _set_property_attribute(declared, attribute, value, catalog)
+        _set_property_attribute(declared, attribute, value, schema)
     change = database_pb2.CreateProperty(class_name=definition.name, property=declared)
     return [SchemaChange(create_property=change)]
 
 
-def _set_linked_class_or_type(declared: PropertyDefinition, linked: str, catalog: Catalog) -> None:
+def _set_linked_class_or_type(declared: PropertyDefinition, linked: str, schema: Schema) -> None:
     """Set the class that a property links to or embeds, or the simple type of its embedded items."""
-    linked_class = catalog.find_class(linked)
+    linked_class = schema.find_class(linked)
     if linked_class is not None:
         declared.linked_class = linked_class.name
     elif declared.type in _LINK_TYPES:
-        declared.linked_class = catalog.get_class(linked).name
+        declared.linked_class = schema.get_class(linked).name
     else:
         declared.linked_type = linked.upper()
 
 
-def _plan_alter_property(statement: AlterProperty, catalog: Catalog) -> list[SchemaChange]:
-    definition, existing = _get_declared_property(statement.class_name, statement.name, catalog)
+def _plan_alter_property(statement: AlterProperty, schema: Schema) -> list[SchemaChange]:
+    definition, existing = _get_declared_property(statement.class_name, statement.name, schema)
     declared = PropertyDefinition()
     declared.CopyFrom(existing)
-    _set_property_attribute(declared, statement.attribute, statement.value, catalog)
+    _set_property_attribute(declared, statement.attribute, statement.value, schema)
     change = database_pb2.AlterProperty(class_name=definition.name, property=declared)
     return [SchemaChange(alter_property=change)]
 
 
-def _get_declared_property(class_name: str, name: str, catalog: Catalog) -> tuple[ClassDefinition, PropertyDefinition]:
-    definition = catalog.get_class(class_name)
+def _get_declared_property(class_name: str, name: str, schema: Schema) -> tuple[ClassDefinition, PropertyDefinition]:
+    definition = schema.get_class(class_name)
     existing = next((declared for declared in definition.properties if declared.name == name), None)
     if existing is None:
-        raise InvalidSchemaChange(database=catalog.name, detail=f"class `{definition.name}` has no property `{name}`")
+        raise InvalidSchemaChange(database=schema.name, detail=f"class `{definition.name}` has no property `{name}`")
     return definition, existing
 
 
-def _set_property_attribute(declared: PropertyDefinition, attribute: str, value: str | None, catalog: Catalog) -> None:  # noqa: C901
+def _set_property_attribute(declared: PropertyDefinition, attribute: str, value: str | None, schema: Schema) -> None:  # noqa: C901
     match attribute:
         case "MANDATORY":
             declared.mandatory = _parse_boolean(value)
@@ -358,7 +358,7 @@ def _set_property_attribute(declared: PropertyDefinition, attribute: str, value:
         case "TYPE":
             declared.type = (value or "").upper()
         case "LINKEDCLASS" | "LINKED_CLASS":
-            declared.linked_class = "" if value is None else catalog.get_class(value).name
+            declared.linked_class = "" if value is None else schema.get_class(value).name
         case "LINKEDTYPE" | "LINKED_TYPE":
             declared.linked_type = (value or "").upper()
         case "CUSTOM":
@@ -368,16 +368,16 @@ def _set_property_attribute(declared: PropertyDefinition, attribute: str, value:
             raise StatementNotSupported(what=f"ALTER PROPERTY {other}", instead=hint)
 
 
-def _plan_drop_property(statement: DropProperty, catalog: Catalog) -> list[SchemaChange]:
-    definition = catalog.get_class(statement.class_name)
+def _plan_drop_property(statement: DropProperty, schema: Schema) -> list[SchemaChange]:
+    definition = schema.get_class(statement.class_name)
     if statement.if_exists and not any(existing.name == statement.name for existing in definition.properties):
         return []
-    _get_declared_property(statement.class_name, statement.name, catalog)
+    _get_declared_property(statement.class_name, statement.name, schema)
     changes = []
     if statement.force:
         changes = [
             SchemaChange(drop_index=index.name)
-            for index in catalog.database.indexes
+            for index in schema.definition.indexes
             if index.class_name == definition.name
             and any(index_field.name == statement.name for index_field in index.fields)
         ]
@@ -388,15 +388,15 @@ def _plan_drop_property(statement: DropProperty, catalog: Catalog) -> list[Schem
 # --- clusters and indexes
 
 
-def _plan_alter_cluster(statement: AlterCluster, catalog: Catalog) -> SchemaChange:
+def _plan_alter_cluster(statement: AlterCluster, schema: Schema) -> SchemaChange:
     if statement.attribute != "NAME" or not statement.value:
         raise StatementNotSupported(what=f"ALTER CLUSTER {statement.attribute}", instead="")
-    change = database_pb2.AlterRecordCluster(name=catalog.get_cluster(statement.name).name, new_name=statement.value)
+    change = database_pb2.AlterRecordCluster(name=schema.get_cluster(statement.name).name, new_name=statement.value)
     return SchemaChange(alter_cluster=change)
 
 
-def _plan_create_index(statement: CreateIndex, catalog: Catalog) -> list[SchemaChange]:
-    if statement.if_not_exists and catalog.find_index(statement.name):
+def _plan_create_index(statement: CreateIndex, schema: Schema) -> list[SchemaChange]:
+    if statement.if_not_exists and schema.indexes.get(statement.name):
         return []
     if statement.type not in _INDEX_TYPES:
         raise StatementNotSupported(what=f"An index of type {statement.type}", instead="")
@@ -409,7 +409,7 @@ def _plan_create_index(statement: CreateIndex, catalog: Catalog) -> list[SchemaC
                 what="An index without a class", instead=": name it class.field, or say ON class (field)"
             )
         fields = (IndexedField(field_name),)
-    definition = catalog.get_class(class_name)
+    definition = schema.get_class(class_name)
     index = IndexDefinition(
         name=statement.name,
         type=statement.type,

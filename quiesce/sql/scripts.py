@@ -18,8 +18,8 @@ from quiesce.errors import (
 )
 from quiesce.records import RID, Document
 from quiesce.records.changes import generate_statement_id
+from quiesce.records.schema import Schema
 from quiesce.records.temporary_ids import is_allocated_id
-from quiesce.sql.catalog import Catalog
 from quiesce.sql.database_access import DatabaseAccess
 from quiesce.sql.execution import (
     MAX_ATTEMPTS,
@@ -378,7 +378,7 @@ class ScriptSession:
                 return CommandResult(rows=self._to_rows(self._evaluate_source(source or Literal(None))[0]))
             case Explain(select):
                 with database.open_view() as view:
-                    return CommandResult(rows=[build_plan_row(self._bind_variables(select), view.catalog)])
+                    return CommandResult(rows=[build_plan_row(self._bind_variables(select), view.schema)])
             case Select():
                 return CommandResult(rows=self._collect_rows(statement))
         statement = self._bind_variables(statement)
@@ -456,10 +456,10 @@ def _names_temporary_id(step: ScriptStep) -> bool:
 # --- the rows that OrientDB answers
 
 
-def build_plan_row(select: Select, catalog: Catalog) -> Row:
+def build_plan_row(select: Select, schema: Schema) -> Row:
     """Return the row of EXPLAIN."""
-    lines = explain_plan(plan_query(select, catalog), catalog, sort_rows=MAX_SORT_ROWS)
-    if not catalog.has_index_entries:
+    lines = explain_plan(plan_query(select, schema), schema, sort_rows=MAX_SORT_ROWS)
+    if not schema.has_index_entries:
         lines.append("(A snapshot has no indexes. Only conditions on @rid avoid a scan.)")
     text = "\n".join(lines)
     plan = {"type": "QueryExecutionPlan", "prettyPrint": text}
@@ -486,7 +486,7 @@ def _describe_schema_operation(statement: SchemaStatement, database: Database) -
         case CreateProperty(class_name, name) | AlterProperty(class_name, name) | DropProperty(class_name, name):
             return description | {"className": class_name, "propertyName": name}
         case CreateCluster(name):
-            return description | {"clusterName": name, "finalId": Catalog(database).get_cluster(name).id}
+            return description | {"clusterName": name, "finalId": Schema(database).get_cluster(name).id}
         case AlterCluster(name) | DropCluster(name):
             return description | {"clusterName": name}
         case CreateIndex(name):

@@ -10,12 +10,8 @@ from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, tzinfo
 from typing import Any
-from zoneinfo import ZoneInfo
 
-from quiesce.errors import InvalidRequest, StatementNotSupported, UnfitValue
-
-# The entry of Database.preserved with the name of the time zone, as a JSON string. Without it, the zone is UTC.
-TIME_ZONE_SECTION = "timeZone"
+from quiesce.errors import StatementNotSupported, UnfitValue
 
 _PATTERN_TOKEN = re.compile(r"'((?:[^']|'')*)'|([A-Za-z])\2*|.", re.DOTALL)
 # The group of each field in ISO 8601, where `2020-01-02T03:04:05.678+01:00` is an example.
@@ -41,21 +37,6 @@ _OUTPUT_FIELDS: dict[str, Callable[[datetime], str]] = {
     "hh": lambda time: f"{time.hour % 12 or 12:02}",
     "a": lambda time: "AM" if time.hour < 12 else "PM",
 }
-
-
-def load_time_zone(name: str) -> tzinfo:
-    """Return a time zone by its name in the IANA database.
-
-    Raises:
-        InvalidRequest: this machine does not know the time zone.
-    """
-    try:
-        return UTC if name == "UTC" else ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
-        raise InvalidRequest(
-            detail=f"there is no time zone `{name[:100]}` in the IANA database; an example is Europe/Rome. If the "
-            "name is right, install the Python package tzdata"
-        ) from None
 
 
 def attach_time_zone(wall_time: datetime, zone: tzinfo) -> datetime:

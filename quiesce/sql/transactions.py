@@ -26,8 +26,8 @@ from quiesce.errors import (
 )
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS
 from quiesce.records import RID, Record, RecordKind, encode_key
+from quiesce.records.schema import Schema
 from quiesce.records.temporary_ids import NO_TARGET, replace_temporary_ids
-from quiesce.sql.catalog import Catalog
 from quiesce.sql.database_access import UNORDERED_KEY, DatabaseAccess, DatabaseView, IndexPage
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import ComputedRow, RecordRow
@@ -91,9 +91,9 @@ class _StagedChanges:
     They change in place. A view or a savepoint keeps an earlier state in an undo log.
     """
 
-    def __init__(self, catalog: Catalog) -> None:
+    def __init__(self, schema: Schema) -> None:
         # It counts the new records, and not the deleted ones.
-        self.catalog = catalog
+        self.schema = schema
         self.size_bytes = 0
         self.records: dict[RID, _StagedRecord] = {}
         self.rids_by_cluster: defaultdict[int, set[RID]] = defaultdict(set)
@@ -113,7 +113,7 @@ class _StagedChanges:
     def get_or_build_index(self, definition: IndexDefinition) -> _StagedIndex:
         if definition.name not in self._indexes:
             index = _StagedIndex(
-                indexing.plan_index(0, definition), self.catalog.list_cluster_ids(definition.class_name)
+                indexing.plan_index(0, definition), self.schema.list_cluster_ids(definition.class_name)
             )
             for rid, staged in self.records.items():
                 index.replace_record(rid, None, staged)
@@ -130,12 +130,12 @@ class _StagedChanges:
 
     @contextlib.contextmanager
     def savepoint(self) -> Iterator[None]:
-        catalog, size_bytes = self.catalog, self.size_bytes
+        schema, size_bytes = self.schema, self.size_bytes
         with self.open_undo_log() as undo_log:
             try:
                 yield
             except BaseException:
-                self.catalog, self.size_bytes = catalog, size_bytes
+                self.schema, self.size_bytes = schema, size_bytes
                 for rid, old in undo_log.items():
                     if old is None:
                         self.records.pop(rid, None)
@@ -155,7 +155,7 @@ class StagedTransaction:
         self._database = database
         self._cleanup = contextlib.ExitStack()
         self._view = self._cleanup.enter_context(database.open_view())
-        self._changes = _StagedChanges(self._view.catalog)
+        self._changes = _StagedChanges(self._view.schema)
         # The id of each new record by its temporary id, after the commit.
         self.final_ids: dict[RID, RID] = {}
 
@@ -197,7 +197,7 @@ class StagedTransaction:
                 raise BatchTooLarge(size=count, limit=BATCH_OPERATIONS, unit="records in one transaction")
             if changes.size_bytes > BATCH_BYTES:
                 raise BatchTooLarge(size=changes.size_bytes, limit=BATCH_BYTES, unit="bytes in one transaction")
-            changes.catalog = changes.catalog.adjust_record_counts(count_changes)
+            changes.schema = changes.schema.adjust_record_counts(count_changes)
         return [(write.rid, write.version) for write in writes]
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:  # noqa: ARG002
@@ -235,7 +235,7 @@ class StagedTransaction:
         written = {write.rid: result for write, result in zip(writes, results, strict=True)}
         self.final_ids = final_ids | {rid: final_id for rid, (final_id, _) in written.items() if rid.position < 0}
         final_ids_by_text = {str(rid): final_id for rid, final_id in self.final_ids.items()}
-        self._changes = _StagedChanges(self._changes.catalog)
+        self._changes = _StagedChanges(self._changes.schema)
         for rid, (final_id, version) in written.items():
             staged = records[rid]
             body = replace_temporary_ids(staged.record.body, final_ids_by_text)
@@ -251,7 +251,7 @@ class StagedTransaction:
             staged = self._changes.records.get(value.rid)
             if staged is None or staged.deleted:
                 return value
-            return RecordRow.from_record(staged.record, self._changes.catalog.time_zone)
+            return RecordRow.from_record(staged.record, self._changes.schema.time_zone)
         if isinstance(value, ComputedRow):
             return replace(value, columns=self.refresh_value(value.columns))
         if isinstance(value, RID):
@@ -272,7 +272,7 @@ class _OverlayView:
     """A view with the changes that a transaction had when it was opened (`DatabaseView`). `cleanup` ends it."""
 
     def __init__(self, view: DatabaseView, changes: _StagedChanges, cleanup: contextlib.ExitStack) -> None:
-        self.catalog = changes.catalog
+        self.schema = changes.schema
         self._view = view
         self._changes = changes
         self._undo_log = cleanup.enter_context(changes.open_undo_log())
@@ -289,7 +289,7 @@ class _OverlayView:
         self, *, class_name: str | None = None, cluster: int | None = None, limit: int = 0
     ) -> Iterator[list[Record]]:
         if class_name is not None:
-            staged_records = self._list_staged(self.catalog.list_cluster_ids(class_name))
+            staged_records = self._list_staged(self.schema.list_cluster_ids(class_name))
         else:
             staged_records = self._list_staged(() if cluster is None else [cluster])
         new_records = [
@@ -323,7 +323,7 @@ class _OverlayView:
         return [*stored, *(staged.record for rid in rids if (staged := self._get_staged(rid)) and not staged.deleted)]
 
     def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> list[Record] | None:
-        staged_index = self._changes.get_or_build_index(self.catalog.get_index(index))
+        staged_index = self._changes.get_or_build_index(self.schema.get_index(index))
         plan = staged_index.plan
         try:
             entries = {
@@ -349,7 +349,7 @@ class _OverlayView:
     def read_ranges(
         self, index: str, ranges: Sequence[indexing.KeyInterval], *, descending: bool = False, first_records: int = 0
     ) -> Iterator[IndexPage]:
-        staged_index = self._changes.get_or_build_index(self.catalog.get_index(index))
+        staged_index = self._changes.get_or_build_index(self.schema.get_index(index))
         plan = staged_index.plan
         bounds = [plan.prefix + bound for key_range in ranges for bound in key_range]
 
@@ -371,8 +371,8 @@ class _OverlayView:
             changed = []
 
     def scan_index(self, index: str) -> Iterator[list[tuple[bytes, RID]]]:
-        class_name = self.catalog.get_index(index).class_name
-        if self._list_staged(self.catalog.list_cluster_ids(class_name)):
+        class_name = self.schema.get_index(index).class_name
+        if self._list_staged(self.schema.list_cluster_ids(class_name)):
             raise StatementNotSupported(
                 what=f"Reading index:{index} in a transaction that has changed its records",
                 instead=f": select from the class {class_name}",

@@ -14,9 +14,9 @@ import msgspec
 from google.protobuf.json_format import MessageToDict
 
 from quiesce.errors import InvalidRequest
+from quiesce.records.schema import load_time_zone
 from quiesce.records.shapes import parse_field_types
 from quiesce.records.types import ENGINE_CLUSTERS
-from quiesce.sql.times import load_time_zone
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core.orientdb.dates import DateConverter

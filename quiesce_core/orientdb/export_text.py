@@ -14,8 +14,8 @@ from typing import Any
 
 import msgspec
 
+from quiesce.records.schema import Schema
 from quiesce.records.types import ENGINE_CLUSTERS
-from quiesce.sql.catalog import Catalog
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 from quiesce.v1.record_pb2 import Record, RecordKind
@@ -166,7 +166,7 @@ class ExportLayout:
         """Notes for the user about differences between the file and the database."""
         engine = self._options.engine
         notes = []
-        if (zone_name := Catalog(self._database).time_zone_name) != "UTC":
+        if (zone_name := Schema(self._database).time_zone_name) != "UTC":
             notes.append(
                 f"run ALTER DATABASE TIMEZONE '{zone_name}' in OrientDB before the import, which sets no time zone"
             )

@@ -21,8 +21,8 @@ from quiesce_core.recovery.vertices import MutableVertex
 from quiesce_core.recovery.worksheet import Worksheet
 from quiesce_core.recovery.writer import LiveDatabase
 from quiesce_core.schema.bodies import validate_and_read_class, validate_strictly_and_read_class
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.constraints import check_constraints, check_read_only_unchanged
-from quiesce_core.schema.database_schema import DatabaseSchema
 
 # Stands for the record id at the end of a key in an index that is not unique. Only its length matters here.
 _RID_BYTES = bytes(10)
@@ -35,7 +35,7 @@ class DraftChecker:
     """
 
     def __init__(
-        self, live: LiveDatabase, sheet: Worksheet, rules: PlanRules, schema: DatabaseSchema, attempt: RecoveryAttempt
+        self, live: LiveDatabase, sheet: Worksheet, rules: PlanRules, schema: CompiledSchema, attempt: RecoveryAttempt
     ) -> None:
         self.obstacles: Obstacles = {}
         self._rules = rules

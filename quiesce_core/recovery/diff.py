@@ -13,7 +13,7 @@ from typing import Any, Literal, NamedTuple, get_args
 from quiesce.errors import UnknownClass
 from quiesce.records import RID, Record, RecordKind
 from quiesce.records.point_database import PageSummary, PointDatabase
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.database_access import DatabaseView
 from quiesce.sql.point_queries import build_visible_definition
 from quiesce.unicode import to_lower_case
@@ -107,14 +107,14 @@ class DatabaseDiff:
 
         It reads all records of both sides, and raises the errors of `between_points`.
         """
-        diff = cls(build_visible_definition(before), Database() if view is None else view.catalog.database, classes)
+        diff = cls(build_visible_definition(before), Database() if view is None else view.schema.definition, classes)
         owners_before, owners_after = diff._owners
         diff._sides = _read_point(before, owners_before), iter(()) if view is None else _read_view(view, owners_after)
         return diff
 
     def __init__(self, before: Database, after: Database, classes: Sequence[str]) -> None:
         if classes:
-            before, after = _select_classes((Catalog(before), Catalog(after)), classes)
+            before, after = _select_classes((Schema(before), Schema(after)), classes)
         self.is_same_database = before.id == after.id
         self.schema = _compare_schemas(before, after)
         self._owners = _name_cluster_owners(before), _name_cluster_owners(after)
@@ -189,7 +189,7 @@ def _read_point(
 
 
 def _read_view(view: DatabaseView, owners: Mapping[int, str]) -> Iterator[ExportedRecord]:
-    clusters = (cluster for cluster in view.catalog.database.clusters if cluster.records and cluster.id in owners)
+    clusters = (cluster for cluster in view.schema.definition.clusters if cluster.records and cluster.id in owners)
     for cluster_id in sorted(cluster.id for cluster in clusters):
         for batch in view.scan(cluster=cluster_id):
             for record in batch:
@@ -205,22 +205,22 @@ def _has_other_content(before: ExportedRecord, after: ExportedRecord) -> bool:
 
 
 def _name_cluster_owners(database: Database) -> dict[int, str]:
-    classes = Catalog(database).cluster_owners
+    classes = Schema(database).owners
     return {
         cluster.id: classes[cluster.id].name if cluster.id in classes else f"cluster:{cluster.id}"
         for cluster in database.clusters
     }
 
 
-def _select_classes(catalogs: Sequence[Catalog], classes: Sequence[str]) -> list[Database]:
+def _select_classes(schemas: Sequence[Schema], classes: Sequence[str]) -> list[Database]:
     """Return the definitions, reduced to some classes and to those that are their sub-classes on any side."""
     selected: set[str] = set()
     for name in classes:
-        if not (names := {subclass for catalog in catalogs for subclass in catalog.get_subclass_names(name)}):
-            raise UnknownClass(class_name=name, database=catalogs[0].name)
+        if not (names := {subclass for schema in schemas for subclass in schema.get_subclass_names(name)}):
+            raise UnknownClass(class_name=name, database=schemas[0].name)
         selected |= names
     reduced = []
-    for database in (catalog.database for catalog in catalogs):
+    for database in (schema.definition for schema in schemas):
         definitions = [definition for definition in database.classes if to_lower_case(definition.name) in selected]
         cluster_ids = {cluster_id for definition in definitions for cluster_id in definition.cluster_ids}
         clusters = [cluster for cluster in database.clusters if cluster.id in cluster_ids]

@@ -65,7 +65,7 @@ from quiesce_core.recovery.vertices import GraphSchema, list_link_targets
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, open_worksheet
 from quiesce_core.recovery.writer import DraftOutdatedError, LiveDatabase, PartWriter
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.snapshot.lineage import Lineage
 
 # If the cluster may not know all versions that a record has had, its version rises by this much.
@@ -99,12 +99,12 @@ async def recover_part(
     check_selection(request.selection)
     manifest, name = point.manifest, get_target_database(request)
     source = await asyncio.to_thread(point.open_database, request.database)
-    old = DatabaseSchema(build_visible_definition(source))
+    old = CompiledSchema(build_visible_definition(source))
     members = await client.admin.members()
     lineage = Lineage.from_member_list(members)
     _refuse_other_database(request, part_schema.find_lineage_problem(manifest, lineage))
     try:
-        live = LiveDatabase(client, DatabaseSchema(await client.database(name)), derive_recovery_id(attempt.job_id))
+        live = LiveDatabase(client, CompiledSchema(await client.database(name)), derive_recovery_id(attempt.job_id))
     except UnknownDatabase:
         raise PartOfOtherDatabase(database=request.database, detail=f"the cluster has no database `{name}`") from None
     _refuse_other_database(request, part_schema.find_identity_problem(old, live.schema))
@@ -127,7 +127,7 @@ class PartRecovery:
         self,
         request: RecoverRequest,
         attempt: RecoveryAttempt,
-        old: DatabaseSchema,
+        old: CompiledSchema,
         live: LiveDatabase,
         sheet: Worksheet,
         version_jump: int,
@@ -209,7 +209,7 @@ class PartRecovery:
         selection, old = self._request.selection, self._old
         # A whole class comes back even if it had no records.
         whole_classes = () if selection.where else selection.classes
-        class_names = chain.from_iterable(map(old.collect_class_with_descendants, whole_classes))
+        class_names = chain.from_iterable(map(old.get_subclass_names, whole_classes))
         return part_schema.plan_missing_schema(old, self._live.schema, class_names, self._sheet.list_changed_clusters())
 
     async def _count_dangling_links(self, changes: Sequence[PlannedChange]) -> int:

@@ -18,7 +18,7 @@ from quiesce.v1.database_pb2 import (
     SchemaChange,
 )
 from quiesce_core.schema.changes import change_schema
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor, Manifest
 
@@ -37,7 +37,7 @@ def find_lineage_problem(manifest: Manifest, lineage: Lineage) -> str:
     return ""
 
 
-def find_identity_problem(old: DatabaseSchema, live: DatabaseSchema) -> str:
+def find_identity_problem(old: CompiledSchema, live: CompiledSchema) -> str:
     """Return why the live database does not continue the one in a snapshot of its lineage, or an empty string."""
     if old.id != live.id:
         return f"database `{live.name}` was created or replaced after the snapshot (its id is {live.id}, not {old.id})"
@@ -47,7 +47,7 @@ def find_identity_problem(old: DatabaseSchema, live: DatabaseSchema) -> str:
     return ""
 
 
-def find_owner_problem(old: DatabaseSchema, live: DatabaseSchema, cluster_ids: Iterable[int]) -> str:
+def find_owner_problem(old: CompiledSchema, live: CompiledSchema, cluster_ids: Iterable[int]) -> str:
     """Return why the records of some record clusters would get another class, or an empty string."""
     for cluster_id in sorted(live.clusters.keys() & cluster_ids):
         old_owner, live_owner = (
@@ -60,7 +60,7 @@ def find_owner_problem(old: DatabaseSchema, live: DatabaseSchema, cluster_ids: I
 
 
 def plan_missing_schema(
-    old: DatabaseSchema, live: DatabaseSchema, class_names: Iterable[str], cluster_ids: Collection[int]
+    old: CompiledSchema, live: CompiledSchema, class_names: Iterable[str], cluster_ids: Collection[int]
 ) -> list[SchemaChange]:
     """Return the changes that bring back those of some classes and record clusters that were dropped.
 
@@ -90,24 +90,24 @@ def plan_missing_schema(
         if (owner := old.owners.get(cluster_id)) is not None and owner.name not in classes:
             changes.append(SchemaChange(add_cluster=AddRecordCluster(class_name=owner.name, cluster=name)))
     changes += (SchemaChange(create_class=_keep_clusters(classes[name], needed_ids)) for name in sorted(classes))
-    changes += (SchemaChange(create_index=index) for index in old.message.indexes if index.class_name in classes)
+    changes += (SchemaChange(create_index=index) for index in old.definition.indexes if index.class_name in classes)
     return changes
 
 
-def preview_schema(live: DatabaseSchema, changes: Iterable[SchemaChange]) -> DatabaseSchema:
+def preview_schema(live: CompiledSchema, changes: Iterable[SchemaChange]) -> CompiledSchema:
     """Return the schema after some changes. The ids of new indexes may differ in the cluster.
 
     Raises:
         InvalidSchemaChange: the nodes would refuse them, for example because the name of an index is taken.
     """
     changes = list(changes)
-    definition: Database = live.message
+    definition: Database = live.definition
     next_cluster = max([*live.clusters, *(change.create_cluster.id for change in changes)], default=0) + 1
     next_index = max((index.id for index in definition.indexes), default=0) + 1
-    return DatabaseSchema(change_schema(definition, changes, next_cluster=next_cluster, next_index=next_index).message)
+    return CompiledSchema(change_schema(definition, changes, next_cluster=next_cluster, next_index=next_index).message)
 
 
-def _collect_missing_classes(old: DatabaseSchema, live: DatabaseSchema, names: list[str]) -> dict[str, ClassDefinition]:
+def _collect_missing_classes(old: CompiledSchema, live: CompiledSchema, names: list[str]) -> dict[str, ClassDefinition]:
     classes = {}
     while names:
         definition = old.get_class(names.pop())

@@ -25,7 +25,7 @@ from quiesce_core.recovery.planning import LinkTask, PlanRules, RecordTask, Stag
 from quiesce_core.recovery.vertices import MutableVertex, is_record_id, list_link_targets
 from quiesce_core.recovery.worksheet import Worksheet, batch_items
 from quiesce_core.recovery.writer import LiveDatabase
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 
 Item = TypeVar("Item")
 
@@ -79,7 +79,7 @@ class PartSelector:
         self, source: PointDatabase, live: LiveDatabase, sheet: Worksheet, rules: PlanRules, attempt: RecoveryAttempt
     ) -> None:
         self._source = ReportingDatabase(source, lambda done, total: attempt.report_progress("select", done, total))
-        self._schema = DatabaseSchema(build_visible_definition(source))
+        self._schema = CompiledSchema(build_visible_definition(source))
         self._live = live
         self._sheet = sheet
         self._rules = rules
@@ -106,7 +106,7 @@ class PartSelector:
             if self._sheet.find_old_record(rid) is None:
                 raise NotInSnapshot(database=self._schema.name, item=f"record {rid}")
         if not selection.where:
-            clusters = {cluster for name in selection.classes for cluster in self._schema.list_class_clusters(name)}
+            clusters = {cluster for name in selection.classes for cluster in self._schema.list_cluster_ids(name)}
             async for records in self._read_pages(lambda page: page.cluster in clusters):
                 self._sheet.add_record_tasks(
                     (RecordTask(record, selected=True), 0, self._choose_stage(record)) for record in records

@@ -41,7 +41,7 @@ from quiesce_core.recovery.writer import LiveDatabase
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.history import read_record_changes, scan_changes
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
 
 
@@ -60,9 +60,9 @@ async def undo_statement(
     if undo.total.changes_schema:
         raise await asyncio.to_thread(tracer.explain_schema_change)
     source = await asyncio.to_thread(point.open_database, request.database)
-    old = DatabaseSchema(build_visible_definition(source))
+    old = CompiledSchema(build_visible_definition(source))
     try:
-        schema = DatabaseSchema(await client.database(request.database))
+        schema = CompiledSchema(await client.database(request.database))
     except UnknownDatabase:
         schema = None
     if schema is None or schema.id != old.id:
@@ -126,7 +126,7 @@ class _StatementTracer:
         elif any(change.published for change in changes):
             remedy = f"To bring the replaced database back: `{recover} --replace`"
         else:
-            owners = DatabaseSchema(build_visible_definition(self._point.open_database(name))).owners
+            owners = CompiledSchema(build_visible_definition(self._point.open_database(name))).owners
             dropped_ids = {cluster_id for change in changes for cluster_id in change.dropped_clusters}
             classes = sorted({owners[cluster_id].name for cluster_id in dropped_ids & owners.keys()})
             remedy = f"To get the old database beside the present one: `{recover} --as {quote(name[:100] + '_before')}`"
@@ -161,7 +161,7 @@ class _StatementTracer:
                 sheet.store_traces(list(self._add_versions(change, ids, sheet, graph)))
                 if change.schema.HasField("definition"):
                     # An edge class may have come and gone since. Its bags must not be reverted like plain fields.
-                    graph.add_schema(DatabaseSchema(change.schema.definition))
+                    graph.add_schema(CompiledSchema(change.schema.definition))
                 if change.schema.dropped_clusters:
                     self.drops.update(dict.fromkeys(change.schema.dropped_clusters, _explain_drop(change)))
 

@@ -16,7 +16,7 @@ from quiesce.sql.expressions.graph import can_hold_edges
 from quiesce.sql.reads.queries import find_links
 from quiesce.unicode import to_lower_case
 from quiesce_core.recovery.fields import FieldDifference, compare_fields, join_fields, split_body
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 
 OPPOSITE_DIRECTIONS = {"out": "in", "in": "out"}
 
@@ -24,7 +24,7 @@ OPPOSITE_DIRECTIONS = {"out": "in", "in": "out"}
 class GraphSchema:
     """Which records are vertices and edges, in any of the given definitions of one database."""
 
-    def __init__(self, *schemas: DatabaseSchema) -> None:
+    def __init__(self, *schemas: CompiledSchema) -> None:
         self.vertex_clusters: set[int] = set()
         # The part of a bag's name after the direction, by the record cluster of the edges.
         self.edge_labels: dict[int, str] = {}
@@ -32,15 +32,13 @@ class GraphSchema:
         for schema in schemas:
             self.add_schema(schema)
 
-    def add_schema(self, schema: DatabaseSchema) -> None:
+    def add_schema(self, schema: CompiledSchema) -> None:
         """Add the classes of one more definition."""
-        if "v" in schema.classes:
-            self.vertex_clusters.update(schema.list_class_clusters("V"))
-        if "e" in schema.classes:
-            self._known_labels |= schema.collect_class_with_descendants("E")
-            for cluster in schema.list_class_clusters("E"):
-                class_name = schema.owners[cluster].name
-                self.edge_labels[cluster] = "" if class_name == "E" else class_name
+        self.vertex_clusters.update(schema.list_cluster_ids("V"))
+        self._known_labels |= schema.get_subclass_names("E")
+        for cluster in schema.list_cluster_ids("E"):
+            class_name = schema.owners[cluster].name
+            self.edge_labels[cluster] = "" if class_name == "E" else class_name
 
     def is_vertex(self, record: Record) -> bool:
         """Return whether a record is a vertex."""

@@ -39,7 +39,7 @@ from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.planning import PartTask, PlanRules, WritePlan, list_ids_to_read, plan_write
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, measure_task_bytes
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.write_budget import WriteBudget
 
 # The tasks of one group share a write.
@@ -63,7 +63,7 @@ class LiveDatabase:
     All writes have the id `statement_id`. So the history shows them as one statement, which can be undone.
     """
 
-    def __init__(self, client: AsyncClient, schema: DatabaseSchema, statement_id: int) -> None:
+    def __init__(self, client: AsyncClient, schema: CompiledSchema, statement_id: int) -> None:
         self.client = client
         self.schema = schema
         self.statement_id = statement_id
@@ -72,7 +72,7 @@ class LiveDatabase:
 
     async def refresh_schema(self) -> None:
         """Read the definition again. Raises DatabaseReplaced if another database has the name now."""
-        schema = DatabaseSchema(await self.client.database(self.schema.name))
+        schema = CompiledSchema(await self.client.database(self.schema.name))
         if schema.id != self.schema.id:
             raise DatabaseReplaced(database=schema.name)
         self.schema = schema
@@ -155,7 +155,7 @@ class PartWriter:
         await self._draft_tasks(tasks[: len(tasks) // 2])
         await self._draft_tasks(tasks[len(tasks) // 2 :])
 
-    async def fits_one_write(self, schema: DatabaseSchema) -> bool:
+    async def fits_one_write(self, schema: CompiledSchema) -> bool:
         """Return whether one write can hold all changes of the draft. `schema` has the classes that they need."""
         if self._sheet.count_needed() > MAX_ATOMIC_TASKS:
             return False
@@ -284,7 +284,7 @@ class PartWriter:
                     yield record
 
 
-def _check_budget(plan: WritePlan, schema: DatabaseSchema) -> None:
+def _check_budget(plan: WritePlan, schema: CompiledSchema) -> None:
     """Pay for a write as the nodes do, or a little more.
 
     Raises:

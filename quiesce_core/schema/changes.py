@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from quiesce.errors import DefinitionTooLarge, InvalidDatabaseName, InvalidSchemaChange, UnknownClass
 from quiesce.indexing import fill_index_field_defaults, is_updated_by_writes
 from quiesce.limits import DEFINITION_BYTES, PATTERN_BYTES
+from quiesce.records.schema import Schema
 from quiesce.records.types import ENGINE_CLUSTERS, MAX_CHOSEN_POSITION, MAX_CLUSTER_ID
 from quiesce.unicode import is_printable, strip_spaces, to_lower_case, to_upper_case
 from quiesce.v1.database_pb2 import (
@@ -528,7 +529,7 @@ def find_property_problem(database: Database, definition: ClassDefinition, new_p
         if _normalize_key_attribute(getattr(old_property, part))
         != _normalize_key_attribute(getattr(new_property, part))
     ]
-    class_names = _collect_class_and_subclasses(database, definition.name) if changed else ()
+    class_names = Schema(database).get_subclass_names(definition.name) if changed else ()
     index_names = [
         index.name
         for index in database.indexes
@@ -547,21 +548,6 @@ def find_property_problem(database: Database, definition: ClassDefinition, new_p
 
 def _normalize_key_attribute(value: str) -> str:
     return to_upper_case(value) or "DEFAULT"
-
-
-def _collect_class_and_subclasses(database: Database, name: str) -> set[str]:
-    """Return the lower-case names of a class and all its sub-classes: their indexes may use its properties."""
-    subclasses: dict[str, list[str]] = {}
-    for definition in database.classes:
-        for parent in definition.super_classes:
-            subclasses.setdefault(to_lower_case(parent), []).append(to_lower_case(definition.name))
-    class_names = {to_lower_case(name)}
-    stack = [to_lower_case(name)]
-    while stack:
-        unvisited = set(subclasses.get(stack.pop(), ())) - class_names
-        class_names.update(unvisited)
-        stack += unvisited
-    return class_names
 
 
 def find_super_class_problem(classes: Mapping[str, ClassDefinition]) -> str:

@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple
 
 from quiesce.errors import DatabaseImporting
 from quiesce.limits import PARQUET_COLUMNS
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.unicode import to_upper_case
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING, PropertyDefinition
 
@@ -55,7 +55,7 @@ class Dataset:
 
 
 def select_datasets(
-    catalog: Catalog, include_classes: Collection[str] | None = None, exclude_classes: Collection[str] = ()
+    schema: Schema, include_classes: Collection[str] | None = None, exclude_classes: Collection[str] = ()
 ) -> list[Dataset]:
     """Return a dataset for each selected class that has record clusters, and one if there are records without a class.
 
@@ -63,20 +63,18 @@ def select_datasets(
         UnknownClass: a named class does not exist.
         DatabaseImporting: the database was being imported at the recovery point.
     """
-    database = catalog.database
+    database = schema.definition
     if database.state == DATABASE_STATE_IMPORTING:
         raise DatabaseImporting(database=database.name)
-    included = include_classes and {catalog.get_class(name).name for name in include_classes}
-    excluded = {catalog.get_class(name).name for name in exclude_classes}
+    included = include_classes and {schema.get_class(name).name for name in include_classes}
+    excluded = {schema.get_class(name).name for name in exclude_classes}
     datasets = [
         Dataset(definition.name, _name_directory(definition.name), tuple(definition.cluster_ids))
         for definition in database.classes
         if definition.cluster_ids and (not included or definition.name in included) and definition.name not in excluded
     ]
     # No reader sees a record cluster that a merge is filling.
-    classless = [
-        cluster for cluster in database.clusters if cluster.id not in catalog.cluster_owners and not cluster.importing
-    ]
+    classless = [cluster for cluster in database.clusters if cluster.id not in schema.owners and not cluster.importing]
     if not included and any(cluster.records for cluster in classless):
         datasets.append(Dataset(None, _CLASSLESS_DIRECTORY, tuple(cluster.id for cluster in classless)))
     return datasets
@@ -90,9 +88,9 @@ def _name_directory(class_name: str) -> str:
     return f"{readable}-{hashlib.sha256(class_name.encode()).hexdigest()[:16]}"
 
 
-def plan_columns(catalog: Catalog, class_name: str | None) -> tuple[list[PropertyColumn], int]:
+def plan_columns(schema: Schema, class_name: str | None) -> tuple[list[PropertyColumn], int]:
     """Return the columns of a class, and the number of further properties, which stay in the JSON."""
-    lineage = catalog.list_class_and_superclasses(class_name or "")
+    lineage = schema.list_class_and_superclasses(class_name or "")
     ends = _EDGE_ENDS if any(to_upper_case(definition.name) == "E" for definition in lineage) else ()
     properties = {end: PropertyDefinition(name=end, type="LINK") for end in ends}
     # Super-classes come first, so that an inherited property has the same column in its sub-classes.

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from quiesce.errors import ExtraMissing, QuiesceError
 from quiesce.records.encoding import EPOCH, MILLISECOND
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.times import attach_time_zone
 from quiesce.v1.record_pb2 import ScanResponse
 from quiesce_core._native import split_scan
@@ -118,7 +118,7 @@ class _DatasetWriter:
     """
 
     # Set by the first message.
-    _catalog: Catalog
+    _schema: Schema
     _log_index: int
 
     def __init__(
@@ -154,18 +154,18 @@ class _DatasetWriter:
         self._on_progress(self._done_records, self._total_records)
 
     def _begin_export(self, first_message: ScanResponse) -> None:
-        self._catalog, self._log_index = Catalog(first_message.database), first_message.index
-        for dataset in select_datasets(self._catalog, self._include_classes, self._exclude_classes):
+        self._schema, self._log_index = Schema(first_message.database), first_message.index
+        for dataset in select_datasets(self._schema, self._include_classes, self._exclude_classes):
             self._reports.append(self._create_report(dataset))
             self._reports_by_cluster |= dict.fromkeys(dataset.cluster_ids, self._reports[-1])
-        self._total_records = self._catalog.count_records(list(self._reports_by_cluster))
-        if (zone := self._catalog.time_zone) is not UTC:
+        self._total_records = self._schema.count_records(list(self._reports_by_cluster))
+        if (zone := self._schema.time_zone) is not UTC:
             self._find_day = functools.lru_cache(_CACHED_DAYS)(functools.partial(_find_day, zone))
         self._destination.begin([report.directory for report in self._reports])
         self.started = True
 
     def _create_report(self, dataset: Dataset) -> DatasetReport:
-        lineage = self._catalog.list_class_and_superclasses(dataset.class_name or "")
+        lineage = self._schema.list_class_and_superclasses(dataset.class_name or "")
         return DatasetReport(dataset.class_name, dataset.directory, [definition.name for definition in lineage[1:]])
 
     def _open_dataset(self, report: DatasetReport) -> ParquetEncoder:
@@ -174,7 +174,7 @@ class _DatasetWriter:
 
         if self._open is None or self._open[0] is not report:
             self._close_dataset()
-            columns, report.properties_without_column = plan_columns(self._catalog, report.class_name)
+            columns, report.properties_without_column = plan_columns(self._schema, report.class_name)
             report.renamed_columns = {
                 column.property_name: column.name for column in columns if column.name != column.property_name
             }
@@ -208,10 +208,10 @@ class _DatasetWriter:
             raise QuiesceError(detail=f"{records} records were exported, but there are {self._total_records}")
         return ParquetManifest(
             format=FORMAT_VERSION,
-            database=self._catalog.name,
+            database=self._schema.name,
             index=self._log_index,
             source=source,
-            time_zone=self._catalog.time_zone_name,
+            time_zone=self._schema.time_zone_name,
             records=records,
             bytes=sum(report.bytes for report in self._reports),
             datasets=self._reports,

@@ -26,7 +26,7 @@ from quiesce.client import AsyncClient
 from quiesce.client.statements import StatementThread
 from quiesce.errors import QuiesceError
 from quiesce.limits import HTTP_WAIT_S
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
 from quiesce.v1.access_pb2 import RIGHT_SCHEMA
@@ -67,7 +67,7 @@ async def drop_database(request: WebRequest) -> Response:
 
 def describe_database(database: Database, user: str) -> dict[str, Any]:
     """Return the description of a database with its schema, in OrientDB's form."""
-    catalog = Catalog(database)
+    schema = Schema(database)
     # Clients format dates like this, and expect these names.
     values = {
         "dateFormat": "yyyy-MM-dd",
@@ -75,7 +75,7 @@ def describe_database(database: Database, user: str) -> dict[str, Any]:
         "localeCountry": "",
         "localeLanguage": "en",
         "charSet": "UTF-8",
-        "timezone": catalog.time_zone_name,
+        "timezone": schema.time_zone_name,
         "clusterSelection": None,
         "minimumClusters": 1,
         "conflictStrategy": None,
@@ -90,7 +90,7 @@ def describe_database(database: Database, user: str) -> dict[str, Any]:
             "conflictStrategies": ["version"],
             "clusterSelectionStrategies": ["round-robin", "default", "balanced"],
         },
-        "classes": [_describe_class(definition, catalog) for definition in database.classes],
+        "classes": [_describe_class(definition, schema) for definition in database.classes],
         "clusters": [
             {"id": cluster.id, "name": cluster.name, "records": cluster.records, "conflictStrategy": None}
             | dict.fromkeys(("size", "filled", "maxSize", "files"), "-")
@@ -98,7 +98,7 @@ def describe_database(database: Database, user: str) -> dict[str, Any]:
         ],
         "currentUser": user,
         "indexes": [
-            {"name": index.name, "configuration": _describe_index(index, catalog)} for index in database.indexes
+            {"name": index.name, "configuration": _describe_index(index, schema)} for index in database.indexes
         ],
         "config": {
             "values": [{"name": name, "value": value} for name, value in values.items()],
@@ -107,7 +107,7 @@ def describe_database(database: Database, user: str) -> dict[str, Any]:
     }
 
 
-def _describe_class(definition: ClassDefinition, catalog: Catalog) -> dict[str, Any]:
+def _describe_class(definition: ClassDefinition, schema: Schema) -> dict[str, Any]:
     description: dict[str, Any] = {
         "name": definition.name,
         "superClass": definition.super_classes[0] if definition.super_classes else "",
@@ -118,12 +118,14 @@ def _describe_class(definition: ClassDefinition, catalog: Catalog) -> dict[str, 
         "clusters": list(definition.cluster_ids) or [-1],
         "defaultCluster": definition.default_cluster_id if definition.HasField("default_cluster_id") else -1,
         "clusterSelection": definition.cluster_selection or "round-robin",
-        "records": catalog.count_records(catalog.list_cluster_ids(definition.name)),
+        "records": schema.count_records(schema.list_cluster_ids(definition.name)),
     }
     if definition.properties:
         description["properties"] = list(map(_describe_property, definition.properties))
     indexes = [
-        index for index in catalog.database.indexes if to_lower_case(index.class_name) == to_lower_case(definition.name)
+        index
+        for index in schema.definition.indexes
+        if to_lower_case(index.class_name) == to_lower_case(definition.name)
     ]
     if indexes:
         description["indexes"] = [
@@ -150,8 +152,8 @@ def _describe_property(definition: PropertyDefinition) -> dict[str, Any]:
     }
 
 
-def _describe_index(index: IndexDefinition, catalog: Catalog) -> dict[str, Any]:
-    owner = catalog.find_class(index.class_name)
+def _describe_index(index: IndexDefinition, schema: Schema) -> dict[str, Any]:
+    owner = schema.find_class(index.class_name)
     field_descriptions = [
         {
             "className": index.class_name,
@@ -169,7 +171,7 @@ def _describe_index(index: IndexDefinition, catalog: Catalog) -> dict[str, Any]:
         else {"className": index.class_name, "indexDefinitions": field_descriptions},
         "clusters": []
         if owner is None
-        else [catalog.get_cluster(str(cluster_id)).name for cluster_id in owner.cluster_ids],
+        else [schema.get_cluster(str(cluster_id)).name for cluster_id in owner.cluster_ids],
         "algorithm": index.algorithm,
         "metadata": msgspec.json.decode(index.metadata) if index.metadata else None,
     }

@@ -20,8 +20,8 @@ from starlette.responses import Response
 from quiesce.client.statements import ClientDatabase, StatementThread, execute_command
 from quiesce.errors import InvalidRequest, StaleVersion, StatementNotSupported, UnknownClass, UnknownRecord
 from quiesce.records import RID, Document
+from quiesce.records.schema import Schema
 from quiesce.records.temporary_ids import find_temporary_links
-from quiesce.sql.catalog import Catalog
 from quiesce.sql.database_access import DatabaseAccess
 from quiesce.sql.parsing.parameters import Parameters
 from quiesce.sql.parsing.parser import Statement, parse_script, parse_statement
@@ -121,10 +121,10 @@ def _check_same_class(submitted: SubmittedDocument, stored: RecordRow) -> None:
 async def delete_document(request: WebRequest) -> Response:
     """DELETE /document/DATABASE/RID: delete a record. The edges of a vertex are deleted too."""
     rid, expected_version = _parse_path_rid(request), _get_expected_version(request, None)
-    catalog = Catalog(await request.session.client.database(request.session.database))
+    schema = Schema(await request.session.client.database(request.session.database))
     while True:
         stored = await _read_record(request, rid, expected_version)
-        if await _run_if_unchanged(request, f"DELETE {_get_graph_kind(stored, catalog) or 'FROM'} {rid}", stored):
+        if await _run_if_unchanged(request, f"DELETE {_get_graph_kind(stored, schema) or 'FROM'} {rid}", stored):
             return Response(None, HTTPStatus.NO_CONTENT)
 
 
@@ -150,7 +150,7 @@ async def _read_record(request: WebRequest, rid: RID, expected_version: int | No
 async def _fetch_time_zone(request: WebRequest, document: Document) -> tzinfo:
     """Return the time zone for a document: that of the database. A document without times saves this call."""
     session = request.session
-    return Catalog(await session.client.database(session.database)).time_zone if contains_time(document) else UTC
+    return Schema(await session.client.database(session.database)).time_zone if contains_time(document) else UTC
 
 
 async def _run_if_unchanged(
@@ -265,7 +265,7 @@ def _plan_record_operation(kind: str, submitted: SubmittedDocument) -> list[Scri
     def build_insert(database: DatabaseAccess) -> Statement:
         if contains_time(submitted.document):
             with database.open_view() as view:
-                submitted.set_time_zone(view.catalog.time_zone)
+                submitted.set_time_zone(view.schema.time_zone)
         return Insert(submitted.class_name or "", content=(Literal(submitted.document),))
 
     if kind == "c":
@@ -277,16 +277,16 @@ def _plan_record_operation(kind: str, submitted: SubmittedDocument) -> list[Scri
 
     def build_statement(database: DatabaseAccess) -> Statement:
         with database.open_view() as view:
-            catalog, records = view.catalog, view.get([rid])
+            schema, records = view.schema, view.get([rid])
         if not records:
-            raise UnknownRecord(rid=rid, database=catalog.name)
-        stored = RecordRow.from_record(records[0], catalog.time_zone)
+            raise UnknownRecord(rid=rid, database=schema.name)
+        stored = RecordRow.from_record(records[0], schema.time_zone)
         if submitted.version is not None and submitted.version != stored.version:
             raise StaleVersion(rid=rid, actual=stored.version, expected=submitted.version)
         if kind == "d":
-            return Delete(_get_graph_kind(stored, catalog), target)
+            return Delete(_get_graph_kind(stored, schema), target)
         _check_same_class(submitted, stored)
-        submitted.set_time_zone(catalog.time_zone)
+        submitted.set_time_zone(schema.time_zone)
         submitted.restore_unchanged_fields(stored)
         return Update(target, (ReplaceContent(Literal(submitted.document)),))
 
@@ -295,7 +295,7 @@ def _plan_record_operation(kind: str, submitted: SubmittedDocument) -> list[Scri
     return [Begin(), build_statement, read_record, Commit(), Return(Field(_RECORD_VARIABLE))]
 
 
-def _get_graph_kind(record: RecordRow, catalog: Catalog) -> str:
+def _get_graph_kind(record: RecordRow, schema: Schema) -> str:
     """Return the word after DELETE for a record: VERTEX, EDGE, or an empty text."""
     kinds = (("VERTEX", "V"), ("EDGE", "E"))
-    return next((kind for kind, name in kinds if catalog.is_subclass(record.class_name or "", name)), "")
+    return next((kind for kind, name in kinds if schema.is_subclass(record.class_name or "", name)), "")

@@ -20,7 +20,7 @@ from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, Repos
 from quiesce.limits import HTTP_STATEMENT_S, STATUS_DIFFERENCES, STATUS_REQUEST_S, STATUS_SNAPSHOTS
 from quiesce.records import RID, Record
 from quiesce.records.changes import ChangePosition
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.point_queries import PointView
 from quiesce.sql.rows import Row
 from quiesce.sql.syntax import Select
@@ -125,8 +125,8 @@ class SnapshotExecution(StatementExecution):
     def _execute_select(self, select: Select) -> Iterator[Row]:
         return self._database.query(select)
 
-    def _fetch_catalog(self) -> Catalog:
-        return self._view.catalog
+    def _fetch_schema(self) -> Schema:
+        return self._view.schema
 
     def _get_records(self, rids: Sequence[RID]) -> Iterable[Record]:
         return self._view.get(rids)
@@ -159,7 +159,7 @@ async def compare_with_now(
         if view is None:
             answer = Headline(Urgency.WARN, (f"The cluster has no database `{path.database}` now.",))
             return {"answer": answer, "classes": [], "schema": [], "commands": _build_commands(path, exists=False)}
-        return _describe_diff(path, Catalog(database.definition), diff, can_recover_part=can_recover_part)
+        return _describe_diff(path, Schema(database.definition), diff, can_recover_part=can_recover_part)
 
     try:
         return await request.run_in_thread(compare)
@@ -169,14 +169,12 @@ async def compare_with_now(
         return {"answer": Headline(Urgency.NOTE, (text,)), "classes": [], "schema": [], "commands": [command]}
 
 
-def _describe_diff(
-    path: SnapshotPath, catalog: Catalog, diff: DatabaseDiff, *, can_recover_part: bool
-) -> dict[str, Any]:
+def _describe_diff(path: SnapshotPath, schema: Schema, diff: DatabaseDiff, *, can_recover_part: bool) -> dict[str, Any]:
     summary = diff.summarize()
 
     def describe_class(counts: ClassCounts) -> dict[str, Any]:
         # A recovery of a class includes its sub-classes, and never deletes the records that were added.
-        family = catalog.get_subclass_names(counts.name)
+        family = schema.get_subclass_names(counts.name)
         has_conflicts = any(other.changed for other in diff.counts.values() if to_lower_case(other.name) in family)
         command = path.format_command("recover", "--class", counts.name, *(_OVERWRITE if has_conflicts else ()))
         is_recoverable = can_recover_part and family and (counts.removed or counts.changed)

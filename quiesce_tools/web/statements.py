@@ -18,7 +18,7 @@ from starlette.responses import Response
 from quiesce.client.statements import StatementThread, execute_command, execute_query
 from quiesce.errors import InvalidRequest, StatementNotSupported, UnknownClass
 from quiesce.records import RID, Record
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.execution import CommandResult, WriteStatement
 from quiesce.sql.expressions.link_cache import fetch_records
 from quiesce.sql.parsing.parameters import Parameters
@@ -182,28 +182,28 @@ class StatementExecution:
 
     def collect_subgraph(self) -> tuple[list[RecordRow], list[RecordRow]]:
         """Return the vertices and edges of the result, the ends of the edges, and the edges between the vertices."""
-        catalog = self._fetch_catalog()
+        schema = self._fetch_schema()
         records = [row for row in self.execute() if isinstance(row, RecordRow)]
-        vertices = {row.rid: row for row in records if catalog.is_subclass(row.class_name or "", "V")}
-        edges = {row.rid: row for row in records if catalog.is_subclass(row.class_name or "", "E")}
+        vertices = {row.rid: row for row in records if schema.is_subclass(row.class_name or "", "V")}
+        edges = {row.rid: row for row in records if schema.is_subclass(row.class_name or "", "E")}
         endpoints = {
             end for edge in edges.values() for end in (edge.get("out"), edge.get("in")) if isinstance(end, RID)
         }
-        vertices |= self._read_records(endpoints - vertices.keys(), catalog)
+        vertices |= self._read_records(endpoints - vertices.keys(), schema)
         # An edge between two of the vertices is in the `out_` field of one and in the `in_` field of the other.
         inner_edge_rids = _collect_edge_rids(vertices.values(), "out_") & _collect_edge_rids(vertices.values(), "in_")
-        inner_edges = self._read_records(inner_edge_rids - edges.keys() - vertices.keys(), catalog)
-        edges |= {rid: row for rid, row in inner_edges.items() if catalog.is_subclass(row.class_name or "", "E")}
+        inner_edges = self._read_records(inner_edge_rids - edges.keys() - vertices.keys(), schema)
+        edges |= {rid: row for rid, row in inner_edges.items() if schema.is_subclass(row.class_name or "", "E")}
         return [*vertices.values()], [*edges.values()]
 
     def _format_json_trailer(self) -> bytes:
         elapsed_ms = (time.monotonic() - self._started_s) * 1_000
         return format_batch_count(self._batches) + b',"elapsedMs":%d}' % elapsed_ms
 
-    def _read_records(self, rids: Iterable[RID], catalog: Catalog) -> dict[RID, RecordRow]:
+    def _read_records(self, rids: Iterable[RID], schema: Schema) -> dict[RID, RecordRow]:
         """Read records, in their current state. Records that do not exist are left out."""
         records = fetch_records(self._get_records, sorted(rids))
-        return {record.rid: RecordRow.from_record(record, catalog.time_zone) for record in records}
+        return {record.rid: RecordRow.from_record(record, schema.time_zone) for record in records}
 
     def _get_records(self, rids: Sequence[RID]) -> Iterable[Record]:
         return self._thread.run(self._session.client.get(self._session.database, rids)).values()
@@ -223,7 +223,7 @@ class StatementExecution:
                 statement if statement.limit is not None else replace(statement, limit=submitted.limit)
             )
         if isinstance(statement, Explain):
-            return iter([build_plan_row(statement.select, self._fetch_catalog())])
+            return iter([build_plan_row(statement.select, self._fetch_schema())])
         if not isinstance(statement, WriteStatement):
             raise StatementNotSupported(what=f"{submitted.text.split()[0].upper()[:50]} over HTTP", instead="")
         if self._read_only:
@@ -256,8 +256,8 @@ class StatementExecution:
             user = Select(tuple(Projection(Literal(value), name) for name, value in columns.items()))
             yield from execute_query(client, self._thread, database, replace(select, target=QueryTarget(user)))
 
-    def _fetch_catalog(self) -> Catalog:
-        return Catalog(self._thread.run(self._session.client.database(self._session.database)))
+    def _fetch_schema(self) -> Schema:
+        return Schema(self._thread.run(self._session.client.database(self._session.database)))
 
 
 def format_batch_count(batches: int) -> bytes:

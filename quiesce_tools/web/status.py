@@ -28,7 +28,7 @@ from quiesce.client import AsyncClient, AsyncServedDatabase, AsyncSnapshotRecord
 from quiesce.errors import InvalidDocument, InvalidRequest, NotAllowed, QuiesceError, RequestTooLarge
 from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
 from quiesce.records.recovery_target import point_to_json
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.rows import RecordRow
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.health_pb2 import HealthReport
@@ -331,12 +331,12 @@ async def list_databases(request: WebRequest) -> dict[str, Any]:
 
 
 def _database_to_json(database: Database, user: str) -> dict[str, Any]:
-    description, catalog = describe_database(database, user), Catalog(database)
+    description, schema = describe_database(database, user), Schema(database)
     kinds = {
         definition.name: "vertex"
-        if catalog.is_subclass(definition.name, "V")
+        if schema.is_subclass(definition.name, "V")
         else "edge"
-        if catalog.is_subclass(definition.name, "E")
+        if schema.is_subclass(definition.name, "E")
         else ""
         for definition in database.classes
     }

@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, Long
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.expressions.conversion import (
     ValueType,
     convert,
@@ -81,7 +81,7 @@ class EvaluationContext:
 
     links: LinkCache
     meter: SizeMeter
-    catalog: Catalog
+    schema: Schema
     subqueries: Mapping[Select, list[Row]] = field(default_factory=dict)
     regexes: RegexMatcher = field(default_factory=RegexMatcher)
     # The time of the statement, in milliseconds since 1970.
@@ -114,7 +114,7 @@ def compile_expression(expression: Expression, context: EvaluationContext) -> Ev
     count_value = context.meter.count_value
     match expression:
         case Literal(value):
-            constant = localize_times(value, context.catalog.time_zone)
+            constant = localize_times(value, context.schema.time_zone)
             return lambda _: constant
         case ListLiteral(items):
             evaluators = [compile_expression(item, context) for item in items]
@@ -307,13 +307,13 @@ def _compile_call(
             if isinstance(value, dict) and not isinstance(value, Document):
                 value = list(value.values())
             has_records = isinstance(value, RecordRow | RID) or is_collection(value)
-            return graph_function(value, labels, context.links, context.catalog) if has_records else None
+            return graph_function(value, labels, context.links, context.schema) if has_records else None
 
         return follow_edges
     function = get_builtin_function(name, len(arguments), is_method=bool(base))
     call, count_value = function.call, context.meter.count_value
     if function.takes_now:
-        call = partial(call, convert(context.now_ms, ValueType.DATETIME, context.catalog.time_zone))
+        call = partial(call, convert(context.now_ms, ValueType.DATETIME, context.schema.time_zone))
     return lambda row: count_value(
         call(*[evaluate(row) for evaluate in base], *[count_value(evaluate(row)) for evaluate in evaluators])
     )
@@ -380,7 +380,7 @@ def _compile_comparison(expression: Comparison, context: EvaluationContext) -> E
     test = context.regexes.matches if operator is Comparator.MATCHES else COMPARISONS[operator]
     if operator not in SINGLE_VALUE_OPERATORS:
         return lambda row: test(left(row), right(row))
-    ignores_case = _compile_collation((expression.left, expression.right), context.catalog)
+    ignores_case = _compile_collation((expression.left, expression.right), context.schema)
 
     def compare_with_collation(row: Row) -> bool:
         left_value, right_value = left(row), right(row)
@@ -393,7 +393,7 @@ def _compile_comparison(expression: Comparison, context: EvaluationContext) -> E
 
 def _compile_between(operands: Sequence[Expression], context: EvaluationContext) -> Evaluator:
     evaluate, evaluate_low, evaluate_high = (compile_single_value(operand, context) for operand in operands)
-    ignores_case = _compile_collation(operands, context.catalog)
+    ignores_case = _compile_collation(operands, context.schema)
 
     def compare_with_collation(row: Row) -> bool:
         values = evaluate(row), evaluate_low(row), evaluate_high(row)
@@ -402,15 +402,15 @@ def _compile_between(operands: Sequence[Expression], context: EvaluationContext)
     return compare_with_collation
 
 
-def _compile_collation(operands: Sequence[Expression], catalog: Catalog) -> Callable[[str | None], bool]:
+def _compile_collation(operands: Sequence[Expression], schema: Schema) -> Callable[[str | None], bool]:
     """Return a function that says whether a comparison of these operands ignores case in the records of a class."""
     field_names = [operand.name for operand in operands if isinstance(operand, Field)]
 
     @cache
     def ignores_case(class_name: str | None) -> bool:
         # As in OrientDB: the first operand that is a property decides.
-        declared = [name for name in field_names if class_name and catalog.find_property(class_name, name)]
-        return bool(declared) and catalog.ignores_case(class_name, declared[0])
+        declared = [name for name in field_names if class_name and schema.find_property(class_name, name)]
+        return bool(declared) and schema.ignores_case(class_name, declared[0])
 
     return ignores_case
 
@@ -428,7 +428,7 @@ def _lower_case_value(value: Any) -> Any:
 
 
 def _is_instance_of(value: Any, class_name: Any, context: EvaluationContext) -> bool:
-    subclass_names = context.catalog.get_subclass_names(to_text(class_name))
+    subclass_names = context.schema.get_subclass_names(to_text(class_name))
     if isinstance(value, RID):
         value = context.links.get(value)
     if isinstance(value, RecordRow | Document):

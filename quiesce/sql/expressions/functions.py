@@ -11,6 +11,7 @@ from typing import Any
 
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records import EmbeddedSet, Float
+from quiesce.records.schema import load_time_zone
 from quiesce.sql.expressions import collection_functions
 from quiesce.sql.expressions.conversion import (
     JAVA_WHITESPACE,
@@ -28,7 +29,7 @@ from quiesce.sql.expressions.conversion import (
 from quiesce.sql.expressions.text_formats import format_value, format_values
 from quiesce.sql.expressions.values import is_multi_value
 from quiesce.sql.rows import check_computed_size
-from quiesce.sql.times import format_time_pattern, load_time_zone, localize_times, parse_time_pattern
+from quiesce.sql.times import format_time_pattern, localize_times, parse_time_pattern
 from quiesce.unicode import to_lower_case, to_upper_case
 
 

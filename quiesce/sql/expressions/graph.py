@@ -14,29 +14,29 @@ from typing import Any
 from quiesce.errors import BatchTooLarge, UnfitValue, UnknownRecord
 from quiesce.limits import BATCH_BYTES
 from quiesce.records import RID, Document, LinkBag, LinkList, LinkSet
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.expressions.conversion import is_collection
 from quiesce.sql.expressions.link_cache import Fetch, LinkCache, fetch_records
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import ITEM_BYTES, RecordRow, check_computed_size
 from quiesce.unicode import to_lower_case
 
-GraphFunction = Callable[[Any, Sequence[str], LinkCache, Catalog], Any]
+GraphFunction = Callable[[Any, Sequence[str], LinkCache, Schema], Any]
 
 
-def find_edge_fields(document: Document, direction: str, labels: Sequence[str], catalog: Catalog) -> list[str]:
+def find_edge_fields(document: Document, direction: str, labels: Sequence[str], schema: Schema) -> list[str]:
     """Return the fields of a record that hold its edges in one direction. Only vertices have such fields.
 
     Without labels, edges of all classes count.
     """
-    if to_lower_case(document.class_name or "") not in catalog.get_subclass_names("V"):
+    if to_lower_case(document.class_name or "") not in schema.get_subclass_names("V"):
         return []
     prefix = f"{direction}_"
     field_names = [name for name, value in document.items() if name.startswith(prefix) and can_hold_edges(value)]
     if not labels:
         return field_names
     edge_classes = {to_lower_case(label) for label in labels}.union(
-        *(catalog.get_subclass_names(label) for label in labels)
+        *(schema.get_subclass_names(label) for label in labels)
     )
     return [name for name in field_names if (to_lower_case(name[len(prefix) :]) or "e") in edge_classes]
 
@@ -63,11 +63,11 @@ def _resolve_records(value: Any, links: LinkCache) -> Iterator[RecordRow]:
 
 
 def _make_edges_function(directions: Sequence[str]) -> GraphFunction:
-    def find_edges(value: Any, labels: Sequence[str], links: LinkCache, catalog: Catalog) -> LinkList:
+    def find_edges(value: Any, labels: Sequence[str], links: LinkCache, schema: Schema) -> LinkList:
         edge_rids = LinkList()
         for vertex in _resolve_records(value, links):
             for direction in directions:
-                for name in find_edge_fields(vertex.document, direction, labels, catalog):
+                for name in find_edge_fields(vertex.document, direction, labels, schema):
                     edge_rids.extend(link for link in _list_links(vertex.document[name]) if link is not None)
             check_computed_size(ITEM_BYTES * len(edge_rids))
         return edge_rids
@@ -76,12 +76,12 @@ def _make_edges_function(directions: Sequence[str]) -> GraphFunction:
 
 
 def _make_neighbors_function(directions: Sequence[str]) -> GraphFunction:
-    def find_neighbors(value: Any, labels: Sequence[str], links: LinkCache, catalog: Catalog) -> LinkList:
+    def find_neighbors(value: Any, labels: Sequence[str], links: LinkCache, schema: Schema) -> LinkList:
         neighbor_rids = LinkList()
         for vertex in _resolve_records(value, links):
             for direction in directions:
                 opposite = "in" if direction == "out" else "out"
-                for name in find_edge_fields(vertex.document, direction, labels, catalog):
+                for name in find_edge_fields(vertex.document, direction, labels, schema):
                     neighbor_rids.extend(_find_opposite_vertices(_list_links(vertex.document[name]), opposite, links))
             check_computed_size(ITEM_BYTES * len(neighbor_rids))
         return neighbor_rids
@@ -99,7 +99,7 @@ def _find_opposite_vertices(bag: Sequence[RID], direction: str, links: LinkCache
 
 
 def _make_endpoints_function(directions: Sequence[str]) -> GraphFunction:
-    def find_endpoints(value: Any, _labels: Sequence[str], links: LinkCache, _catalog: Catalog) -> Any:
+    def find_endpoints(value: Any, _labels: Sequence[str], links: LinkCache, _schema: Schema) -> Any:
         endpoints = [
             end
             for edge in _resolve_records(value, links)
@@ -134,12 +134,12 @@ GRAPH_FUNCTIONS: dict[str, GraphFunction] = {
 }
 
 
-def list_edge_links(document: Document, catalog: Catalog) -> list[RID]:
+def list_edge_links(document: Document, schema: Schema) -> list[RID]:
     """Return the edges of a vertex in both directions, and the other vertex of each lightweight edge."""
     return [
         link
         for direction in ("out", "in")
-        for name in find_edge_fields(document, direction, (), catalog)
+        for name in find_edge_fields(document, direction, (), schema)
         for link in _list_links(document[name])
     ]
 
@@ -147,9 +147,9 @@ def list_edge_links(document: Document, catalog: Catalog) -> list[RID]:
 class GraphChange:
     """The changes of edges and vertices for one write. Each vertex is read once and written once."""
 
-    def __init__(self, fetch: Fetch, catalog: Catalog) -> None:
+    def __init__(self, fetch: Fetch, schema: Schema) -> None:
         self._fetch = fetch
-        self._catalog = catalog
+        self._schema = schema
         self._read_set: dict[RID, RecordRow | None] = {}
         self._vertex_bytes = 0
         # The links that each vertex gets, by the name of the field, and those that it loses, by direction.
@@ -168,7 +168,7 @@ class GraphChange:
         missing = [rid for rid in unique_rids if rid not in self._read_set]
         self._read_set.update(dict.fromkeys(missing))
         for stored in fetch_records(self._fetch, missing):
-            row = self._read_set[stored.rid] = RecordRow.from_record(stored, self._catalog.time_zone)
+            row = self._read_set[stored.rid] = RecordRow.from_record(stored, self._schema.time_zone)
             self._vertex_bytes += row.size if self._is_instance_of(row, "V") else 0
             if self._vertex_bytes > BATCH_BYTES:
                 raise BatchTooLarge(size=self._vertex_bytes, limit=BATCH_BYTES, unit="bytes of vertices")
@@ -194,7 +194,7 @@ class GraphChange:
             bag_type = type(bag) if isinstance(bag, list | set) else LinkBag
             document[name] = bag_type([*(bag if isinstance(bag, list | set) else _list_links(bag)), *links])
         for direction, removed_links in self._removed_links.get(vertex.rid, {}).items():
-            for name in find_edge_fields(document, direction, (), self._catalog):
+            for name in find_edge_fields(document, direction, (), self._schema):
                 bag = document[name]
                 if not isinstance(bag, RID):
                     document[name] = type(bag)(link for link in bag if link not in removed_links)
@@ -224,7 +224,7 @@ class GraphChange:
     def _get_vertex(self, rid: RID) -> RecordRow:
         records = self.read_records([rid])
         if not records:
-            raise UnknownRecord(rid=rid, database=self._catalog.name)
+            raise UnknownRecord(rid=rid, database=self._schema.name)
         if not self._is_instance_of(records[0], "V"):
             raise UnfitValue(
                 detail=f"{rid} is of class `{records[0].class_name or 'none'}`, which is not a vertex class"
@@ -257,11 +257,11 @@ class GraphChange:
 
     def delete_vertices(self, vertices: Sequence[RecordRow]) -> None:
         """Delete vertices and all of their edges."""
-        links = {vertex.rid: list_edge_links(vertex.document, self._catalog) for vertex in vertices}
+        links = {vertex.rid: list_edge_links(vertex.document, self._schema) for vertex in vertices}
         self.read_records(link for vertex_links in links.values() for link in vertex_links)
         for vertex in vertices:
             self.detach_vertex(vertex, links[vertex.rid])
             self._deleted[vertex.rid] = vertex
 
     def _is_instance_of(self, record: RecordRow, parent: str) -> bool:
-        return record.class_name is not None and self._catalog.is_subclass(record.class_name, parent)
+        return record.class_name is not None and self._schema.is_subclass(record.class_name, parent)

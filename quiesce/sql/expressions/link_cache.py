@@ -9,7 +9,7 @@ from typing import TypeVar
 from quiesce.errors import ReadTooLarge
 from quiesce.limits import GET_IDS, READ_RESPONSE_BYTES
 from quiesce.records import RID, Record
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.expressions.stored_values import RowDecoder
 from quiesce.sql.rows import COMPUTED_BYTES, RecordRow, SizeMeter
 from quiesce.v1.database_pb2 import Database
@@ -39,11 +39,11 @@ class LinkCache:
     """
 
     def __init__(
-        self, fetch: Fetch, meter: SizeMeter, catalog: Catalog | None = None, *, cache_bytes: int = CACHE_BYTES
+        self, fetch: Fetch, meter: SizeMeter, schema: Schema | None = None, *, cache_bytes: int = CACHE_BYTES
     ) -> None:
         self._fetch = fetch
         self._meter = meter
-        self._decoder = RowDecoder(catalog or Catalog(Database()))
+        self._decoder = RowDecoder(schema or Schema(Database()))
         self._cache_bytes = cache_bytes
         self._records: dict[RID, RecordRow | None] = {}
         self._missing_rids: dict[RID, None] = {}

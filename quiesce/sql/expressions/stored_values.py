@@ -17,7 +17,7 @@ import msgspec
 
 from quiesce.indexing import KeyField, decode_key, encode_value
 from quiesce.records import Byte, EmbeddedSet, Float, Instant, Long, Record, RecordKind, Short
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.expressions.conversion import (
     INTEGER_TYPES,
     NUMBER_TYPES,
@@ -51,13 +51,13 @@ class _CheckedProperty(NamedTuple):
 class RowDecoder:
     """Decodes the records of one database for a statement."""
 
-    def __init__(self, catalog: Catalog) -> None:
-        self._catalog = catalog
+    def __init__(self, schema: Schema) -> None:
+        self._schema = schema
         self._properties_by_cluster: dict[int, list[_CheckedProperty]] = {}
 
     def decode_row(self, record: Record) -> RecordRow:
         """Return the row of a record. Raises InvalidDocument if its body is damaged."""
-        row = RecordRow.from_record(record, self._catalog.time_zone)
+        row = RecordRow.from_record(record, self._schema.time_zone)
         if row.kind is not RecordKind.DOCUMENT:
             return row
         document, json_fields = row.document, None
@@ -79,9 +79,9 @@ class RowDecoder:
 
     def _list_properties(self, cluster_id: int) -> list[_CheckedProperty]:
         if cluster_id not in self._properties_by_cluster:
-            owner = self._catalog.cluster_owners.get(cluster_id)
+            owner = self._schema.owners.get(cluster_id)
             properties = self._properties_by_cluster[cluster_id] = []
-            for declared in self._catalog.list_properties(owner.name) if owner else ():
+            for declared in self._schema.get_properties(owner.name).values() if owner else ():
                 has_items = declared.type.upper() in ("EMBEDDEDLIST", "EMBEDDEDSET")
                 if (type_name := (declared.linked_type if has_items else declared.type).upper()) in _FITTING_CLASSES:
                     plain_classes = frozenset[type]() if has_items else _FITTING_CLASSES[type_name] - {Float}
@@ -96,7 +96,7 @@ class RowDecoder:
             return Float(value)
         # A DATE keeps its time of day, and a FLOAT may be too large for its type.
         target = {"DATE": "DATETIME", "FLOAT": "DOUBLE"}.get(type_name, type_name)
-        return convert(value, ValueType(target), self._catalog.time_zone)
+        return convert(value, ValueType(target), self._schema.time_zone)
 
 
 def _fit_type(values: Any, type_name: str) -> bool:

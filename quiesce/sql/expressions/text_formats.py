@@ -9,6 +9,7 @@ from decimal import ROUND_HALF_UP, Context, Decimal
 from typing import Any
 
 from quiesce.errors import StatementNotSupported, UnfitValue
+from quiesce.records.schema import load_time_zone
 from quiesce.sql.expressions.conversion import (
     INTEGER_TYPES,
     TIME_TYPES,
@@ -21,7 +22,7 @@ from quiesce.sql.expressions.conversion import (
 )
 from quiesce.sql.expressions.values import is_multi_value, list_values
 from quiesce.sql.rows import check_computed_size
-from quiesce.sql.times import format_time_pattern, load_time_zone
+from quiesce.sql.times import format_time_pattern
 
 _SPECIFIER = re.compile(r"%(?:([1-9]\d?)\$)?([-0,]*)([1-9]\d{0,2})?(?:\.(\d\d?))?(.?)", re.DOTALL | re.ASCII)
 _CONSTANTS = {"%%": "%", "%n": "\n"}

@@ -11,7 +11,7 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from quiesce.indexing import MAX_KEY_BYTES, NULL, KeyInterval
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.expressions.evaluation import EvaluationContext
 from quiesce.sql.formatting import format_expression
 from quiesce.sql.reads.key_ranges import (
@@ -87,7 +87,7 @@ def choose_indexes(
     class_name: str,
     where: Expression | None,
     order_by: Sequence[Ordering],
-    catalog: Catalog,
+    schema: Schema,
     context: EvaluationContext | None,
 ) -> IndexChoice:
     """Return how to find the records of a class that match a condition.
@@ -96,12 +96,12 @@ def choose_indexes(
         class_name: the target.
         where: the condition.
         order_by: the order of the records, if only the first of them are needed.
-        catalog: the definition of the database.
+        schema: the definition of the database.
         context: that of the running statement. None for EXPLAIN, which reads no records.
     """
-    if not catalog.has_index_entries or not catalog.database.indexes or (where is None and not order_by):
+    if not schema.has_index_entries or not schema.definition.indexes or (where is None and not order_by):
         return IndexChoice()
-    chooser = _IndexChooser(class_name, catalog, context)
+    chooser = _IndexChooser(class_name, schema, context)
     filters = chooser.choose_filters(where)
     if filters and _get_selectivity(filters).has_few_records:
         return IndexChoice(filters)
@@ -130,15 +130,15 @@ def _find_index_problem(index: IndexDefinition, lineage: set[str]) -> str | None
 class _IndexChooser:
     """Compares the indexes of one class."""
 
-    def __init__(self, class_name: str, catalog: Catalog, context: EvaluationContext | None) -> None:
+    def __init__(self, class_name: str, schema: Schema, context: EvaluationContext | None) -> None:
         self._class_name = class_name
-        self._catalog = catalog
-        self._builder = KeyRangeBuilder(class_name, catalog, context)
+        self._schema = schema
+        self._builder = KeyRangeBuilder(class_name, schema, context)
         self.problems: dict[str, str] = {}
         self._indexes: list[IndexDefinition] = []
-        lineage = {to_lower_case(definition.name) for definition in catalog.list_class_and_superclasses(class_name)}
-        related_classes = lineage | catalog.get_subclass_names(class_name)
-        for index in catalog.database.indexes:
+        lineage = {to_lower_case(definition.name) for definition in schema.list_class_and_superclasses(class_name)}
+        related_classes = lineage | schema.get_subclass_names(class_name)
+        for index in schema.definition.indexes:
             if to_lower_case(index.class_name) not in related_classes:
                 continue
             if problem := _find_index_problem(index, lineage):
@@ -226,7 +226,7 @@ class _IndexChooser:
             return "its keys sort by code point, but ORDER BY sorts by the collator"
         if index_field.key_type == "LINK":
             return "a link that is stored without its type sorts as a text"
-        return find_type_problem(index_field, self._class_name, self._catalog)
+        return find_type_problem(index_field, self._class_name, self._schema)
 
     def _build_columns(self, index: IndexDefinition, condition: Expression | None) -> list[list[KeyInterval] | None]:
         """Return the ranges of each field of an index. None: the condition allows any value."""
@@ -282,13 +282,13 @@ def _skips_null(index: IndexDefinition, index_field: IndexField) -> bool:
 
 
 def explain_class_source(
-    class_name: str, where: Expression | None, order_by: Sequence[Ordering], catalog: Catalog, *, can_stop_early: bool
+    class_name: str, where: Expression | None, order_by: Sequence[Ordering], schema: Schema, *, can_stop_early: bool
 ) -> list[str]:
     """Return the lines of EXPLAIN that say how a class is read, and why indexes on the named fields are not used.
 
     `can_stop_early`: the query needs only the first records in the order of `order_by`.
     """
-    choice = choose_indexes(class_name, where, order_by if can_stop_early else (), catalog, None)
+    choice = choose_indexes(class_name, where, order_by if can_stop_early else (), schema, None)
     condition_parts = [] if where is None else list(walk_expression(where))
     has_subquery = any(isinstance(part, Subquery) for part in condition_parts)
     lines: list[str] = []
@@ -304,8 +304,8 @@ def explain_class_source(
     filtered = {part.name for part in condition_parts if isinstance(part, Field)}
     ordered = {ordering.expression.name for ordering in order_by if isinstance(ordering.expression, Field)}
     problems = dict(choice.problems)
-    lineage = {to_lower_case(definition.name) for definition in catalog.list_class_and_superclasses(class_name)}
-    for index in catalog.database.indexes if catalog.has_index_entries else ():
+    lineage = {to_lower_case(definition.name) for definition in schema.list_class_and_superclasses(class_name)}
+    for index in schema.definition.indexes if schema.has_index_entries else ():
         names = [index_field.name for index_field in index.fields]
         if (index.name in problems or to_lower_case(index.class_name) in lineage) and (filtered | ordered) & {*names}:
             if filtered.isdisjoint(names):

@@ -52,11 +52,11 @@ class ClassReader:
 
     def __init__(self, view: DatabaseView, class_name: str, filter_rows: RowFilter, row_count: int) -> None:
         self._view = view
-        self._decoder = RowDecoder(view.catalog)
+        self._decoder = RowDecoder(view.schema)
         self._class_name = class_name
         self._filter_rows = filter_rows
         self._row_count = row_count
-        self._cluster_ids = frozenset(view.catalog.list_cluster_ids(class_name))
+        self._cluster_ids = frozenset(view.schema.list_cluster_ids(class_name))
         # The records that were delivered before an index was read to its end.
         self._scanned_rids: set[RID] = set()
 
@@ -126,7 +126,7 @@ class ClassReader:
 
     def _count_affordable_entries(self) -> int:
         """Return after how many entries a scan is cheaper. The index of a super-class may be far larger."""
-        return 2 * self._view.catalog.count_records(list(self._cluster_ids)) + _BATCH_RECORDS
+        return 2 * self._view.schema.count_records(list(self._cluster_ids)) + _BATCH_RECORDS
 
     # --- records by a condition
 

@@ -23,7 +23,7 @@ from quiesce.indexing import (
     KeyInterval,
     encode_key,
 )
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.expressions.conversion import (
     INTEGER_TYPES,
     NUMBER_TYPES,
@@ -156,12 +156,12 @@ def widen_number(number: Any) -> tuple[float, float]:
     return center - margin, center + margin
 
 
-def find_type_problem(index_field: IndexField, class_name: str, catalog: Catalog) -> str | None:
+def find_type_problem(index_field: IndexField, class_name: str, schema: Schema) -> str | None:
     """Return why the keys of a field may compare in another way than its values in a class, or None."""
     if index_field.key_type not in _TYPE_GROUPS:
         return f"keys of type {index_field.key_type} do not compare as their values do"
-    for name in catalog.get_subclass_names(class_name):
-        declared = catalog.find_property(name, index_field.name)
+    for name in schema.get_subclass_names(class_name):
+        declared = schema.find_property(name, index_field.name)
         if declared is None:
             return f"{index_field.name} has no property, so its values may have any type"
         if index_field.by == IndexField.BY_VALUE and declared.type.upper() not in _TYPE_GROUPS[index_field.key_type]:
@@ -177,13 +177,13 @@ class KeyRangeBuilder:
 
     Args:
         class_name: the target of the query.
-        catalog: the definition of the database.
+        schema: the definition of the database.
         context: that of the running statement. None for EXPLAIN, which reads no records.
     """
 
-    def __init__(self, class_name: str, catalog: Catalog, context: EvaluationContext | None) -> None:
+    def __init__(self, class_name: str, schema: Schema, context: EvaluationContext | None) -> None:
         self._class_name = class_name
-        self._catalog = catalog
+        self._schema = schema
         self._context = context
         # By the identity of the expression. Several indexes may have the same field.
         self._constants: dict[int, Any] = {}
@@ -278,8 +278,8 @@ class KeyRangeBuilder:
         return ranges
 
     def _check_field(self, index_field: IndexField, *, needs_order: bool) -> None:
-        name, catalog = index_field.name, self._catalog
-        if problem := find_type_problem(index_field, self._class_name, catalog):
+        name, schema = index_field.name, self._schema
+        if problem := find_type_problem(index_field, self._class_name, schema):
             raise _UnusableCondition(problem)
         if index_field.key_type == "LINK" and needs_order:
             raise _UnusableCondition("a link that is stored without its type compares as a text")
@@ -288,7 +288,7 @@ class KeyRangeBuilder:
         if to_lower_case(index_field.collate) == "ci":
             if needs_order:
                 raise _UnusableCondition("its keys are case-folded, which changes their order")
-        elif any(catalog.ignores_case(subclass, name) for subclass in catalog.get_subclass_names(self._class_name)):
+        elif any(schema.ignores_case(subclass, name) for subclass in schema.get_subclass_names(self._class_name)):
             raise _UnusableCondition(f"{name} ignores case, but its keys do not")
 
     def _locate_constant(self, index_field: IndexField, value: Any, *, needs_order: bool) -> _Bounds:
@@ -301,7 +301,7 @@ class KeyRangeBuilder:
             if key_field.key_type in NUMBER_TYPES:
                 return _locate_number(key_field, value)
             if key_field.key_type in TIME_TYPES:
-                return _locate_time(key_field, value, self._catalog)
+                return _locate_time(key_field, value, self._schema)
             return _locate_other_value(key_field, index_field.by, value, needs_order=needs_order)
         except (ValueError, ArithmeticError):
             raise _UnusableCondition(f"`{to_text(value)[:50]}` is not a key of type {key_field.key_type}") from None
@@ -330,7 +330,7 @@ class KeyRangeBuilder:
             if any(isinstance(part, Subquery | MemberAccess | Subscript) for part in parts):
                 return _UNKNOWN
             meter = SizeMeter()
-            context = EvaluationContext(LinkCache(lambda _: [], meter), meter, self._catalog)
+            context = EvaluationContext(LinkCache(lambda _: [], meter), meter, self._schema)
         try:
             evaluate = compile_expression(expression, context)
             return context.links.compute_with_links(lambda: evaluate(ComputedRow({})))
@@ -379,10 +379,10 @@ def _locate_number(key_field: KeyField, value: Any) -> _Bounds:
     return _build_wide_bounds(encode_key([key_field], [low]), encode_key([key_field], [high]) + AFTER_PREFIX)
 
 
-def _locate_time(key_field: KeyField, value: Any, catalog: Catalog) -> _Bounds:
+def _locate_time(key_field: KeyField, value: Any, schema: Schema) -> _Bounds:
     if get_type(value) not in (*TIME_TYPES, *INTEGER_TYPES, ValueType.STRING):
         raise ValueError
-    zone = catalog.time_zone
+    zone = schema.time_zone
     time_ms = to_milliseconds(convert(value, ValueType.DATETIME, zone))
     if zone is UTC:
         return _locate_integers(key_field, time_ms, time_ms, is_exact=True)

@@ -7,7 +7,7 @@ from typing import Any
 
 from quiesce.errors import StatementNotSupported
 from quiesce.records import Document, EmbeddedSet, Float
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.rows import ComputedRow
 from quiesce.v1.database_pb2 import ClassDefinition, IndexDefinition, IndexField, PropertyDefinition
 
@@ -21,15 +21,15 @@ _TYPE_IDS = {name: position for position, name in enumerate(_TYPE_NAMES)}
 _SCHEMA_VERSION = 4
 
 
-def describe_metadata(name: str, catalog: Catalog) -> ComputedRow:
+def describe_metadata(name: str, schema: Schema) -> ComputedRow:
     """Return the row of `metadata:NAME`. Raises StatementNotSupported for an unknown name."""
-    database = catalog.database
+    database = schema.definition
     columns: dict[str, Any]
     match name:
         case "schema":
             columns = {"schemaVersion": _SCHEMA_VERSION, "classes": EmbeddedSet(map(_describe_class, database.classes))}
         case "indexmanager":
-            columns = {"indexes": EmbeddedSet(_describe_index(index, catalog) for index in database.indexes)}
+            columns = {"indexes": EmbeddedSet(_describe_index(index, schema) for index in database.indexes)}
         case _:
             raise StatementNotSupported(what=f"metadata:{name[:50]}", instead=": there are schema and indexmanager")
     return ComputedRow(columns, database.ByteSize())
@@ -75,15 +75,15 @@ def _describe_property(declared: PropertyDefinition) -> Document:
     )
 
 
-def _describe_index(index: IndexDefinition, catalog: Catalog) -> Document:
+def _describe_index(index: IndexDefinition, schema: Schema) -> Document:
     parts = [_describe_index_field(part, index) for part in index.fields]
     composite = Document(className=index.class_name, indexDefinitions=parts, nullValuesIgnored=index.nulls_ignored)
-    cluster_ids = catalog.list_cluster_ids(index.class_name)
+    cluster_ids = schema.list_cluster_ids(index.class_name)
     return Document(
         type=index.type,
         name=index.name,
         indexDefinition=parts[0] if len(parts) == 1 else composite,
-        clusters=EmbeddedSet(cluster.name for cluster in catalog.database.clusters if cluster.id in cluster_ids),
+        clusters=EmbeddedSet(cluster.name for cluster in schema.definition.clusters if cluster.id in cluster_ids),
         metadata=Document(json.loads(index.metadata)) if index.metadata else None,
     )
 

@@ -8,7 +8,7 @@ from typing import TypeAlias
 from quiesce.errors import IndexNotInSnapshot, StatementNotSupported
 from quiesce.indexing import check_usable
 from quiesce.records import RID
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.expressions.aggregates import has_aggregate
 from quiesce.sql.formatting import format_expression, format_lets, format_projection, get_column_name
 from quiesce.sql.reads.index_choice import explain_class_source, split_conjuncts
@@ -207,7 +207,7 @@ class QueryPlan:
         ]
 
 
-def plan_query(select: Select, catalog: Catalog) -> QueryPlan:
+def plan_query(select: Select, schema: Schema) -> QueryPlan:
     """Return the plan of a query.
 
     Raises:
@@ -220,23 +220,23 @@ def plan_query(select: Select, catalog: Catalog) -> QueryPlan:
     if global_variables := list_global_variables(select):
         return QueryPlan(select, GlobalVariables(tuple(global_variables)))
     if select.unwind:
-        return _plan_unwind(select, catalog)
+        return _plan_unwind(select, schema)
     if (argument := QueryPlan(select, EmptyRow()).expand_argument) is not None and has_aggregate(argument):
-        return _plan_expanded_aggregate(select, argument, catalog)
+        return _plan_expanded_aggregate(select, argument, schema)
     if has_variables:
-        return _plan_row_variables(extract_correlated_subqueries(select), catalog)
+        return _plan_row_variables(extract_correlated_subqueries(select), schema)
     if select.target is None:
         return QueryPlan(select, EmptyRow())
-    count_source = _plan_count(select, catalog)
-    return QueryPlan(select, count_source or _choose_source(select.target, select.where, catalog))
+    count_source = _plan_count(select, schema)
+    return QueryPlan(select, count_source or _choose_source(select.target, select.where, schema))
 
 
-def _plan_unwind(select: Select, catalog: Catalog) -> QueryPlan:
+def _plan_unwind(select: Select, schema: Schema) -> QueryPlan:
     """As in OrientDB: UNWIND comes after the columns, and before ORDER BY, SKIP and LIMIT."""
     if select.distinct:
         raise StatementNotSupported(what="DISTINCT with UNWIND", instead=": put one of them into a subquery")
     _check_order_uses_columns(select)
-    rows = plan_query(replace(select, unwind=(), order_by=(), skip=0, limit=None), catalog)
+    rows = plan_query(replace(select, unwind=(), order_by=(), skip=0, limit=None), schema)
     outer = Select(order_by=select.order_by, skip=select.skip, limit=select.limit)
     return QueryPlan(outer, UnwoundRows(rows, select.unwind))
 
@@ -253,20 +253,20 @@ def _check_order_uses_columns(select: Select) -> None:
                 raise StatementNotSupported(what=f"ORDER BY `{part.name}` with UNWIND", instead=": make it a column")
 
 
-def _plan_expanded_aggregate(select: Select, argument: Expression, catalog: Catalog) -> QueryPlan:
+def _plan_expanded_aggregate(select: Select, argument: Expression, schema: Schema) -> QueryPlan:
     """Plan `expand(set(links))` and the like: the aggregate comes first."""
     values = Select(
         (Projection(argument, "value"),), select.target, select.where, group_by=select.group_by, lets=select.lets
     )
     outer = replace(select, projections=_expand(Field("value")).projections, where=None, group_by=(), lets=())
-    return plan_query(replace(outer, target=QueryTarget(values)), catalog)
+    return plan_query(replace(outer, target=QueryTarget(values)), schema)
 
 
 def _expand(value: Expression) -> Select:
     return Select((Projection(FunctionCall("expand", (value,))),))
 
 
-def _plan_row_variables(select: Select, catalog: Catalog) -> QueryPlan:
+def _plan_row_variables(select: Select, schema: Schema) -> QueryPlan:
     """Compute the variables for as few rows as possible: the clauses that do not use them come first."""
     conditions = split_conjuncts(select.where)
     early = Select(
@@ -277,45 +277,45 @@ def _plan_row_variables(select: Select, catalog: Catalog) -> QueryPlan:
     keeps_rows = not (late.select.where or select.distinct or late.is_aggregating or late.expand_argument)
     if keeps_rows and select.limit and not any(uses_variables(key.expression, aliases) for key in select.order_by):
         early = replace(early, order_by=select.order_by, limit=select.skip + select.limit)
-    return replace(late, source=RowVariables(plan_query(early, catalog)))
+    return replace(late, source=RowVariables(plan_query(early, schema)))
 
 
 def _join_conjuncts(conditions: list[Expression]) -> Expression | None:
     return And(tuple(conditions)) if len(conditions) > 1 else next(iter(conditions), None)
 
 
-def plan_target(target: Target, where: Expression | None, catalog: Catalog) -> QueryPlan:
+def plan_target(target: Target, where: Expression | None, schema: Schema) -> QueryPlan:
     """Return a plan that finds the records for a change."""
-    return QueryPlan(Select(target=target, where=where), _choose_source(target, where, catalog))
+    return QueryPlan(Select(target=target, where=where), _choose_source(target, where, schema))
 
 
-def _choose_source(target: Target, where: Expression | None, catalog: Catalog) -> RowSource:
+def _choose_source(target: Target, where: Expression | None, schema: Schema) -> RowSource:
     match target:
         case ClassTarget(name):
-            name = catalog.get_class(name).name
-            return _plan_rid_lookup(name, where, catalog) or ScanClass(name)
+            name = schema.get_class(name).name
+            return _plan_rid_lookup(name, where, schema) or ScanClass(name)
         case ClusterTarget(name):
-            cluster = catalog.get_cluster(name)
+            cluster = schema.get_cluster(name)
             return ScanCluster(cluster.id, cluster.name)
         case RecordTarget(ids):
             return ReadRecords(ids)
         case IndexTarget(name):
-            index = catalog.get_index(name)
-            if not catalog.has_index_entries:
+            index = schema.get_index(name)
+            if not schema.has_index_entries:
                 raise IndexNotInSnapshot(index=index.name)
             check_usable(index)
             return ReadIndex(index.name)
         case QueryTarget(select):
-            return SubqueryRows(plan_query(select, catalog))
+            return SubqueryRows(plan_query(select, schema))
         case ValueTarget(value):
-            return SubqueryRows(plan_query(_expand(value), catalog))
+            return SubqueryRows(plan_query(_expand(value), schema))
         case MetadataTarget(name):
             return ReadMetadata(name)
         case TraverseTarget(_, start):
-            return FollowLinks(plan_target(start, None, catalog), target)
+            return FollowLinks(plan_target(start, None, schema), target)
 
 
-def _plan_count(select: Select, catalog: Catalog) -> CountRecords | None:
+def _plan_count(select: Select, schema: Schema) -> CountRecords | None:
     if select.where is not None or select.group_by or len(select.projections) != 1:
         return None
     expression = select.projections[0].expression
@@ -328,13 +328,13 @@ def _plan_count(select: Select, catalog: Catalog) -> CountRecords | None:
     column = select.projections[0].alias or format_expression(expression)
     match select.target:
         case ClassTarget(name):
-            return CountRecords(tuple(catalog.list_cluster_ids(catalog.get_class(name).name)), column)
+            return CountRecords(tuple(schema.list_cluster_ids(schema.get_class(name).name)), column)
         case ClusterTarget(name):
-            return CountRecords((catalog.get_cluster(name).id,), column)
+            return CountRecords((schema.get_cluster(name).id,), column)
     return None
 
 
-def _plan_rid_lookup(class_name: str, where: Expression | None, catalog: Catalog) -> ReadRecords | None:
+def _plan_rid_lookup(class_name: str, where: Expression | None, schema: Schema) -> ReadRecords | None:
     for condition in split_conjuncts(where):
         match condition:
             case Comparison(Comparator.IN, Field("@rid"), ListLiteral(items)):
@@ -345,17 +345,17 @@ def _plan_rid_lookup(class_name: str, where: Expression | None, catalog: Catalog
                 continue
         ids = [item.value for item in items if isinstance(item, Literal) and isinstance(item.value, RID)]
         if len(ids) == len(items):
-            return ReadRecords(tuple(sorted(set(ids))), frozenset(catalog.list_cluster_ids(class_name)))
+            return ReadRecords(tuple(sorted(set(ids))), frozenset(schema.list_cluster_ids(class_name)))
     return None
 
 
 # --- EXPLAIN
 
 
-def explain_plan(plan: QueryPlan, catalog: Catalog, *, sort_rows: int) -> list[str]:
+def explain_plan(plan: QueryPlan, schema: Schema, *, sort_rows: int) -> list[str]:
     """Return the lines that EXPLAIN prints, in OrientDB's wording."""
     select = plan.select
-    lines = _explain_source(plan, catalog)
+    lines = _explain_source(plan, schema)
     if isinstance(plan.source, CountRecords | GlobalVariables):
         return lines
     if isinstance(plan.source, RowVariables):
@@ -385,7 +385,7 @@ def explain_plan(plan: QueryPlan, catalog: Catalog, *, sort_rows: int) -> list[s
     return lines
 
 
-def _explain_global_variables(select: Select, lets: tuple[QueryVariable, ...], catalog: Catalog) -> list[str]:
+def _explain_global_variables(select: Select, lets: tuple[QueryVariable, ...], schema: Schema) -> list[str]:
     lines = ["+ ONCE", f"  {format_lets(lets)}"]
     if find_variable_names(select.target) & {let.name for let in lets}:
         return [*lines, "+ FETCH FROM VARIABLE (the other steps are planned with its value)"]
@@ -395,15 +395,15 @@ def _explain_global_variables(select: Select, lets: tuple[QueryVariable, ...], c
         select.where, lambda part: constants.get(part) if isinstance(part, Field) else None
     )
     rest = replace(select, where=where, lets=tuple(let for let in select.lets if let not in lets))
-    return lines + explain_plan(plan_query(rest, catalog), catalog, sort_rows=MAX_SORT_ROWS)
+    return lines + explain_plan(plan_query(rest, schema), schema, sort_rows=MAX_SORT_ROWS)
 
 
-def _explain_source(plan: QueryPlan, catalog: Catalog) -> list[str]:  # noqa: C901  one case for each source
+def _explain_source(plan: QueryPlan, schema: Schema) -> list[str]:  # noqa: C901  one case for each source
     match plan.source:
         case ScanClass(name):
             can_stop_early = plan.needed_row_count > 0
             return explain_class_source(
-                name, plan.select.where, plan.source_order, catalog, can_stop_early=can_stop_early
+                name, plan.select.where, plan.source_order, schema, can_stop_early=can_stop_early
             )
         case ScanCluster(cluster_id, name):
             return [f"+ FETCH FROM CLUSTER {cluster_id} ({name})"]
@@ -416,18 +416,18 @@ def _explain_source(plan: QueryPlan, catalog: Catalog) -> list[str]:  # noqa: C9
         case SubqueryRows(subquery_plan):
             return [
                 "+ FETCH FROM SUBQUERY",
-                *(f"  {line}" for line in explain_plan(subquery_plan, catalog, sort_rows=MAX_SORT_ROWS)),
+                *(f"  {line}" for line in explain_plan(subquery_plan, schema, sort_rows=MAX_SORT_ROWS)),
             ]
         case RowVariables(rows_plan):
-            return explain_plan(rows_plan, catalog, sort_rows=MAX_SORT_ROWS)
+            return explain_plan(rows_plan, schema, sort_rows=MAX_SORT_ROWS)
         case UnwoundRows(rows_plan, columns):
-            return [*explain_plan(rows_plan, catalog, sort_rows=MAX_SORT_ROWS), f"+ UNWIND {', '.join(columns)}"]
+            return [*explain_plan(rows_plan, schema, sort_rows=MAX_SORT_ROWS), f"+ UNWIND {', '.join(columns)}"]
         case ReadMetadata(name):
             return [f"+ FETCH FROM metadata:{name}"]
         case GlobalVariables(lets):
-            return _explain_global_variables(plan.select, lets, catalog)
+            return _explain_global_variables(plan.select, lets, schema)
         case FollowLinks(start, target):
             steps = ", ".join(map(format_expression, target.steps))
-            return [*_explain_source(start, catalog), f"+ TRAVERSE {steps}, breadth first"]
+            return [*_explain_source(start, schema), f"+ TRAVERSE {steps}, breadth first"]
         case EmptyRow():
             return ["+ EMPTY ROW"]

@@ -220,13 +220,13 @@ class QueryExecutor:
     def __init__(self, view: DatabaseView, limits: MemoryLimits | None = None, now_ms: int | None = None) -> None:
         self._now_ms = read_clock_ms() if now_ms is None else now_ms
         self._view = view
-        self._catalog = view.catalog
+        self._schema = view.schema
         self._limits = limits or MemoryLimits()
         self._subquery_bytes = 0
         self._meter = SizeMeter()
         self._regexes = RegexMatcher()
-        self.links = LinkCache(view.get, self._meter, view.catalog)
-        self._decoder = RowDecoder(view.catalog)
+        self.links = LinkCache(view.get, self._meter, view.schema)
+        self._decoder = RowDecoder(view.schema)
 
     def build_context(self, node: Any) -> EvaluationContext:
         """Return the context for the expressions of a statement. This executes its subqueries."""
@@ -235,7 +235,7 @@ class QueryExecutor:
             rows = subquery_rows[select] = self._limits.collect_rows(map(_drop_fields, self.execute_select(select)))
             self._subquery_bytes += sum(row.size for row in rows)
             self._limits.check(0, self._subquery_bytes)
-        return EvaluationContext(self.links, self._meter, self._catalog, subquery_rows, self._regexes, self._now_ms)
+        return EvaluationContext(self.links, self._meter, self._schema, subquery_rows, self._regexes, self._now_ms)
 
     def execute_select(self, select: Select) -> Iterator[Row]:
         """Yield the rows of a query.
@@ -245,7 +245,7 @@ class QueryExecutor:
             StatementNotSupported, UnfitValue: a function is unknown, or a value cannot be computed.
             StatementTooLarge: the query would keep too many rows in memory.
         """
-        return self.execute_plan(plan_query(select, self._catalog))
+        return self.execute_plan(plan_query(select, self._schema))
 
     def execute_plan(self, plan: QueryPlan) -> Iterator[Row]:
         """Yield the rows of a planned query."""
@@ -255,7 +255,7 @@ class QueryExecutor:
         if isinstance(plan.source, GlobalVariables):
             return self.execute_select(self.bind_global_variables(select, plan.source.lets))
         if isinstance(plan.source, CountRecords):
-            count = self._catalog.count_records(list(plan.source.clusters))
+            count = self._schema.count_records(list(plan.source.clusters))
             return sort_and_limit_rows(
                 iter([(ComputedRow({plan.source.column: Long(count)}), [])]),
                 replace(select, order_by=()),
@@ -267,9 +267,7 @@ class QueryExecutor:
             rows = self._expand_rows(rows, plan.expand_argument, context)
             select = replace(select, projections=())
         compute_results = self._aggregate_rows if plan.is_aggregating else self._project_rows
-        return sort_and_limit_rows(
-            compute_results(rows, select, context), select, self._limits, self._catalog.time_zone
-        )
+        return sort_and_limit_rows(compute_results(rows, select, context), select, self._limits, self._schema.time_zone)
 
     def read_matching_batches(self, plan: QueryPlan, context: EvaluationContext) -> Batches:
         """Yield the records that match the condition of a plan, in batches."""
@@ -281,7 +279,7 @@ class QueryExecutor:
 
         if isinstance(plan.source, ScanClass):
             name, row_count = plan.source.name, plan.needed_row_count
-            choice = choose_indexes(name, where, plan.source_order if row_count else (), self._catalog, context)
+            choice = choose_indexes(name, where, plan.source_order if row_count else (), self._schema, context)
             if choice.filters or choice.order:
                 reader = ClassReader(self._view, name, filter_rows, row_count)
                 yield from reader.read_batches(choice, is_sorted=bool(plan.select.order_by))
@@ -302,11 +300,11 @@ class QueryExecutor:
                 rids = [rid for rid in ids if clusters is None or rid.cluster in clusters]
                 yield from self._read_records(rids)
             case ReadIndex(name):
-                fields = self._catalog.get_index(name).fields
+                fields = self._schema.get_index(name).fields
                 for entries in self._view.scan_index(name):
                     yield [
                         ComputedRow(
-                            {"key": localize_times(decode_index_key(fields, key), self._catalog.time_zone), "rid": rid}
+                            {"key": localize_times(decode_index_key(fields, key), self._schema.time_zone), "rid": rid}
                         )
                         for key, rid in entries
                     ]
@@ -317,7 +315,7 @@ class QueryExecutor:
             case UnwoundRows(rows_plan, columns):
                 yield from split_into_batches(reduce(_unwind_column, columns, self.execute_plan(rows_plan)))
             case ReadMetadata(name):
-                yield [describe_metadata(name, self._catalog)]
+                yield [describe_metadata(name, self._schema)]
             case FollowLinks(start, target):
                 yield from self._traverse_links(start, target)
             case EmptyRow():
@@ -501,7 +499,7 @@ class QueryExecutor:
 
         inputs = self.links.compute_for_each(rows, compute_keys_and_inputs)
         sized_inputs = ((self.add_computed_size(row), values) for row, values in inputs)
-        groups = group_rows(sized_inputs, aggregate_columns, self._limits.check, self._catalog.time_zone)
+        groups = group_rows(sized_inputs, aggregate_columns, self._limits.check, self._schema.time_zone)
         empty = True
         for _, result in self.links.compute_for_each(split_into_batches(groups), compute_result):
             empty = False

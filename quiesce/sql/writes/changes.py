@@ -25,8 +25,8 @@ from quiesce.errors import (
 )
 from quiesce.records import RID, Document, RecordKind
 from quiesce.records.changes import generate_statement_id
+from quiesce.records.schema import Schema
 from quiesce.records.temporary_ids import allocate_temporary_id
-from quiesce.sql.catalog import Catalog
 from quiesce.sql.database_access import DatabaseAccess, DatabaseView
 from quiesce.sql.expressions.conversion import is_collection, to_rid
 from quiesce.sql.expressions.evaluation import EvaluationContext, compile_condition, compile_expression, read_clock_ms
@@ -103,7 +103,7 @@ class _StatementReader:
     def find_matching_records(self) -> Iterator[RecordRow]:
         """Yield each record of the target that matches the condition once. LIMIT is not applied."""
         target = self._statement.target
-        plan = plan_target(target, self._statement.where, self.view.catalog)
+        plan = plan_target(target, self._statement.where, self.view.schema)
         may_repeat = not isinstance(target, ClassTarget | ClusterTarget)
         yielded_rids: set[RID] = set()
         for batch in self.queries.read_matching_batches(plan, self.context):
@@ -195,7 +195,7 @@ class WriteExecutor:
         """Open the view of a statement that may have RETURN."""
         with self._database.open_view() as view:
             if (returning := get_returning(statement)) is not None:
-                self._returned = ReturnedRows(returning, view.catalog, self._database, self._now_ms)
+                self._returned = ReturnedRows(returning, view.schema, self._database, self._now_ms)
             yield view
 
     def _send_writes(self, records: list[RecordRow], writes: list[RecordWrite]) -> Sequence[tuple[RID, int]]:
@@ -212,9 +212,9 @@ class WriteExecutor:
     def insert(self, statement: Insert) -> list[RecordRow]:
         """Insert the rows of a statement in one write."""
         with self._open_statement_view(statement) as view:
-            catalog = view.catalog
+            schema = view.schema
             context = QueryExecutor(view, now_ms=self._now_ms).build_context(statement)
-            class_name, cluster = _resolve_class_and_cluster(statement.class_name, statement.cluster, catalog)
+            class_name, cluster = _resolve_class_and_cluster(statement.class_name, statement.cluster, schema)
             documents = context.links.compute_with_links(
                 lambda: [
                     *(build_new_document(class_name, row, None, context) for row in statement.rows),
@@ -226,10 +226,10 @@ class WriteExecutor:
     def create_vertex(self, statement: CreateVertex) -> list[RecordRow]:
         """Create a vertex."""
         with self._open_statement_view(statement) as view:
-            catalog = view.catalog
-            _resolve_graph_class(statement.class_name, "V", "vertex", catalog)
+            schema = view.schema
+            _resolve_graph_class(statement.class_name, "V", "vertex", schema)
             context = QueryExecutor(view, now_ms=self._now_ms).build_context(statement)
-            class_name, cluster = _resolve_class_and_cluster(statement.class_name, statement.cluster, catalog)
+            class_name, cluster = _resolve_class_and_cluster(statement.class_name, statement.cluster, schema)
             document = context.links.compute_with_links(
                 lambda: build_new_document(class_name, statement.assignments, statement.content, context)
             )
@@ -287,11 +287,11 @@ class WriteExecutor:
 
     def _upsert_once(self, statement: Update) -> tuple[int, list[RecordRow]]:
         with self._open_statement_view(statement) as view:
-            plan, reader = plan_upsert(statement, view.catalog), _StatementReader(view, statement, self._now_ms)
+            plan, reader = plan_upsert(statement, view.schema), _StatementReader(view, statement, self._now_ms)
             count = self._write_matching(_BatchedStatement(statement, partial(_plan_update, statement)), reader)
             if count or statement.limit == 0:
                 return count, []
-            _, cluster = _resolve_class_and_cluster(plan.class_name, None, view.catalog)
+            _, cluster = _resolve_class_and_cluster(plan.class_name, None, view.schema)
             context = reader.context
             document = context.links.compute_with_links(lambda: plan.build_document(context))
         return 1, self._create_records([document], cluster, by_class=True)
@@ -304,7 +304,7 @@ class WriteExecutor:
 
         def plan_batch(records: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
             if not statement.unsafe:
-                _check_no_vertices_or_edges(records, reader.view.catalog)
+                _check_no_vertices_or_edges(records, reader.view.schema)
             return _BatchPlan(list(map(RecordWrite.delete, records)))
 
         def plan_vertex_batch(records: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
@@ -318,25 +318,25 @@ class WriteExecutor:
         target = statement.target
         if isinstance(target, ClassTarget) and not statement.polymorphic:
             with self._database.open_view() as view:
-                _check_subclasses_empty(target.name, view.catalog)
+                _check_subclasses_empty(target.name, view.schema)
         return self.delete(Delete("", target, unsafe=statement.unsafe))
 
     def delete_edges_between(self, statement: DeleteEdgesBetween) -> int:
         """Delete the edges between given vertices."""
         with self._database.open_view() as view:
-            catalog = view.catalog
-            class_name = _resolve_graph_class(statement.class_name, "E", "edge", catalog)
+            schema = view.schema
+            class_name = _resolve_graph_class(statement.class_name, "E", "edge", schema)
             queries = QueryExecutor(view, now_ms=self._now_ms)
             context = queries.build_context(statement)
             sources, destinations = (
                 None if endpoint is None else _evaluate_edge_endpoints(endpoint, context, queries)
                 for endpoint in (statement.source, statement.destination)
             )
-            edge_rids = _find_edge_rids(sources, destinations, class_name, queries, catalog)
+            edge_rids = _find_edge_rids(sources, destinations, class_name, queries, schema)
         allowed_ends = {name: set(rids) for name, rids in (("out", sources), ("in", destinations)) if rids is not None}
 
         def is_selected_edge(edge: RecordRow) -> bool:
-            return catalog.is_subclass(edge.class_name or "", class_name) and all(
+            return schema.is_subclass(edge.class_name or "", class_name) and all(
                 isinstance(end := edge.get(name), RID) and end in rids for name, rids in allowed_ends.items()
             )
 
@@ -350,7 +350,7 @@ class WriteExecutor:
 
     def _write_matching(self, batched: _BatchedStatement, reader: _StatementReader) -> int:
         def count_writes(record: RecordRow) -> int:
-            links = list_edge_links(record.document, reader.view.catalog) if batched.deletes_vertices else ()
+            links = list_edge_links(record.document, reader.view.schema) if batched.deletes_vertices else ()
             return 1 + 2 * len(links)
 
         records = islice(filter(batched.is_selected, reader.find_matching_records()), batched.statement.limit)
@@ -417,7 +417,7 @@ class WriteExecutor:
         Raises:
             StaleVersion: with `must_match`, a record no longer matches.
         """
-        decoder = RowDecoder(reader.view.catalog)
+        decoder = RowDecoder(reader.view.schema)
         matched_versions = {record.rid: record.version + self._own_versions[record.rid] for record in batch}
         records = [decoder.decode_row(record) for record in fetch_records(reader.view.get, list(matched_versions))]
         changed = [record for record in records if record.version != matched_versions[record.rid]]
@@ -447,8 +447,8 @@ def _plan_update(statement: Update, records: list[RecordRow], reader: _Statement
 
 def _build_edges(statement: CreateEdge, view: DatabaseView, now_ms: int) -> list[RecordRow]:
     """Return the edges of CREATE EDGE, with temporary ids."""
-    class_name = _resolve_graph_class(statement.class_name, "E", "edge", view.catalog)
-    _, cluster = _resolve_class_and_cluster(class_name, None, view.catalog)
+    class_name = _resolve_graph_class(statement.class_name, "E", "edge", view.schema)
+    _, cluster = _resolve_class_and_cluster(class_name, None, view.schema)
     if any(assignment.path in (Field("out"), Field("in")) for assignment in statement.assignments):
         raise UnfitValue(detail="SET cannot assign `out` or `in` of a new edge: FROM and TO give them")
     queries = QueryExecutor(view, now_ms=now_ms)
@@ -470,7 +470,7 @@ def _build_edges(statement: CreateEdge, view: DatabaseView, now_ms: int) -> list
 
 
 def _plan_edge_writes(edges: list[RecordRow], view: DatabaseView) -> list[RecordWrite]:
-    change = GraphChange(view.get, view.catalog)
+    change = GraphChange(view.get, view.schema)
     change.read_records(edge.get(direction) for edge in edges for direction in ("out", "in"))
     for edge in edges:
         change.create_edge(edge)
@@ -479,18 +479,18 @@ def _plan_edge_writes(edges: list[RecordRow], view: DatabaseView) -> list[Record
 
 def _plan_edge_deletion(edges: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
     for edge in edges:
-        _check_record_class(edge, "E", "edge", reader.view.catalog)
-    change = GraphChange(reader.view.get, reader.view.catalog)
+        _check_record_class(edge, "E", "edge", reader.view.schema)
+    change = GraphChange(reader.view.get, reader.view.schema)
     change.delete_edges(edges)
     return _BatchPlan(change.build_writes())
 
 
 def _plan_vertex_deletion(vertices: list[RecordRow], reader: _StatementReader, max_edges: int) -> _BatchPlan:
-    catalog = reader.view.catalog
+    schema = reader.view.schema
     for vertex in vertices:
-        _check_record_class(vertex, "V", "vertex", catalog)
-    change = GraphChange(reader.view.get, catalog)
-    if len(vertices) == 1 and len(links := list_edge_links(vertices[0].document, catalog)) > max_edges:
+        _check_record_class(vertex, "V", "vertex", schema)
+    change = GraphChange(reader.view.get, schema)
+    if len(vertices) == 1 and len(links := list_edge_links(vertices[0].document, schema)) > max_edges:
         change.detach_vertex(vertices[0], links[:max_edges])
         return _BatchPlan(change.build_writes(), detached_edges=max_edges)
     change.delete_vertices(vertices)
@@ -509,7 +509,7 @@ def _evaluate_edge_endpoints(expression: Expression, context: EvaluationContext,
 
 
 def _find_edge_rids(
-    sources: list[RID] | None, destinations: list[RID] | None, class_name: str, queries: QueryExecutor, catalog: Catalog
+    sources: list[RID] | None, destinations: list[RID] | None, class_name: str, queries: QueryExecutor, schema: Schema
 ) -> list[RID]:
     """Return the edges of the sources, or of the destinations if there are no sources."""
     if sources is not None:
@@ -517,7 +517,7 @@ def _find_edge_rids(
     else:
         graph_function, vertices = GRAPH_FUNCTIONS["ine"], destinations or []
     edge_rids: list[RID] = queries.links.compute_with_links(
-        lambda: list(graph_function(vertices, [class_name], queries.links, catalog))
+        lambda: list(graph_function(vertices, [class_name], queries.links, schema))
     )
     return list(dict.fromkeys(edge_rids))
 
@@ -528,29 +528,29 @@ def _require_record(row: Row) -> RecordRow:
     return row
 
 
-def _resolve_class_and_cluster(class_name: str | None, cluster: str | None, catalog: Catalog) -> tuple[str | None, int]:
+def _resolve_class_and_cluster(class_name: str | None, cluster: str | None, schema: Schema) -> tuple[str | None, int]:
     """Return the class and the record cluster of new records. The statement names at least one of them."""
     if cluster is None:
-        definition = catalog.get_class(class_name or "")
+        definition = schema.get_class(class_name or "")
         if not definition.HasField("default_cluster_id"):
             raise InvalidRequest(detail=f"class `{definition.name}` is abstract and holds no records")
         return definition.name, definition.default_cluster_id
     if class_name is not None:
-        class_name = catalog.get_class(class_name).name
-    cluster_id = catalog.get_cluster(cluster).id
-    owner = catalog.cluster_owners.get(cluster_id)
+        class_name = schema.get_class(class_name).name
+    cluster_id = schema.get_cluster(cluster).id
+    owner = schema.owners.get(cluster_id)
     return class_name or (None if owner is None else owner.name), cluster_id
 
 
-def _check_subclasses_empty(class_name: str, catalog: Catalog) -> None:
+def _check_subclasses_empty(class_name: str, schema: Schema) -> None:
     """Check that the sub-classes of a class have no records.
 
     Raises:
         UnfitValue: they have some.
     """
-    definition = catalog.get_class(class_name)
-    subclass_names = sorted(catalog.get_subclass_names(definition.name) - {to_lower_case(definition.name)})
-    if subclass_names and catalog.count_records(catalog.list_cluster_ids(class_name)) > catalog.count_records(
+    definition = schema.get_class(class_name)
+    subclass_names = sorted(schema.get_subclass_names(definition.name) - {to_lower_case(definition.name)})
+    if subclass_names and schema.count_records(schema.list_cluster_ids(class_name)) > schema.count_records(
         list(definition.cluster_ids)
     ):
         raise UnfitValue(
@@ -559,24 +559,24 @@ def _check_subclasses_empty(class_name: str, catalog: Catalog) -> None:
         )
 
 
-def _resolve_graph_class(class_name: str, parent: str, element_kind: str, catalog: Catalog) -> str:
-    name = catalog.get_class(class_name).name
-    if not catalog.is_subclass(name, parent):
+def _resolve_graph_class(class_name: str, parent: str, element_kind: str, schema: Schema) -> str:
+    name = schema.get_class(class_name).name
+    if not schema.is_subclass(name, parent):
         raise UnfitValue(detail=f"class `{name}` is not below {parent}, so its records are no {element_kind}s")
     return name
 
 
-def _check_record_class(record: RecordRow, parent: str, element_kind: str, catalog: Catalog) -> None:
-    if record.class_name is None or not catalog.is_subclass(record.class_name, parent):
+def _check_record_class(record: RecordRow, parent: str, element_kind: str, schema: Schema) -> None:
+    if record.class_name is None or not schema.is_subclass(record.class_name, parent):
         raise UnfitValue(detail=f"{record.rid} is of class `{record.class_name or 'none'}`, which is no {element_kind}")
 
 
-def _check_no_vertices_or_edges(records: list[RecordRow], catalog: Catalog) -> None:
+def _check_no_vertices_or_edges(records: list[RecordRow], schema: Schema) -> None:
     for record in records:
         if record.class_name is None:
             continue
         for parent, keyword in (("V", "VERTEX"), ("E", "EDGE")):
-            if catalog.is_subclass(record.class_name, parent):
+            if schema.is_subclass(record.class_name, parent):
                 description = f"{record.rid} is of class `{record.class_name}`"
                 raise UnfitValue(
                     detail=f"{description}: use DELETE {keyword}, or UNSAFE, which breaks the links of the graph"

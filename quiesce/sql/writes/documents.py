@@ -8,8 +8,8 @@ from typing import Any
 
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, LinkBag
+from quiesce.records.schema import Schema
 from quiesce.records.temporary_ids import NO_TARGET
-from quiesce.sql.catalog import Catalog
 from quiesce.sql.expressions.conversion import (
     INTEGER_TYPES,
     SCALAR_TYPES,
@@ -121,13 +121,13 @@ def _apply_changes(record: RecordRow, changes: tuple[UpdateAction, ...], context
                 document.update(editor.evaluate_content(content))
             case ReplaceContent(content):
                 fields = editor.evaluate_content(content)
-                fields |= _select_preserved_fields(document, fields, context.catalog)
+                fields |= _select_preserved_fields(document, fields, context.schema)
                 for name in document.keys() - {"@class"}:
                     del document[name]
                 document.update(fields)
 
 
-def _select_preserved_fields(document: Document, content: Mapping[str, Any], catalog: Catalog) -> dict[str, Any]:
+def _select_preserved_fields(document: Document, content: Mapping[str, Any], schema: Schema) -> dict[str, Any]:
     """Return the fields that UPDATE ... CONTENT keeps, as in OrientDB.
 
     These are the edges of a vertex, both vertices of an edge, the fields of ORestricted, and properties with a default
@@ -136,16 +136,16 @@ def _select_preserved_fields(document: Document, content: Mapping[str, Any], cat
     class_name = document.class_name or ""
     names = [
         declared.name
-        for declared in catalog.list_properties(class_name)
+        for declared in schema.get_properties(class_name).values()
         if declared.HasField("default_value") and declared.name not in content
     ]
-    if catalog.is_subclass(class_name, "ORestricted"):
-        names += [declared.name for declared in catalog.list_properties("ORestricted")]
-    if catalog.is_subclass(class_name, "E"):
+    if schema.is_subclass(class_name, "ORestricted"):
+        names += [declared.name for declared in schema.get_properties("ORestricted").values()]
+    if schema.is_subclass(class_name, "E"):
         names += ["out", "in"]
     for direction in ("out", "in"):
         # An empty list may be an ordinary field.
-        edge_fields = find_edge_fields(document, direction, (), catalog)
+        edge_fields = find_edge_fields(document, direction, (), schema)
         names += [name for name in edge_fields if document[name] or isinstance(document[name], LinkBag)]
     return {name: document[name] for name in names if name in document}
 
@@ -193,7 +193,7 @@ class _DocumentEditor:
         base, key = self._split_path(path)
         container, _ = self._resolve_path(base)
         if isinstance(container, dict):
-            return container.get(to_text(key)), find_declared_property(container, to_text(key), self._context.catalog)
+            return container.get(to_text(key)), find_declared_property(container, to_text(key), self._context.schema)
         if container is None:
             return None, None
         if not _is_list_position(container, key):
@@ -231,7 +231,7 @@ class _DocumentEditor:
                 raise StatementNotSupported(what="A change of @class", instead="")
             if isinstance(container, Document):
                 if isinstance(assignment.value, Subquery) and assignment.operator == "=":
-                    value = _unwrap_subquery(value, find_declared_property(container, name, self._context.catalog))
+                    value = _unwrap_subquery(value, find_declared_property(container, name, self._context.schema))
                 container[name] = self._converter.convert_field(container, name, value)
             else:
                 container[name] = self._converter.convert_item(declared, value)

@@ -11,7 +11,7 @@ from typing import Any
 
 from quiesce.errors import QuiesceError, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, EmbeddedSet, LinkBag, LinkList, LinkMap, LinkSet
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.expressions.conversion import (
     SCALAR_TYPES,
     RoundedDouble,
@@ -58,10 +58,10 @@ _COMPUTED_DEFAULT = re.compile(r"[A-Za-z_]\w*\(.*\).*|\(\s*select\b.*\)", re.IGN
 _COLLECTION_DEFAULT = re.compile(r"\[.*\]|\{.*\}", re.DOTALL)
 
 
-def find_declared_property(container: Any, name: str, catalog: Catalog) -> PropertyDefinition | None:
+def find_declared_property(container: Any, name: str, schema: Schema) -> PropertyDefinition | None:
     """Return the property of a field, if the container is a document of a class that has one."""
     class_name = container.class_name if isinstance(container, Document) else None
-    return catalog.find_property(class_name, name) if isinstance(class_name, str) else None
+    return schema.find_property(class_name, name) if isinstance(class_name, str) else None
 
 
 def build_empty_collection(declared: PropertyDefinition) -> Any:
@@ -78,12 +78,12 @@ class PropertyConverter:
 
     def __init__(self, context: EvaluationContext) -> None:
         self._context = context
-        self._catalog = context.catalog
+        self._schema = context.schema
         self._default_depth = 0
 
     def convert_field(self, document: Mapping[str, Any], name: str, value: Any) -> Any:
         """Return the value to store in a field of a document or a map."""
-        declared = find_declared_property(document, name, self._catalog)
+        declared = find_declared_property(document, name, self._schema)
         if declared is None or value is None:
             return self._copy_value(value)
         with _explain_unfit_value(value, f"{declared.type}, the type of property {document['@class']}.{name}"):
@@ -122,7 +122,7 @@ class PropertyConverter:
             return self._copy_document(fields, fields.get("@class") or linked_class or None)
         if type_name not in SCALAR_TYPES or (type_name == "DOUBLE" and isinstance(value, RoundedDouble)):
             return self._copy_value(value)
-        zone = self._catalog.time_zone
+        zone = self._schema.time_zone
         converted = convert(value, ValueType(type_name), zone)
         # As in OrientDB, a DATE is the midnight of the database. Python's `date` is stored as that of UTC.
         return (
@@ -155,7 +155,7 @@ class PropertyConverter:
             raise UnfitValue(detail=f"@class must be the name of a class, not `{to_text(class_name)[:100]}`")
         document = Document() if class_name is None else Document({"@class": class_name})
         errors: dict[str, QuiesceError] = {}
-        for declared in self._catalog.list_properties(class_name or ""):
+        for declared in self._schema.get_properties(class_name or "").values():
             if declared.HasField("default_value"):
                 try:
                     document[declared.name] = self.compute_default(declared)
@@ -183,12 +183,12 @@ class PropertyConverter:
             self._default_depth -= 1
 
 
-def check_default(declared: PropertyDefinition, catalog: Catalog) -> None:
+def check_default(declared: PropertyDefinition, schema: Schema) -> None:
     """Check that the default of a property can be computed. Raises QuiesceError."""
     meter = SizeMeter()
     links = LinkCache(lambda _: [], meter)
     links.compute_with_links(
-        lambda: PropertyConverter(EvaluationContext(links, meter, catalog)).compute_default(declared)
+        lambda: PropertyConverter(EvaluationContext(links, meter, schema)).compute_default(declared)
     )
 
 

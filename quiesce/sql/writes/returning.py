@@ -8,7 +8,7 @@ from functools import cache
 
 from quiesce.errors import StatementNotSupported
 from quiesce.records import RID, Record, RecordKind
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.database_access import DatabaseAccess
 from quiesce.sql.expressions.aggregates import has_aggregate
 from quiesce.sql.expressions.evaluation import EvaluationContext
@@ -26,19 +26,19 @@ class ReturnedRows:
         StatementNotSupported: a column has a subquery, an aggregate or an unknown variable.
     """
 
-    def __init__(self, returning: Returning, catalog: Catalog, database: DatabaseAccess, now_ms: int) -> None:
+    def __init__(self, returning: Returning, schema: Schema, database: DatabaseAccess, now_ms: int) -> None:
         if find_subqueries(returning) or any(has_aggregate(column.expression) for column in returning.projections):
             raise StatementNotSupported(what="A subquery or an aggregate in RETURN", instead=": use LET in a script")
         self._before = returning.before
-        self._zone = catalog.time_zone
+        self._zone = schema.time_zone
         self._records: list[Row] = []
         self._size_bytes = 0
         self._cleanup = contextlib.ExitStack()
         # Links show the state after the change. Most statements follow none, and need no second view.
         open_view = cache(lambda: self._cleanup.enter_context(database.open_view()))
         self._meter = SizeMeter()
-        self._links = LinkCache(lambda rids: open_view().get(rids), self._meter, catalog)
-        context = EvaluationContext(self._links, self._meter, catalog, now_ms=now_ms).add_variables()
+        self._links = LinkCache(lambda rids: open_view().get(rids), self._meter, schema)
+        context = EvaluationContext(self._links, self._meter, schema, now_ms=now_ms).add_variables()
         self._project = compile_projections(returning.projections, context)
 
     def check_memory(self, records: Sequence[RecordRow], writes: Sequence[RecordWrite]) -> None:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from quiesce.errors import DuplicateKey, InvalidRequest, StatementNotSupported, UnfitValue
 from quiesce.records import Document
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.expressions.evaluation import EvaluationContext
 from quiesce.sql.formatting import format_expression
 from quiesce.sql.reads.index_choice import split_conjuncts
@@ -59,7 +59,7 @@ class UpsertPlan:
         return document
 
 
-def plan_upsert(statement: Update, catalog: Catalog) -> UpsertPlan:
+def plan_upsert(statement: Update, schema: Schema) -> UpsertPlan:
     """Check an UPSERT. The result does not depend on whether a record matches.
 
     Raises:
@@ -68,8 +68,8 @@ def plan_upsert(statement: Update, catalog: Catalog) -> UpsertPlan:
     """
     if not isinstance(statement.target, ClassTarget):
         raise StatementNotSupported(what="UPSERT of this target", instead=": name a class")
-    class_name = catalog.get_class(statement.target.name).name
-    if catalog.is_subclass(class_name, "E"):
+    class_name = schema.get_class(statement.target.name).name
+    if schema.is_subclass(class_name, "E"):
         raise StatementNotSupported(what="UPSERT of an edge", instead=": CREATE EDGE also changes its vertices")
     equalities = _list_equalities(statement.where)
     constants = {
@@ -77,10 +77,10 @@ def plan_upsert(statement: Update, catalog: Catalog) -> UpsertPlan:
         for equality in equalities
         if not any(isinstance(part, Field) for part in walk_expression(equality.value))
     }
-    for index in catalog.database.indexes:
+    for index in schema.definition.indexes:
         key = [constants.get(Field(part.name)) if part.by == IndexField.BY_VALUE else None for part in index.fields]
         is_unique = index.maintained and index.type.upper().startswith("UNIQUE")
-        if is_unique and all(key) and catalog.is_subclass(class_name, index.class_name):
+        if is_unique and all(key) and schema.is_subclass(class_name, index.class_name):
             return UpsertPlan(statement, class_name, equalities, tuple(filter(None, key)))
     raise InvalidRequest(
         detail=f"UPSERT needs a unique index of class `{class_name}`, and `field = value` in WHERE for each field of "

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from quiesce.errors import QuiesceError
-from quiesce.sql.catalog import Catalog
-from quiesce.sql.times import TIME_ZONE_SECTION
+from quiesce.records.schema import TIME_ZONE_SECTION, Schema
 from quiesce.sql.writes.properties import check_default
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
@@ -30,13 +29,13 @@ _TIME_TYPES = ("DATE", "DATETIME")
 
 def describe_inactive_features(plan: ImportPlan) -> list[str]:
     """Return a note for each feature of the file that works in OrientDB, and not or differently in Quiesce."""
-    catalog = Catalog(Database(classes=plan.survey.schema.classes))
+    schema = Schema(Database(classes=plan.survey.schema.classes))
     return [
-        *_describe_properties(catalog),
-        *_describe_classes(catalog),
-        *_describe_records(plan, catalog),
+        *_describe_properties(schema),
+        *_describe_classes(schema),
+        *_describe_records(plan, schema),
         *_describe_indexes(plan),
-        *_describe_time_zone(plan, catalog),
+        *_describe_time_zone(plan, schema),
     ]
 
 
@@ -46,13 +45,13 @@ def _join_names(names: Iterable[str]) -> str:
     return ", ".join(ordered[:_MAX_LISTED_NAMES]) + (f" and {hidden_count:,} more" if hidden_count > 0 else "")
 
 
-def _list_subclasses(catalog: Catalog, parent: str) -> set[str]:
-    names = catalog.get_subclass_names(parent)
-    return {catalog.get_class(name).name for name in names if name != to_lower_case(parent)}
+def _list_subclasses(schema: Schema, parent: str) -> set[str]:
+    names = schema.get_subclass_names(parent)
+    return {schema.get_class(name).name for name in names if name != to_lower_case(parent)}
 
 
-def _describe_properties(catalog: Catalog) -> Iterator[str]:
-    for owner in catalog.database.classes:
+def _describe_properties(schema: Schema) -> Iterator[str]:
+    for owner in schema.definition.classes:
         for declared in owner.properties:
             name = f"{owner.name}.{declared.name}"
             if declared.HasField("regexp"):
@@ -62,7 +61,7 @@ def _describe_properties(catalog: Catalog) -> Iterator[str]:
                     yield f"the regexp of property {name} is kept and exported again, but not enforced: {error}"
             if declared.HasField("default_value"):
                 try:
-                    check_default(declared, catalog)
+                    check_default(declared, schema)
                 except QuiesceError as error:
                     yield (
                         f"the default `{declared.default_value[:100]}` of property {name} cannot be computed, so SQL "
@@ -70,9 +69,9 @@ def _describe_properties(catalog: Catalog) -> Iterator[str]:
                     )
 
 
-def _describe_classes(catalog: Catalog) -> Iterator[str]:
-    classes = catalog.database.classes
-    if restricted := _list_subclasses(catalog, "ORestricted"):
+def _describe_classes(schema: Schema) -> Iterator[str]:
+    classes = schema.definition.classes
+    if restricted := _list_subclasses(schema, "ORestricted"):
         yield (
             f"ORestricted has no effect on {_join_names(restricted)}: each user of the database can read and change "
             "all records, and new records get no `_allow`"
@@ -80,20 +79,20 @@ def _describe_classes(catalog: Catalog) -> Iterator[str]:
     triggered = {
         definition.name for definition in classes if _TRIGGER_ATTRIBUTES.intersection(definition.custom_fields)
     }
-    if triggered := triggered | _list_subclasses(catalog, "OTriggered"):
+    if triggered := triggered | _list_subclasses(schema, "OTriggered"):
         yield f"the triggers (OTriggered) of {_join_names(triggered)} never run"
     if aliases := [f"{definition.short_name} ({definition.name})" for definition in classes if definition.short_name]:
         yield f"short names of classes are not known to SQL, so use the full names: {_join_names(aliases)}"
 
 
-def _describe_records(plan: ImportPlan, catalog: Catalog) -> Iterator[str]:
+def _describe_records(plan: ImportPlan, schema: Schema) -> Iterator[str]:
     def count_records(class_name: str) -> int:
-        return sum(plan.survey.counts.get(cluster_id, 0) for cluster_id in catalog.list_cluster_ids(class_name))
+        return sum(plan.survey.counts.get(cluster_id, 0) for cluster_id in schema.list_cluster_ids(class_name))
 
     for class_name, (kind, effect) in _ACTIVE_RECORDS.items():
         if count := count_records(class_name):
             yield f"{kind} are only records here ({format_amount(count, 'records')} of {class_name}): {effect}"
-    if catalog.find_class("OUser"):
+    if schema.find_class("OUser"):
         yield "OUser, ORole and security policies give no rights here, and the password of a new OUser is not hashed"
 
 
@@ -102,11 +101,11 @@ def _describe_indexes(plan: ImportPlan) -> Iterator[str]:
         yield f"Lucene indexes cannot be searched: {_join_names(names)}"
 
 
-def _describe_time_zone(plan: ImportPlan, catalog: Catalog) -> Iterator[str]:
+def _describe_time_zone(plan: ImportPlan, schema: Schema) -> Iterator[str]:
     # OrientDB's own class OSchedule is in each file.
     time_properties = {
         f"{owner.name}.{declared.name}": declared
-        for owner in catalog.database.classes
+        for owner in schema.definition.classes
         for declared in owner.properties
         if declared.type.upper() in _TIME_TYPES and owner.name != "OSchedule"
     }

@@ -14,7 +14,7 @@ from functools import cached_property
 import msgspec
 
 from quiesce.errors import ConstraintViolated, InvalidDocument, MergeConflict, QuiesceError
-from quiesce.sql.times import TIME_ZONE_SECTION
+from quiesce.records.schema import TIME_ZONE_SECTION
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import (
     AddRecordCluster,

@@ -32,6 +32,7 @@ from quiesce.errors import (
 )
 from quiesce.records.changes import ChangePosition
 from quiesce.records.point_database import PageSummary
+from quiesce.records.schema import Schema
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.record_pb2 import Record
 from quiesce_core._native import segment_checksum, segment_rows
@@ -507,10 +508,7 @@ class _ChangedDatabase(SnapshotDatabase):
     def read_key_owners(self, index_id: int) -> Iterator[list[KeyOwner]]:
         """Yield the owners in the snapshot, and then the changed ones. A later list overrides the earlier ones."""
         definition = next(index for index in self.definition.indexes if index.id == index_id)
-        # The worker of a backup imports this module, and starts faster without the schema.
-        from quiesce_core.schema.database_schema import DatabaseSchema
-
-        clusters = set(DatabaseSchema(self.definition).list_class_clusters(definition.class_name))
+        clusters = set(Schema(self.definition).list_cluster_ids(definition.class_name))
         for owners in chain(super().read_key_owners(index_id), self._changed.read_key_owners(index_id)):
             # A change of the schema can take a record cluster from the index, and does not list its keys.
             rids = {rid for _, rid in owners if rid and rid[0] in clusters}

@@ -6,7 +6,7 @@ import re
 
 from quiesce.client import Client
 from quiesce.errors import QuiesceError
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.parsing.console_statements import DropDatabase, UtilityStatement
 from quiesce.sql.parsing.parser import ScriptStatement, Statement, parse_statement
 from quiesce.sql.reads.planner import plan_target
@@ -68,29 +68,29 @@ def describe_statement_loss(statement: Statement, session: ConsoleSession) -> st
         case DropDatabase(address):
             database = session.client.database(address.name if address else session.database_name)
             return f"{describe_database_loss(database)} Its cluster is {session.cluster}."
-    catalog = session.fetch_catalog()
+    schema = session.fetch_schema()
     if isinstance(statement, DropClass | DropCluster | DropIndex | DropProperty):
         # With IF EXISTS there may be nothing to drop.
-        return _describe_drop(statement, catalog) if plan_schema_changes(statement, catalog) else ""
+        return _describe_drop(statement, schema) if plan_schema_changes(statement, schema) else ""
     if not isinstance(statement, Update | Delete | Truncate):
         raise TypeError(statement)
     # This raises an error if the target does not exist.
-    plan_target(statement.target, None, catalog)
+    plan_target(statement.target, None, schema)
     verb = "changes" if isinstance(statement, Update) else "deletes"
     limit = None if isinstance(statement, Truncate) else statement.limit
     limit_text = "" if limit is None else f"up to {limit:,} of "
-    return f"This {verb} {limit_text}{_describe_target(statement.target, catalog)}."
+    return f"This {verb} {limit_text}{_describe_target(statement.target, schema)}."
 
 
-def _describe_drop(statement: DropClass | DropCluster | DropIndex | DropProperty, catalog: Catalog) -> str:
+def _describe_drop(statement: DropClass | DropCluster | DropIndex | DropProperty, schema: Schema) -> str:
     match statement:
         case DropClass(name):
-            records = format_amount(catalog.count_records(catalog.list_cluster_ids(name)), "records")
+            records = format_amount(schema.count_records(schema.list_cluster_ids(name)), "records")
             return f"This deletes class `{name}` with {records}."
         case DropCluster(name):
             return (
                 f"This deletes record cluster `{name}` with "
-                f"{format_amount(catalog.get_cluster(name).records, 'records')}."
+                f"{format_amount(schema.get_cluster(name).records, 'records')}."
             )
         case DropIndex(name):
             return f"This deletes index `{name}`. The records stay."
@@ -98,14 +98,12 @@ def _describe_drop(statement: DropClass | DropCluster | DropIndex | DropProperty
             return f"This deletes property `{class_name}.{name}` with its constraints. The values in records stay."
 
 
-def _describe_target(target: Target, catalog: Catalog) -> str:
+def _describe_target(target: Target, schema: Schema) -> str:
     match target:
         case ClassTarget(name):
-            return (
-                f"{format_amount(catalog.count_records(catalog.list_cluster_ids(name)), 'records')} of class `{name}`"
-            )
+            return f"{format_amount(schema.count_records(schema.list_cluster_ids(name)), 'records')} of class `{name}`"
         case ClusterTarget(name):
-            return f"{format_amount(catalog.get_cluster(name).records, 'records')} of record cluster `{name}`"
+            return f"{format_amount(schema.get_cluster(name).records, 'records')} of record cluster `{name}`"
         case IndexTarget(name):
             return f"all records of index `{name}`"
         case _:

@@ -12,7 +12,7 @@ from typing import Any
 
 from quiesce.errors import CheckFailed, InvalidDocument
 from quiesce.records import RID, Document, Record, RecordKind
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.expressions.conversion import is_collection
 from quiesce.sql.expressions.link_cache import fetch_records
 from quiesce.text import format_amount
@@ -49,18 +49,18 @@ def check_database(session: ConsoleSession, output: Output) -> None:
     Raises:
         CheckFailed: the check found problems.
     """
-    catalog = session.fetch_catalog()
+    schema = session.fetch_schema()
     state = _CheckState()
     output.print_message("Checking records...")
     for record in session.client.scan(session.database_name):
         state.records.add([record.rid])
         state.record_count += 1
     state.records.close()
-    _check_links(session, catalog, state)
+    _check_links(session, schema, state)
     output.print_message("Checking indexes...")
-    for index in catalog.database.indexes:
+    for index in schema.definition.indexes:
         if index.maintained:
-            _check_index(session, catalog, index, state)
+            _check_index(session, schema, index, state)
     for text in state.listed_problems:
         output.print_message(f"- {text}", problem=text)
     if state.problem_count > len(state.listed_problems):
@@ -78,7 +78,7 @@ def check_database(session: ConsoleSession, output: Output) -> None:
         raise CheckFailed(database=session.database_name, problems=state.problem_count)
 
 
-def _check_links(session: ConsoleSession, catalog: Catalog, state: _CheckState) -> None:
+def _check_links(session: ConsoleSession, schema: Schema, state: _CheckState) -> None:
     """Check the targets of links. Records can change during the scan, so each missing target is looked up once more."""
     suspect_links: list[tuple[RID, str, RID]] = []
     edges: list[tuple[RID, Document]] = []
@@ -95,7 +95,7 @@ def _check_links(session: ConsoleSession, catalog: Catalog, state: _CheckState) 
             if link not in state.records:
                 suspect_links.append((record.rid, path, link))
         class_name = document.class_name
-        if class_name is not None and catalog.is_subclass(class_name, "E"):
+        if class_name is not None and schema.is_subclass(class_name, "E"):
             edges.append((record.rid, document))
         if len(suspect_links) >= BATCH_SIZE:
             _recheck_suspect_links(session, suspect_links, state)
@@ -161,8 +161,8 @@ def _iter_links(value: Any, path: str) -> Iterator[tuple[str, RID]]:
             yield from _iter_links(element, path)
 
 
-def _check_index(session: ConsoleSession, catalog: Catalog, index: IndexDefinition, state: _CheckState) -> None:
-    clusters = set(catalog.list_cluster_ids(index.class_name))
+def _check_index(session: ConsoleSession, schema: Schema, index: IndexDefinition, state: _CheckState) -> None:
+    clusters = set(schema.list_cluster_ids(index.class_name))
     for response in session.client.scan_index(session.database_name, index.name):
         suspect_rids = []
         for rid in (RID.from_proto(entry.id) for entry in response.entries):

@@ -16,7 +16,7 @@ import msgspec
 
 from quiesce.errors import InvalidRequest
 from quiesce.records import RID
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.expressions.conversion import is_collection, list_items, to_text
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.text import escape_to_single_line
@@ -168,14 +168,14 @@ def describe_databases(names: list[str]) -> tuple[str, dict[str, Any]]:
     return "\n".join(lines), {"databases": names}
 
 
-def describe_record_clusters(catalog: Catalog, width: int) -> tuple[str, dict[str, Any]]:
+def describe_record_clusters(schema: Schema, width: int) -> tuple[str, dict[str, Any]]:
     """Return the output of LIST CLUSTERS."""
-    clusters = sorted(catalog.database.clusters, key=lambda cluster: cluster.name)
+    clusters = sorted(schema.definition.clusters, key=lambda cluster: cluster.name)
     entries = [
         {
             "name": cluster.name,
             "id": cluster.id,
-            "class": catalog.cluster_owners[cluster.id].name if cluster.id in catalog.cluster_owners else "",
+            "class": schema.owners[cluster.id].name if cluster.id in schema.owners else "",
             "count": cluster.records,
         }
         for cluster in clusters
@@ -189,15 +189,15 @@ def describe_record_clusters(catalog: Catalog, width: int) -> tuple[str, dict[st
     return f"CLUSTERS (collections)\n{format_table(columns, rows, width=width, footer=footer)}", {"clusters": entries}
 
 
-def describe_classes(catalog: Catalog, width: int) -> tuple[str, dict[str, Any]]:
+def describe_classes(schema: Schema, width: int) -> tuple[str, dict[str, Any]]:
     """Return the output of LIST CLASSES."""
-    classes = sorted(catalog.database.classes, key=lambda definition: definition.name)
+    classes = sorted(schema.definition.classes, key=lambda definition: definition.name)
     entries = [
         {
             "name": definition.name,
             "super_classes": list(definition.super_classes),
-            "clusters": _list_class_clusters(definition, catalog),
-            "count": catalog.count_records(list(definition.cluster_ids)),
+            "clusters": _list_class_clusters(definition, schema),
+            "count": schema.count_records(list(definition.cluster_ids)),
         }
         for definition in classes
     ]
@@ -206,25 +206,25 @@ def describe_classes(catalog: Catalog, width: int) -> tuple[str, dict[str, Any]]
             str(number),
             str(entry["name"]),
             f"[{','.join(definition.super_classes)}]" if definition.super_classes else "",
-            ",".join(_list_class_clusters(definition, catalog)) or "-",
+            ",".join(_list_class_clusters(definition, schema)) or "-",
             str(entry["count"]),
         ]
         for number, (entry, definition) in enumerate(zip(entries, classes, strict=True))
     ]
-    total = sum(catalog.count_records(list(definition.cluster_ids)) for definition in classes)
+    total = sum(schema.count_records(list(definition.cluster_ids)) for definition in classes)
     footer = ["", f"TOTAL = {len(classes)}", "", "", str(total)]
     columns = ["#", "NAME", "SUPER-CLASSES", "CLUSTERS", ">COUNT"]
     return f"CLASSES\n{format_table(columns, rows, width=width, footer=footer)}", {"classes": entries}
 
 
-def _list_class_clusters(definition: ClassDefinition, catalog: Catalog) -> list[str]:
-    names = {cluster.id: cluster.name for cluster in catalog.database.clusters}
+def _list_class_clusters(definition: ClassDefinition, schema: Schema) -> list[str]:
+    names = {cluster.id: cluster.name for cluster in schema.definition.clusters}
     return [f"{names.get(cluster_id, '?')}({cluster_id})" for cluster_id in definition.cluster_ids]
 
 
-def describe_indexes(catalog: Catalog, width: int) -> tuple[str, dict[str, Any]]:
+def describe_indexes(schema: Schema, width: int) -> tuple[str, dict[str, Any]]:
     """Return the output of LIST INDEXES."""
-    indexes = sorted(catalog.database.indexes, key=lambda index: index.name)
+    indexes = sorted(schema.definition.indexes, key=lambda index: index.name)
     entries = [
         {
             "name": index.name,
@@ -257,26 +257,26 @@ def _format_index_field(index_field: IndexField) -> str:
     return f"{index_field.name}({index_field.key_type}){suffix}"
 
 
-def describe_database(catalog: Catalog, width: int) -> tuple[str, dict[str, Any]]:
+def describe_database(schema: Schema, width: int) -> tuple[str, dict[str, Any]]:
     """Return the output of INFO: record clusters, classes and indexes of the open database."""
     parts = [
-        describe_record_clusters(catalog, width),
-        describe_classes(catalog, width),
-        describe_indexes(catalog, width),
+        describe_record_clusters(schema, width),
+        describe_classes(schema, width),
+        describe_indexes(schema, width),
     ]
-    text = "\n\n".join([f"Current database: {catalog.name}", *(part_text for part_text, _ in parts)])
-    json_form: dict[str, Any] = {"database": catalog.name}
+    text = "\n\n".join([f"Current database: {schema.name}", *(part_text for part_text, _ in parts)])
+    json_form: dict[str, Any] = {"database": schema.name}
     for _, part_json in parts:
         json_form |= part_json
     return text, json_form
 
 
-def describe_class(catalog: Catalog, name: str, width: int) -> tuple[str, dict[str, Any]]:
+def describe_class(schema: Schema, name: str, width: int) -> tuple[str, dict[str, Any]]:
     """Return the output of INFO CLASS."""
-    definition = catalog.get_class(name)
-    names = {cluster.id: cluster.name for cluster in catalog.database.clusters}
+    definition = schema.get_class(name)
+    names = {cluster.id: cluster.name for cluster in schema.definition.clusters}
     subclasses = sorted(
-        subclass.name for subclass in catalog.database.classes if definition.name in subclass.super_classes
+        subclass.name for subclass in schema.definition.classes if definition.name in subclass.super_classes
     )
     default = (
         "-"
@@ -286,13 +286,13 @@ def describe_class(catalog: Catalog, name: str, width: int) -> tuple[str, dict[s
     lines = [
         f"CLASS '{definition.name}'",
         "",
-        f"Records..............: {catalog.count_records(list(definition.cluster_ids))}",
+        f"Records..............: {schema.count_records(list(definition.cluster_ids))}",
         f"Super classes........: [{', '.join(definition.super_classes)}]",
         f"Sub classes..........: [{', '.join(subclasses)}]",
         f"Abstract.............: {str(definition.abstract).lower()}",
         f"Strict mode..........: {str(definition.strict_mode).lower()}",
         f"Default cluster......: {default}",
-        f"Supported clusters...: {', '.join(_list_class_clusters(definition, catalog)) or '-'}",
+        f"Supported clusters...: {', '.join(_list_class_clusters(definition, schema)) or '-'}",
         f"Cluster selection....: {definition.cluster_selection or 'default'}",
     ]
     lines += [f"Custom field.........: {key}={value}" for key, value in sorted(definition.custom_fields.items())]
@@ -327,7 +327,7 @@ def describe_class(catalog: Catalog, name: str, width: int) -> tuple[str, dict[s
             for number, prop in enumerate(sorted(definition.properties, key=lambda prop: prop.name))
         ]
         lines += ["", "PROPERTIES", format_table(columns, rows, width=width)]
-    class_indexes = [index for index in catalog.database.indexes if index.class_name == definition.name]
+    class_indexes = [index for index in schema.definition.indexes if index.class_name == definition.name]
     if class_indexes:
         rows = [[index.name, f"[{', '.join(map(_format_index_field, index.fields))}]"] for index in class_indexes]
         lines += [
@@ -339,18 +339,18 @@ def describe_class(catalog: Catalog, name: str, width: int) -> tuple[str, dict[s
         "class": definition.name,
         "super_classes": list(definition.super_classes),
         "abstract": definition.abstract,
-        "count": catalog.count_records(list(definition.cluster_ids)),
+        "count": schema.count_records(list(definition.cluster_ids)),
         "properties": [{"name": prop.name, "type": prop.type} for prop in definition.properties],
         "indexes": [index.name for index in class_indexes],
     }
     return "\n".join(lines), json_form
 
 
-def describe_property(catalog: Catalog, name: str) -> tuple[str, dict[str, Any]]:
+def describe_property(schema: Schema, name: str) -> tuple[str, dict[str, Any]]:
     """Return the output of INFO PROPERTY class.property."""
     class_name, _, field = name.partition(".")
-    definition = catalog.get_class(class_name)
-    prop = catalog.find_property(definition.name, field)
+    definition = schema.get_class(class_name)
+    prop = schema.find_property(definition.name, field)
     if prop is None:
         return f"Class `{definition.name}` has no property `{field}`.", {"property": None}
     json_form: dict[str, Any] = {
@@ -374,10 +374,10 @@ def describe_property(catalog: Catalog, name: str) -> tuple[str, dict[str, Any]]
     return "\n".join(lines), json_form
 
 
-def describe_record_cluster(catalog: Catalog, name: str) -> tuple[str, dict[str, Any]]:
+def describe_record_cluster(schema: Schema, name: str) -> tuple[str, dict[str, Any]]:
     """Return the output of INFO CLUSTER."""
-    cluster = catalog.get_cluster(name)
-    owner = catalog.cluster_owners.get(cluster.id)
+    cluster = schema.get_cluster(name)
+    owner = schema.owners.get(cluster.id)
     json_form = {
         "cluster": cluster.name,
         "id": cluster.id,
@@ -389,9 +389,9 @@ def describe_record_cluster(catalog: Catalog, name: str) -> tuple[str, dict[str,
     return "\n".join(lines), json_form
 
 
-def describe_index(catalog: Catalog, name: str) -> tuple[str, dict[str, Any]]:
+def describe_index(schema: Schema, name: str) -> tuple[str, dict[str, Any]]:
     """Return the output of INFO INDEX."""
-    index: IndexDefinition = catalog.get_index(name)
+    index: IndexDefinition = schema.get_index(name)
     json_form = {
         "index": index.name,
         "type": index.type,

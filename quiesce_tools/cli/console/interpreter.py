@@ -27,7 +27,7 @@ from quiesce.errors import (
     UnknownRecord,
     UnreadableScript,
 )
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.execution import CommandResult
 from quiesce.sql.parsing.console_statements import (
     Browse,
@@ -340,22 +340,22 @@ class Interpreter:
                 "CLASSES": display.describe_classes,
                 "INDEXES": display.describe_indexes,
             }[object_kind]
-            text, json_form = describe(self._session.fetch_catalog(), width)
+            text, json_form = describe(self._session.fetch_schema(), width)
         self._output.print_result(json_form, text)
 
     def _print_info(self, object_kind: str, name: str) -> None:
-        catalog, width = self._session.fetch_catalog(), self._session.settings.width
+        schema, width = self._session.fetch_schema(), self._session.settings.width
         match object_kind:
             case "CLASS":
-                text, json_form = display.describe_class(catalog, name, width)
+                text, json_form = display.describe_class(schema, name, width)
             case "PROPERTY":
-                text, json_form = display.describe_property(catalog, name)
+                text, json_form = display.describe_property(schema, name)
             case "CLUSTER":
-                text, json_form = display.describe_record_cluster(catalog, name)
+                text, json_form = display.describe_record_cluster(schema, name)
             case "INDEX":
-                text, json_form = display.describe_index(catalog, name)
+                text, json_form = display.describe_index(schema, name)
             case _:
-                text, json_form = display.describe_database(catalog, width)
+                text, json_form = display.describe_database(schema, width)
         self._output.print_result(json_form, text)
 
     # --- other commands
@@ -465,21 +465,21 @@ def run_schema_statement(statement: SchemaStatement, session: ConsoleSession, ou
     if changed_database is None:
         output.print_result({"changed": False}, "Nothing to do.")
         return
-    text, details = _describe_schema_change(statement, Catalog(changed_database))
+    text, details = _describe_schema_change(statement, Schema(changed_database))
     output.print_result({"changed": True, **details}, text)
 
 
-def _describe_schema_change(statement: SchemaStatement, catalog: Catalog) -> tuple[str, dict[str, Any]]:
+def _describe_schema_change(statement: SchemaStatement, schema: Schema) -> tuple[str, dict[str, Any]]:
     match statement:
         case CreateClass(name):
-            total = len(catalog.database.classes)
+            total = len(schema.definition.classes)
             return f"Class created successfully. Total classes in database now: {total}.", {"class": name}
         case AlterClass(name):
             return "Class updated successfully.", {"class": name}
         case DropClass(name):
             return "Class removed successfully.", {"class": name}
         case CreateProperty(class_name, name):
-            total = len(catalog.get_class(class_name).properties)
+            total = len(schema.get_class(class_name).properties)
             return (
                 f"Property created successfully. Total properties in class now: {total}.",
                 {"property": f"{class_name}.{name}"},
@@ -489,7 +489,7 @@ def _describe_schema_change(statement: SchemaStatement, catalog: Catalog) -> tup
         case DropProperty(class_name, name):
             return "Property removed successfully.", {"property": f"{class_name}.{name}"}
         case CreateCluster(name):
-            cluster_id = catalog.get_cluster(name).id
+            cluster_id = schema.get_cluster(name).id
             return f"Cluster created correctly with id #{cluster_id}.", {"cluster": name, "id": cluster_id}
         case AlterCluster(name):
             return "Cluster updated successfully.", {"cluster": name}
@@ -603,7 +603,7 @@ def backup_database(session: ConsoleSession, output: Output, arguments: str) -> 
         raise InvalidRequest(detail=f"`{file}` exists. Choose another name, or add -overwrite")
     # The session may have moved to another cluster. Check that the database exists there, and learn the id of the
     # cluster.
-    session.fetch_catalog()
+    session.fetch_schema()
     with Backups(session.coordinator, **find_credentials(session.coordinator)) as backups:
         responses = backups.create(databases=[session.database_name], cluster_id=session.client.cluster_id or "")
         snapshot_id = follow_backup(output, session.coordinator, responses)

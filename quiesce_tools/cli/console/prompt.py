@@ -185,7 +185,7 @@ class _SchemaNames:
             self._names = []
             return
         try:
-            database = self._session.fetch_catalog().database
+            database = self._session.fetch_schema().definition
         except QuiesceError:
             return
         self._names = [

@@ -14,7 +14,7 @@ from quiesce.client import Client
 from quiesce.errors import NoDatabaseChosen, SnapshotReadOnly, StatementNotSupported
 from quiesce.records.changes import ChangePosition
 from quiesce.records.point_database import PointDatabase
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.parsing.console_statements import Connect, CreateDatabase, DropDatabase, UtilityStatement
 from quiesce.sql.parsing.parser import Statement
 from quiesce.sql.point_queries import PointScriptSession, PointView, check_read_only
@@ -134,9 +134,9 @@ class ConsoleSession:
             self._script.close()
         self.client.close()
 
-    def fetch_catalog(self) -> Catalog:
+    def fetch_schema(self) -> Schema:
         """Read the definition of the open database."""
-        return Catalog(self.client.database(self.database_name))
+        return Schema(self.client.database(self.database_name))
 
 
 class SnapshotSession(ConsoleSession):
@@ -199,9 +199,9 @@ class SnapshotSession(ConsoleSession):
         """Close the snapshot."""
         self._cleanup.close()
 
-    def fetch_catalog(self) -> Catalog:
+    def fetch_schema(self) -> Schema:
         """Return the definition of the open database."""
-        return PointView(self._get_point_database()).catalog
+        return PointView(self._get_point_database()).schema
 
 
 def _build_needs_cluster_error() -> StatementNotSupported:

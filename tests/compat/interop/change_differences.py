@@ -11,7 +11,7 @@ from typing import Any
 
 from quiesce.errors import QuiesceError
 from quiesce.records import Document
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.expressions.conversion import SCALAR_TYPES, get_type, is_collection, is_number, to_hashable
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
 from quiesce.sql.expressions.values import is_multi_value
@@ -69,12 +69,12 @@ CHANGE_DIFFERENCES = (
 _WHOLE_RECORD = ((), (Projection(Field("@this")),))
 
 
-def find_change_differences(statement: Any, run_select: RunSelect, catalog: Catalog) -> set[str]:
+def find_change_differences(statement: Any, run_select: RunSelect, schema: Schema) -> set[str]:
     """Return the documented differences that can change what a statement stores."""
     differences = find_known_differences(statement, run_select)
     for assignment in _list_assignments(statement):
         name = _get_root_name(assignment.path)
-        declared = catalog.find_property(_find_class_name(statement), name) or PropertyDefinition()
+        declared = schema.find_property(_find_class_name(statement), name) or PropertyDefinition()
         differences.update(_inspect_assignment(assignment, declared, run_select))
         returning = get_returning(statement)
         if declared.type == "DATE" and returning and not returning.before and returning.projections in _WHOLE_RECORD:

@@ -99,7 +99,7 @@ class DatabasePair:
             if expected.get(key) != stored.get(key)
         )
         self.memory.load_records(before)
-        differences = find_change_differences(statement, partial(run_query, self.memory), self.memory.catalog)
+        differences = find_change_differences(statement, partial(run_query, self.memory), self.memory.schema)
         return "documented" if differences else "different", f"{sorted(differences)}{details}", after
 
 

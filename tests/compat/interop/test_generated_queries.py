@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.execution import run_query
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.scripts import build_plan_row
@@ -54,12 +54,12 @@ def run_or_refuse(text: str, run_select: RunSelect) -> list[str] | None:
         return None
 
 
-def uses_index(text: str, catalog: Catalog) -> bool:
+def uses_index(text: str, schema: Schema) -> bool:
     """Return whether a query, or one of its subqueries, may read an index."""
     selects = [node for node in walk_syntax_tree(parse_statement(text)) if isinstance(node, Select)]
     # A subquery with variables has no plan of its own.
     return any(select.lets for select in selects) or any(
-        "FROM INDEX" in build_plan_row(select, catalog)["executionPlanAsString"] for select in selects
+        "FROM INDEX" in build_plan_row(select, schema)["executionPlanAsString"] for select in selects
     )
 
 
@@ -87,7 +87,7 @@ def compare_queries(
         for statement in INDEXES:
             client.command(name, statement)
         run_select, run_indexed = partial(run_query, memory), partial(client.query, name)
-        catalog = Catalog(client.database(name))
+        schema = Schema(client.database(name))
         for number in range(count):
             text = generators[number % len(generators)]()
             try:
@@ -96,7 +96,7 @@ def compare_queries(
                 engine_rows = None
             rows = run_or_refuse(text, run_select)
             # A refused query is not repeated: an index may skip the record whose value makes a scan fail.
-            runs_on_node = rows is not None and (number % NODE_SAMPLE_STEP == 0 or uses_index(text, catalog))
+            runs_on_node = rows is not None and (number % NODE_SAMPLE_STEP == 0 or uses_index(text, schema))
             if runs_on_node and (indexed_rows := run_or_refuse(text, run_indexed)) != rows:
                 yield "different", f"seed {seed}: {text}\n  scan:  {rows}\n  index: {indexed_rows}"
                 continue

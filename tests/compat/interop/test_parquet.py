@@ -16,7 +16,7 @@ import pytest
 
 from quiesce import Client, records
 from quiesce.records import RID, Byte, Document, Float, LinkBag, LinkList, LinkMap, LinkSet, Long, Short
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce_tools.cli.main import run
 from scripts.harness.cluster import Cluster
 from scripts.harness.paths import EXAMPLES
@@ -111,12 +111,14 @@ def create_every_type(client: Client) -> None:
     client.write("every", [records.create(document, class_name="Every") for document in (*documents, {})])
 
 
-def list_sums(catalog: Catalog, class_name: str, engine: Engine) -> Iterator[tuple[str, str, float]]:
+def list_sums(schema: Schema, class_name: str, engine: Engine) -> Iterator[tuple[str, str, float]]:
     """Yield aggregates in our SQL and in that of an engine, and the share by which their results may differ."""
     yield "count(*)", "count(*)", 0
     yield "sum(@version)", "sum(_version)", 0
-    types = {declared.name: (declared.type, declared.linked_type) for declared in catalog.list_properties(class_name)}
-    if catalog.is_subclass(class_name, "E"):
+    types = {
+        declared.name: (declared.type, declared.linked_type) for declared in schema.get_properties(class_name).values()
+    }
+    if schema.is_subclass(class_name, "E"):
         types |= dict.fromkeys(("out", "in"), ("LINK", ""))
     for name, (property_type, linked_type) in types.items():
         ours, column = f"`{name}`", f"{engine.quote}{name}{engine.quote}"
@@ -138,8 +140,8 @@ def test_engine_gives_the_counts_and_sums_of_our_sql(cluster: Cluster, reader: E
     datasets = json.loads((export / "_manifest.json").read_text())["datasets"]
     assert [dataset for dataset in datasets if dataset["unfit_values"]] == []
     with cluster.client(timeout_s=120) as client:
-        catalog = Catalog(client.database(database))
-        assert sum(dataset["records"] for dataset in datasets) == sum(c.records for c in catalog.database.clusters)
+        schema = Schema(client.database(database))
+        assert sum(dataset["records"] for dataset in datasets) == sum(c.records for c in schema.definition.clusters)
         for class_name in (dataset["class_name"] for dataset in datasets if dataset["records"]):
             if class_name is None:
                 continue
@@ -149,7 +151,7 @@ def test_engine_gives_the_counts_and_sums_of_our_sql(cluster: Cluster, reader: E
                 for dataset in datasets
                 if class_name in (dataset["class_name"], *dataset["super_classes"])
             ]
-            sums = list(list_sums(catalog, class_name, reader))
+            sums = list(list_sums(schema, class_name, reader))
             projections = ", ".join(f"{ours} AS c{number}" for number, (ours, _, _) in enumerate(sums))
             [row] = client.query(database, f"SELECT {projections} FROM `{class_name}`")
             results = reader.query([theirs for _, theirs, _ in sums], folders)

@@ -42,8 +42,8 @@ def check_content(
         if (cluster, position) not in records and index <= state.applied[0]:
             stamp = keys.STAMP.unpack(tables[PAGES].rows.get(_page(schema.id, cluster, position), bytes(8)))[0]
             require(stamp >= index, f"{where}: the page of the deleted {cluster}:{position} has stamp {stamp}")
-    clusters = Clusters.of(schema.message)
-    indexed = list(INDEXED(schema.message))
+    clusters = Clusters.of(schema.definition)
+    indexed = list(INDEXED(schema.definition))
     _check_counters(where, schema.id, tables, records)
     check_checksums(where, tables[RECORDS].rows, tables[META].rows)
     _check_indexes(where, state, records, indexed)

@@ -127,7 +127,7 @@ class InProcess:
         return list(self._site.read_all().values())
 
     def has_class(self, name: str) -> bool:
-        return any(definition.name == name for definition in self._site.catalog.database.classes)
+        return any(definition.name == name for definition in self._site.schema.definition.classes)
 
     def read_times(self) -> dict[int, tuple[int, int]]:
         return {line.id: (line.first_ms, line.last_ms) for line in self._site.history(limit=1_000).statements}

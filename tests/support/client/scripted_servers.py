@@ -27,7 +27,7 @@ from quiesce.errors import (
 )
 from quiesce.v1 import database_pb2, database_pb2_grpc, node_pb2, node_pb2_grpc, record_pb2, record_pb2_grpc
 from quiesce.v1.peer_pb2 import Command, Outcome
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.server.server import RpcServer
 from tests.robustness.simulation.disk import SimulatedDisk
 from tests.robustness.simulation.files import SimulatedFileSystem
@@ -60,7 +60,7 @@ class ScriptedServers:
         self._create_database()
 
     @property
-    def schema(self) -> DatabaseSchema:
+    def schema(self) -> CompiledSchema:
         return self._state.store.state.databases["d"]
 
     @property
@@ -92,7 +92,7 @@ class ScriptedServers:
 
     def alter(self, changes: Sequence[database_pb2.SchemaChange]) -> database_pb2.Database:
         self.apply(entries.alter(*changes, database="d"))
-        return self.schema.message
+        return self.schema.definition
 
     def expire_sessions(self) -> None:
         self.apply(entries.tick(2 * EXPIRES_AFTER_MS))
@@ -269,7 +269,7 @@ class _Records(_Services, record_pb2_grpc.RecordsServicer):
         await self._node.enter("OpenView", context)
         if self._node.views == self._node.max_views:
             raise NodeOverloaded(node_id=self._node.node_id, detail="busy", retry_ms=10)
-        database = self._node.cluster.schema.message
+        database = self._node.cluster.schema.definition
         self._node.views += 1
         try:
             yield record_pb2.OpenViewResponse(index=41, view=self._node.node_id, database=database)
@@ -294,7 +294,7 @@ class _Databases(_Services, database_pb2_grpc.DatabasesServicer):
         return await self._unary("AlterSchema", context, lambda: self._node.cluster.alter(request.changes))
 
     async def Get(self, _request: Any, context: Any) -> database_pb2.Database:  # noqa: N802
-        return await self._unary("GetDatabase", context, lambda: self._node.cluster.schema.message)
+        return await self._unary("GetDatabase", context, lambda: self._node.cluster.schema.definition)
 
 
 class NodeService(_Services, node_pb2_grpc.NodeServicer):

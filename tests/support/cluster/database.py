@@ -12,13 +12,12 @@ from quiesce.client.blocking import LoopThread
 from quiesce.client.statements import ClientDatabase, ClientView
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Record
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import TIME_ZONE_SECTION, Schema
 from quiesce.sql.execution import run_command, run_query
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.syntax import Select
-from quiesce.sql.times import TIME_ZONE_SECTION
 from quiesce.v1 import record_pb2
 from quiesce.v1.database_pb2 import Database, PreserveSection, SchemaChange
 from quiesce.v1.record_pb2 import Operation
@@ -100,9 +99,9 @@ class SqlDatabase:
     # --- direct access to the store
 
     @property
-    def catalog(self) -> Catalog:
+    def schema(self) -> Schema:
         with self.cluster.open_store() as view:
-            return Catalog(view.get_database(NAME))
+            return Schema(view.get_database(NAME))
 
     def read_all(self) -> dict[RID, Record]:
         return {RID(*rid): Record.from_proto(record) for rid, record in self.cluster.databases[NAME].records.items()}
@@ -110,7 +109,7 @@ class SqlDatabase:
     def load_records(self, records: Mapping[RID, Record], definition: Database | None = None) -> None:
         """Replace all records, and optionally the definition. New records get ids far behind theirs."""
         renamed = Database()
-        renamed.CopyFrom(definition or self.catalog.database)
+        renamed.CopyFrom(definition or self.schema.definition)
         renamed.name = NAME
         messages = (
             record_pb2.Record(**rid._asdict(), version=record.version, kind=int(record.kind), body=record.body)  # type: ignore[arg-type]
@@ -133,7 +132,7 @@ class SqlDatabase:
     def open_view(self) -> Iterator[ClientView]:
         with self._access.open_view() as view:
             if not self.uses_indexes:
-                view.catalog = Catalog(view.catalog.database, has_index_entries=False)
+                view.schema = Schema(view.schema.definition, has_index_entries=False)
             yield view
 
     def is_view_lost(self, error: QuiesceError) -> bool:

@@ -18,7 +18,7 @@ from quiesce.v1.database_pb2 import (
 )
 from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.record_pb2 import Record, RecordKind
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from tests.support.cluster import InProcessCluster
 from tests.support.nodes import entries
 
@@ -89,7 +89,7 @@ def add_database(
     cluster: InProcessCluster, name: str, records: Sequence[Record], clusters: Sequence[RecordCluster], **fields: Any
 ) -> None:
     """Records may also be in the record clusters of OrientDB's engine. Nodes refuse that, but exports expect it."""
-    with mock.patch.object(DatabaseSchema, "check_cluster_exportable"):
+    with mock.patch.object(CompiledSchema, "check_cluster_exportable"):
         cluster.load_database(Database(name=name, clusters=clusters, **fields), records)
 
 

@@ -135,7 +135,7 @@ class Site(SqlDatabase):
         checksums.assert_checksums_match(self.replica)
         problems = set()
         session: Any = SimpleNamespace(
-            client=self._blocking_client, database_name=NAME, fetch_catalog=lambda: self.catalog
+            client=self._blocking_client, database_name=NAME, fetch_schema=lambda: self.schema
         )
         output: Any = SimpleNamespace(
             print_message=lambda _, problem="": problems.add(problem), print_result=lambda *_: None

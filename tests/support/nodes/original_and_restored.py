@@ -144,7 +144,7 @@ class OriginalAndRestored(RuleBasedStateMachine):
 
     def definition(self, name: str) -> db.Database:
         schema = self.original.state.store.state.databases.get(name)
-        return db.Database() if schema is None else schema.message
+        return db.Database() if schema is None else schema.definition
 
     def change_record(self, name: str, choice: int, operation: Callable[[int, int, str | None], Any]) -> None:
         definition = self.definition(name)

@@ -15,7 +15,7 @@ import click
 from quiesce.client import AsyncClient
 from quiesce.client.blocking import run_coroutine
 from quiesce.errors import InvalidOption
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.text import escape_to_single_line, format_amount, format_size
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.base.advanced_option import AdvancedOption
@@ -198,8 +198,8 @@ def _export_parquet(output: Output, source: _Source, address: str, options: Expo
             )
 
         if opened:
-            catalog = Catalog(opened.database.definition)
-            datasets = select_datasets(catalog, options.include_classes, options.exclude_classes)
+            schema = Schema(opened.database.definition)
+            datasets = select_datasets(schema, options.include_classes, options.exclude_classes)
             cluster_ids = {cluster_id for dataset in datasets for cluster_id in dataset.cluster_ids}
             manifest = run_coroutine(export(PointExportClient(opened.database, opened.log_index, cluster_ids)))
         else:

@@ -122,7 +122,7 @@ def draw_commands(rng: random.Random, replica: LoggingReplica, records: dict[RID
         replacement = [entries.new_database(f"new{number}", importing=True), entries.command(publish_recovered=names)]
         return rng.choice([[drop], [drop, entries.new_database()], replacement, [trim(replica.position)]])
     if rng.random() < 0.65:
-        return [entries.alter(*(draw_schema_change(rng, schema.message) for _ in range(rng.choice((1, 1, 2)))))]
+        return [entries.alter(*(draw_schema_change(rng, schema.definition) for _ in range(rng.choice((1, 1, 2)))))]
     operations = [entries.create(name) for name in CLASSES]
     operations += [entries.fill(key, (number, 1, b"{}")) for key in schema.clusters if schema.is_cluster_importing(key)]
     for rid in rng.sample(sorted(records), min(len(records), 1)):

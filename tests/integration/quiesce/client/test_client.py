@@ -264,11 +264,11 @@ async def test_schema_creation_is_idempotent_and_never_replaces_definition(
 ) -> None:
     cluster.nodes[0].after["AlterSchema"] = [drop_response()]
     await getattr(client, method)("d", **given)
-    made = cluster.schema.message
+    made = cluster.schema.definition
     await getattr(client, method)("d", **given)
     with pytest.raises(InvalidSchemaChange):
         await getattr(client, method)("d", **{**given, **other})
-    assert cluster.schema.message == made
+    assert cluster.schema.definition == made
 
 
 async def test_create_class_with_unique_index(cluster: ScriptedServers, client: AsyncClient) -> None:

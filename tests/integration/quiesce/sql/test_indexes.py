@@ -242,7 +242,7 @@ def people() -> Iterator[SqlDatabase]:
 def explain(database: SqlDatabase, clauses: str) -> str:
     select: Any = parse_statement(f"SELECT FROM P {clauses}")
     with database.open_view() as view:
-        return str(build_plan_row(select, view.catalog)["executionPlanAsString"])
+        return str(build_plan_row(select, view.schema)["executionPlanAsString"])
 
 
 @pytest.mark.parametrize(
@@ -318,7 +318,7 @@ def test_index_names_that_differ_in_case() -> None:
         people.run(f"CREATE PROPERTY {name} INTEGER", f"CREATE INDEX {name} IF NOT EXISTS UNIQUE")
     people.run("DROP INDEX Q.id", "DROP INDEX Q.id IF EXISTS")
     with people.open_view() as view:
-        assert [index.name for index in view.catalog.database.indexes if index.class_name == "Q"] == ["Q.ID"]
+        assert [index.name for index in view.schema.definition.indexes if index.class_name == "Q"] == ["Q.ID"]
 
 
 def test_between_uses_the_collation() -> None:

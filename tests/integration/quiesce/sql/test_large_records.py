@@ -79,9 +79,7 @@ def session(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     create_graph(memory.run, 20, 1)
     monkeypatch.setattr("nodes.api.records.READ_RESPONSE_BYTES", 600)
     with memory.cluster.client() as client:
-        yield Mock(
-            client=client, database=NAME, database_name=NAME, fetch_catalog=lambda: memory.catalog, memory=memory
-        )
+        yield Mock(client=client, database=NAME, database_name=NAME, fetch_schema=lambda: memory.schema, memory=memory)
 
 
 def test_check_database_prints_its_result_also_with_problems(session: Any) -> None:

@@ -164,13 +164,13 @@ def test_dropped_classes_come_back_with_their_schema_and_ids(site: Site) -> None
     # Only an import brings such an index.
     text_index = db.IndexDefinition(name="Order.text", type="FULLTEXT", class_name="Order")
     site.alter_schema([db.SchemaChange(publish_cluster="order"), db.SchemaChange(create_index=text_index)])
-    point, old, definition = site.back_up(), read_documents(site), site.catalog.database
+    point, old, definition = site.back_up(), read_documents(site), site.schema.definition
     later = site.sql("INSERT INTO `Order` SET code = 2")
     site.sql("DROP CLASS Refund", "DROP CLASS `Order`", "DROP CLASS Base")
     report = site.recover(point, "Order")
     assert (report.put_back, list(report.created_classes)) == (1, ["Base", "Order", "Refund"])
-    assert (read_documents(site), site.catalog.database.classes) == (old, definition.classes)
-    assert [index.name for index in site.catalog.database.indexes] == [index.name for index in definition.indexes]
+    assert (read_documents(site), site.schema.definition.classes) == (old, definition.classes)
+    assert [index.name for index in site.schema.definition.indexes] == [index.name for index in definition.indexes]
     assert len(site.replica.read_index("Base.code")) == 1
     assert site.sql("INSERT INTO `Order` SET code = 3") > later
 
@@ -317,7 +317,7 @@ def test_little_free_space_changes_nothing(site: Site, monkeypatch: pytest.Monke
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=200_000))
     with pytest.raises(RecoveryTooLarge, match="disk space"):
         site.recover(point, "Person")
-    assert site.catalog.find_class("Person") is None
+    assert site.schema.find_class("Person") is None
 
 
 def test_components_come_after_all_that_they_lead_to() -> None:

@@ -164,7 +164,7 @@ def recover_and_check(site: Site, point: RecoveryPoint, old: Records, case: Case
     has_where = case.where and bool(case.classes)
     selected = {*named, *(rid for rid in of_classes if not has_where or old[rid]["n"] < 2)}
     options: dict[str, Any] = {"where": "n < 2" * has_where, "with_links": case.with_links}
-    before, definition = site.read_all(), site.catalog.database
+    before, definition = site.read_all(), site.schema.definition
     broken_edges, half_edges = site.find_broken_edges(), find_half_lightweight_edges(before)
 
     def recover(*, dry_run: bool) -> Any:
@@ -175,7 +175,7 @@ def recover_and_check(site: Site, point: RecoveryPoint, old: Records, case: Case
 
     planned = recover(dry_run=True)
     changes = site.changes
-    assert (site.read_all(), site.catalog.database) == (before, definition), "the dry run has changed something"
+    assert (site.read_all(), site.schema.definition) == (before, definition), "the dry run has changed something"
     # After each write, because a recovery can be cancelled there. The vertices of a dropped class were broken before.
     broken_ids = {problem.partition(": ")[0] for problem in broken_edges}
     site.after_write = lambda: check_no_new_broken_edge(site, broken_ids)
@@ -183,7 +183,7 @@ def recover_and_check(site: Site, point: RecoveryPoint, old: Records, case: Case
     after = site.read_all()
     if isinstance(planned, tuple):
         event(planned[0].__name__)
-        assert (after, site.catalog.database) == (before, definition)
+        assert (after, site.schema.definition) == (before, definition)
         return
     event(
         f"writes: {min(site.write_count, 2)}, omitted: {any(change.action == RECORD_ACTION_OMIT for change in changes)}"

@@ -20,7 +20,7 @@ from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, INDEX_BUILD_B
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import peer_pb2, record_pb2
 from quiesce_core.schema.changes import build_new_database, change_schema
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.server.shares import AdmissionController
 from tests.support.nodes.entries import alter, create, new_class, new_index
 
@@ -98,7 +98,7 @@ def test_reads_beyond_limits_are_refused():
 ITEMS = db.IndexField.BY_ITEM
 
 
-def make_schema(count: int, **field: Any) -> DatabaseSchema:
+def make_schema(count: int, **field: Any) -> CompiledSchema:
     """Return a schema with class A in cluster 6, and that many indexes on its field k."""
     indexes = [
         db.SchemaChange(
@@ -110,7 +110,7 @@ def make_schema(count: int, **field: Any) -> DatabaseSchema:
     ]
     empty = build_new_database("people", 1, importing=False).message
     changes = alter(new_class("A", cluster_ids=[]), *indexes).alter_schema.changes
-    return DatabaseSchema(change_schema(empty, changes, next_cluster=6, next_index=1).message)
+    return CompiledSchema(change_schema(empty, changes, next_cluster=6, next_index=1).message)
 
 
 class FakeView:
@@ -119,11 +119,11 @@ class FakeView:
     def __init__(self, records: int) -> None:
         self._schema = make_schema(0)
         self._database = db.Database()
-        self._database.CopyFrom(self._schema.message)
+        self._database.CopyFrom(self._schema.definition)
         for cluster in self._database.clusters:
             cluster.records = records if cluster.id == 6 else 0
 
-    def get_schema(self, _: str) -> DatabaseSchema:
+    def get_schema(self, _: str) -> CompiledSchema:
         return self._schema
 
     def get_database(self, _: str) -> db.Database:
@@ -158,7 +158,7 @@ class FakeContext:
 class FakeLeader:
     """The calls, reads and proposals of a node that leads."""
 
-    def __init__(self, schema: DatabaseSchema, records: int = 0) -> None:
+    def __init__(self, schema: CompiledSchema, records: int = 0) -> None:
         self._schema = schema
         self._records = records
         self.proposed: dict[str, Any] = {}
@@ -204,7 +204,7 @@ def test_full_disk_accepts_drops_that_write_no_index_entries(change: dict[str, A
     changes = [*classes, new_index("Indexed", "k")]
     database = change_schema(make_schema(0).message, changes, next_cluster=20, next_index=20).message
     request = db.AlterSchemaRequest(changes=[db.SchemaChange(drop_index="other"), db.SchemaChange(**change)])
-    assert only_frees_space(request, DatabaseSchema(database)) is frees_space
+    assert only_frees_space(request, CompiledSchema(database)) is frees_space
 
 
 async def test_drop_of_a_class_may_use_the_reserve() -> None:

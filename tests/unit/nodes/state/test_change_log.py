@@ -330,7 +330,7 @@ def test_changes_above_the_limits_are_refused_without_effect(
     ):
         assert replica.apply_refused(refused)[0] == ChangeTooLarge.reason()
     replica.apply_ok(alter_in_steps(new_index("Person", "other", kind="DICTIONARY")), build_index_step(2))
-    assert replica.state.store.state.databases["people"].message.indexes[1].build.failure == ChangeTooLarge.reason()
+    assert replica.state.store.state.databases["people"].definition.indexes[1].build.failure == ChangeTooLarge.reason()
     after = dump_store(replica.state.store)
     assert (after["records"], after["indexes"]) == (before["records"], before["indexes"])
     check_replay(replica)

@@ -73,7 +73,7 @@ def test_subclasses_are_visited_once_however_many_paths_lead_to_them(replica: Re
     replica.apply_ok(*Case("scan", records=0, levels=12).prepare())
     schema = replica.state.store.state.databases["people"]
     with mock.patch.object(schema, "subclasses", mock.Mock(wraps=schema.subclasses)) as subclasses:
-        assert schema.list_class_clusters("Base") == [6]
+        assert schema.list_cluster_ids("Base") == [6]
     assert subclasses.get.call_count == len(schema.classes)
 
 

@@ -149,7 +149,7 @@ def test_super_classes_may_come_later_and_in_any_case(replica: Replica) -> None:
     with replica.state.store.open_view() as view:
         schema = view.get_schema("people")
         assert schema.get_class("a").super_classes == ["Zed", "V"]
-        assert [c.name for c in schema.list_class_with_ancestors("A")] == ["A", "Zed", "V"]
+        assert [c.name for c in schema.list_class_and_superclasses("A")] == ["A", "Zed", "V"]
         assert view.list_class_clusters("people", "V") == [4, 6, 7]
 
 

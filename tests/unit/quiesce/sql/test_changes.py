@@ -406,8 +406,8 @@ def test_schema(memory: SqlDatabase) -> None:
     memory.run("alter class Person custom colour = 'red'")
     memory.run("create class Named abstract")
     memory.run("alter class Person superclass +Named")
-    definition = memory.catalog.get_class("person")
-    declared = memory.catalog.find_property("Person", "age")
+    definition = memory.schema.get_class("person")
+    declared = memory.schema.find_property("Person", "age")
     assert declared is not None
     assert (declared.mandatory, declared.max, list(definition.super_classes)) == (True, "10", ["V", "Named"])
     assert dict(definition.custom_fields) == {"colour": "red"}
@@ -419,11 +419,11 @@ def test_schema(memory: SqlDatabase) -> None:
         with pytest.raises(InvalidSchemaChange):
             memory.run(text)
     memory.run("drop property Person.age force")
-    assert memory.catalog.find_index("Person.age") is None
+    assert memory.schema.indexes.get("Person.age") is None
     memory.run("create cluster extra")
     memory.run("alter cluster extra name more")
     memory.run("alter class Person addcluster more")
-    assert len(memory.catalog.get_class("Person").cluster_ids) == 2
+    assert len(memory.schema.get_class("Person").cluster_ids) == 2
     memory.run("alter class Person removecluster more")
     memory.run("drop cluster more")
     with pytest.raises(StatementNotSupported):

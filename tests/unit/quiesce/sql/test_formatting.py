@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from quiesce.errors import InvalidDocument
 from quiesce.indexing import encode_key, plan_index
 from quiesce.records import RID, Float, Long
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.database_access import decode_index_key
 from quiesce.sql.expressions.evaluation import EvaluationContext, compile_expression
 from quiesce.sql.expressions.link_cache import LinkCache
@@ -231,7 +231,7 @@ conditions = st.recursive(
     ),
     max_leaves=6,
 )
-CONTEXT = EvaluationContext(LinkCache(lambda _: [], SizeMeter()), SizeMeter(), Catalog(Database()))
+CONTEXT = EvaluationContext(LinkCache(lambda _: [], SizeMeter()), SizeMeter(), Schema(Database()))
 
 
 @given(conditions, st.fixed_dictionaries({}, optional={"x": values, "y": values, "z": values}))

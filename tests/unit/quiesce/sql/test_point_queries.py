@@ -32,7 +32,7 @@ def live() -> Iterator[SqlDatabase]:
 
 @pytest.fixture
 def point(live: SqlDatabase) -> MemoryPointDatabase:
-    return MemoryPointDatabase(live.catalog.database, live.read_all().values())
+    return MemoryPointDatabase(live.schema.definition, live.read_all().values())
 
 
 @pytest.mark.parametrize(

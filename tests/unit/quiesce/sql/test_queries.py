@@ -175,7 +175,7 @@ def test_row_whose_links_exceed_the_cache_reads_through() -> None:
 
 def test_planner_reads_counts_and_ids_without_a_scan(people: SqlDatabase) -> None:
     def source(text: str) -> Any:
-        return plan_query(parse_statement(text), people.catalog).source  # type: ignore[arg-type]
+        return plan_query(parse_statement(text), people.schema).source  # type: ignore[arg-type]
 
     assert source("select count(*) from Person") == CountRecords((6, 7), "count(*)")
     for where in ("@rid = #6:0", "#6:0 = @rid", "age > 1 and @rid in [#6:0, #6:1]"):

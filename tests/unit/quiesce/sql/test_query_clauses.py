@@ -98,7 +98,7 @@ def test_query_gives_its_values(memory: SqlDatabase, text: str, values: list[Any
     assert [value for row in memory.run(text) for value in row.values()] == values
     select = parse_select(text)
     assert parse_statement(format_select(select)) == select
-    assert build_plan_row(select, memory.catalog)["executionPlanAsString"]
+    assert build_plan_row(select, memory.schema)["executionPlanAsString"]
 
 
 @pytest.mark.parametrize(
@@ -137,7 +137,7 @@ def test_variables_and_rows_of_the_outer_query_are_index_keys(
     monkeypatch.delattr(ClientView, "scan")
     text = "select $b.k as v from P let $a = 1 + 1, $b = (select from P where k = $parent.$current.b[0]) where k = $a"
     assert memory.run(text) == [{"v": [3]}]
-    assert "FROM INDEX P.k" in build_plan_row(parse_select(text), memory.catalog)["executionPlanAsString"]
+    assert "FROM INDEX P.k" in build_plan_row(parse_select(text), memory.schema)["executionPlanAsString"]
 
 
 @pytest.mark.parametrize(

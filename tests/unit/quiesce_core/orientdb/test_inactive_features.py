@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce_core.orientdb import ImportOptions, import_database
 from tests.support.cluster import InProcessCluster
 from tests.support.core.export_builder import build_record_json, write_export
@@ -58,5 +58,5 @@ async def test_report_names_inactive_features(export: Path, dry_run: bool) -> No
 async def test_database_keeps_the_time_zone_of_its_import(export: Path) -> None:
     cluster = InProcessCluster()
     report = await import_database(cluster.async_client, export, "x", ImportOptions(time_zone="Europe/Rome"))
-    assert Catalog(cluster.databases["x"].definition).time_zone_name == "Europe/Rome"
+    assert Schema(cluster.databases["x"].definition).time_zone_name == "Europe/Rome"
     assert "--time-zone" not in "".join(report.notes)

@@ -1,4 +1,4 @@
-"""The schema of a database, decoded for reads and writes.
+"""The schema of a database, compiled for writes.
 
 It is immutable: a change creates a new one (see quiesce_core.schema.changes). The names of classes are not
 case-sensitive.
@@ -11,11 +11,12 @@ from collections.abc import Set
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from quiesce.errors import EngineCluster, UnknownClass, UnknownIndex, UnknownRecordCluster
+from quiesce.errors import EngineCluster
 from quiesce.indexing import IndexPlan, check_usable, is_updated_by_writes, plan_index
+from quiesce.records.schema import Schema
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import ClassDefinition, Database, DatabaseState, IndexDefinition, RecordCluster
+from quiesce.v1.database_pb2 import ClassDefinition, Database, DatabaseState, IndexDefinition
 from quiesce_core.schema.bodies import FieldReader, make_field_reader
 from quiesce_core.schema.changes import collect_ancestors, measure_definition_bytes
 from quiesce_core.schema.constraints import Constraint, compile_constraints
@@ -41,15 +42,12 @@ class ClassPlan:
     field_positions: dict[str, int] = field(default_factory=dict)
 
 
-class DatabaseSchema:
-    """One version of the definition of a database. `message` must never be changed."""
+class CompiledSchema(Schema):
+    """A schema with the plans for writes: which constraints to check, and which indexes to update."""
 
-    def __init__(self, message: Database) -> None:
-        self.message = message
-        self.id: int = message.id
-        self.name: str = message.name
-        self.importing: bool = message.state == IMPORTING
-        self.clusters: dict[int, RecordCluster] = {cluster.id: cluster for cluster in message.clusters}
+    def __init__(self, definition: Database) -> None:
+        super().__init__(definition)
+        self.importing: bool = definition.state == IMPORTING
         # The plans of the classes that were written since this version of the schema, by name.
         self.plans: dict[str, ClassPlan] = {}
         self._cluster_plans: dict[int, ClassPlan | None] = {}
@@ -57,22 +55,12 @@ class DatabaseSchema:
     @cached_property
     def size(self) -> int:
         """The size of the definition in bytes, including its regular expressions."""
-        return measure_definition_bytes(self.message)
+        return measure_definition_bytes(self.definition)
 
     @cached_property
     def digest(self) -> bytes:
         """A hash of the definition, which includes the id of the database. It is never stored."""
-        return hashlib.sha256(self.message.SerializeToString(deterministic=True)).digest()
-
-    @cached_property
-    def classes(self) -> dict[str, ClassDefinition]:
-        """Classes by lower-case name."""
-        return {to_lower_case(definition.name): definition for definition in self.message.classes}
-
-    @cached_property
-    def owners(self) -> dict[int, ClassDefinition]:
-        """The class of each record cluster, by cluster id."""
-        return {cluster: definition for definition in self.message.classes for cluster in definition.cluster_ids}
+        return hashlib.sha256(self.definition.SerializeToString(deterministic=True)).digest()
 
     @cached_property
     def cluster_labels(self) -> dict[int, tuple[str, bool]]:
@@ -84,98 +72,27 @@ class DatabaseSchema:
     def engine_clusters(self) -> frozenset[int]:
         """The record clusters that OrientDB's engine uses. No export or import includes their records."""
         return frozenset(
-            cluster.id for cluster in self.message.clusters if to_lower_case(cluster.name) in ENGINE_CLUSTERS
+            cluster.id for cluster in self.definition.clusters if to_lower_case(cluster.name) in ENGINE_CLUSTERS
         )
-
-    @cached_property
-    def indexes(self) -> dict[str, IndexDefinition]:
-        """Indexes by name."""
-        return {definition.name: definition for definition in self.message.indexes}
 
     @cached_property
     def building_indexes(self) -> list[IndexDefinition]:
         """The indexes that are being built."""
-        return [index for index in self.message.indexes if is_updated_by_writes(index) and not index.maintained]
+        return [index for index in self.definition.indexes if is_updated_by_writes(index) and not index.maintained]
 
     @cached_property
     def dictionary_prefixes(self) -> frozenset[bytes]:
         """How the keys begin of the DICTIONARY indexes that writes update."""
-        plans = (plan_index(self.id, index) for index in self.message.indexes if is_updated_by_writes(index))
+        plans = (plan_index(self.id, index) for index in self.definition.indexes if is_updated_by_writes(index))
         return frozenset(plan.prefix for plan in plans if plan.replaces_duplicates)
 
     @cached_property
     def _updated_indexes(self) -> dict[str, list[IndexDefinition]]:
         """The indexes that writes update, by the lower-case name of their class."""
         indexes: dict[str, list[IndexDefinition]] = {}
-        for index in filter(is_updated_by_writes, self.message.indexes):
+        for index in filter(is_updated_by_writes, self.definition.indexes):
             indexes.setdefault(to_lower_case(index.class_name), []).append(index)
         return indexes
-
-    @cached_property
-    def subclasses(self) -> dict[str, list[str]]:
-        """Direct sub-classes by the name of the super-class, all in lower case."""
-        subclasses: dict[str, list[str]] = {}
-        for definition in self.message.classes:
-            for parent in definition.super_classes:
-                subclasses.setdefault(to_lower_case(parent), []).append(to_lower_case(definition.name))
-        return subclasses
-
-    def get_class(self, class_name: str) -> ClassDefinition:
-        """Return the definition of a class.
-
-        Raises:
-            UnknownClass: there is no class with that name.
-        """
-        definition = self.classes.get(to_lower_case(class_name))
-        if definition is None:
-            raise UnknownClass(class_name=class_name, database=self.name)
-        return definition
-
-    def list_class_with_ancestors(self, class_name: str) -> list[ClassDefinition]:
-        """Return a class and all its super-classes, the nearest first, without duplicates.
-
-        Raises:
-            UnknownClass: one of them does not exist.
-        """
-        definitions: dict[str, ClassDefinition] = {}
-        frontier = [class_name]
-        while frontier:
-            next_frontier: list[str] = []
-            for name in frontier:
-                definition = self.get_class(name)
-                if definition.name not in definitions:
-                    definitions[definition.name] = definition
-                    next_frontier.extend(definition.super_classes)
-            frontier = next_frontier
-        return list(definitions.values())
-
-    def collect_class_with_descendants(self, class_name: str) -> set[str]:
-        """Return the lower-case names of a class and all its sub-classes.
-
-        Raises:
-            UnknownClass: there is no class with that name.
-        """
-        names: set[str] = set()
-        # A set, because with multiple inheritance the number of paths to a class can double at each level.
-        frontier = {to_lower_case(self.get_class(class_name).name)}
-        while frontier:
-            names.update(frontier)
-            frontier = {subclass for name in frontier for subclass in self.subclasses.get(name, ())} - names
-        return names
-
-    def list_class_clusters(self, class_name: str) -> list[int]:
-        """Return the ids of the record clusters of a class and its sub-classes, in ascending order.
-
-        Raises:
-            UnknownClass: there is no class with that name.
-        """
-        return sorted(
-            {
-                cluster
-                for name in self.collect_class_with_descendants(class_name)
-                for cluster in self.classes[name].cluster_ids
-            }
-        )
 
     def group_clusters_by_indexed_class(self, clusters: Set[int]) -> dict[str, set[int]]:
         """Return which of `clusters` the indexes of each class cover, by the lower-case name of the class."""
@@ -186,17 +103,6 @@ class DatabaseSchema:
             for name in groups.keys() & {owner, *ancestors[owner]}:
                 groups[name].add(cluster)
         return groups
-
-    def get_cluster(self, cluster: int) -> RecordCluster:
-        """Return a record cluster.
-
-        Raises:
-            UnknownRecordCluster: there is no record cluster with that id.
-        """
-        record_cluster = self.clusters.get(cluster)
-        if record_cluster is None:
-            raise UnknownRecordCluster(cluster=cluster, database=self.name)
-        return record_cluster
 
     def is_cluster_importing(self, cluster: int) -> bool:
         """Whether an import is filling a record cluster.
@@ -223,9 +129,7 @@ class DatabaseSchema:
             IndexNotBuilt: the index is being built, or its build has failed.
             IndexNotMaintained: only the definition of the index is kept.
         """
-        definition = self.indexes.get(name)
-        if definition is None:
-            raise UnknownIndex(index=name, database=self.name)
+        definition = self.get_index(name)
         check_usable(definition)
         return definition
 
@@ -241,7 +145,7 @@ class DatabaseSchema:
             name = self.get_class(class_name).name
             plan = self.plans.get(name)
             if plan is None:
-                plan = self.plans[name] = self._build_class_plan(self.list_class_with_ancestors(name))
+                plan = self.plans[name] = self._build_class_plan(self.list_class_and_superclasses(name))
         return plan
 
     def get_cluster_plan(self, cluster: int) -> ClassPlan | None:

@@ -1,0 +1,212 @@
+"""The schema of a database: the one model that SQL, the nodes, recoveries, imports and exports look things up in."""
+
+from __future__ import annotations
+
+import copy
+import json
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from datetime import UTC, tzinfo
+from functools import cached_property
+from zoneinfo import ZoneInfo
+
+from quiesce.errors import InvalidRequest, UnknownClass, UnknownIndex, UnknownRecordCluster
+from quiesce.unicode import to_lower_case
+from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
+
+# The entry of Database.preserved with the name of the time zone, as a JSON string. Without it, the zone is UTC.
+TIME_ZONE_SECTION = "timeZone"
+
+
+class Schema:
+    """Classes, properties, record clusters and indexes of a database. `definition` must never be changed.
+
+    Names of classes and record clusters ignore case. `has_index_entries` is False for a snapshot, which has only the
+    definitions of indexes.
+    """
+
+    def __init__(self, definition: Database, *, has_index_entries: bool = True) -> None:
+        self.definition = definition
+        self.id: int = definition.id
+        self.name: str = definition.name
+        self.has_index_entries = has_index_entries
+        # The records that an open transaction has created, less those that it has deleted, by record cluster.
+        self._count_changes: Counter[int] = Counter()
+        self._subclass_cache: dict[str, frozenset[str]] = {}
+        self._property_cache: dict[str, dict[str, PropertyDefinition]] = {}
+
+    @property
+    def time_zone_name(self) -> str:
+        """The name of the time zone in which SQL reads and shows times."""
+        return str(json.loads(self.definition.preserved.get(TIME_ZONE_SECTION, b'"UTC"')))
+
+    @cached_property
+    def time_zone(self) -> tzinfo:
+        """The time zone in which SQL reads and shows times. Raises InvalidRequest if this machine does not know it."""
+        return load_time_zone(self.time_zone_name)
+
+    @cached_property
+    def classes(self) -> dict[str, ClassDefinition]:
+        """The classes by lower-case name."""
+        return {to_lower_case(definition.name): definition for definition in self.definition.classes}
+
+    @cached_property
+    def subclasses(self) -> dict[str, list[str]]:
+        """The direct sub-classes by the name of the super-class, all in lower case."""
+        subclasses: dict[str, list[str]] = {}
+        for name, definition in self.classes.items():
+            for parent in definition.super_classes:
+                subclasses.setdefault(to_lower_case(parent), []).append(name)
+        return subclasses
+
+    @cached_property
+    def indexes(self) -> dict[str, IndexDefinition]:
+        """The indexes by name. Case matters, because `P.id` and `P.ID` index different fields."""
+        return {index.name: index for index in self.definition.indexes}
+
+    @cached_property
+    def clusters(self) -> dict[int, RecordCluster]:
+        """The record clusters by id."""
+        return {cluster.id: cluster for cluster in self.definition.clusters}
+
+    @cached_property
+    def _clusters_by_name(self) -> dict[str, RecordCluster]:
+        named = {to_lower_case(cluster.name): cluster for cluster in self.definition.clusters}
+        return {**{str(cluster.id): cluster for cluster in self.definition.clusters}, **named}
+
+    @cached_property
+    def owners(self) -> dict[int, ClassDefinition]:
+        """The class that owns each record cluster, by the id of the record cluster."""
+        return {cluster_id: owner for owner in self.definition.classes for cluster_id in owner.cluster_ids}
+
+    def find_class(self, name: str) -> ClassDefinition | None:
+        """Return a class, or None."""
+        return self.classes.get(to_lower_case(name))
+
+    def get_class(self, name: str) -> ClassDefinition:
+        """Return a class.
+
+        Raises:
+            UnknownClass: the database has no class of this name.
+        """
+        definition = self.find_class(name)
+        if definition is None:
+            raise UnknownClass(class_name=name, database=self.name)
+        return definition
+
+    def list_class_and_superclasses(self, name: str) -> list[ClassDefinition]:
+        """Return a class and its super-classes, nearest first. The list is empty if the class does not exist."""
+        definitions: dict[str, ClassDefinition] = {}
+        queue = [name]
+        for class_name in queue:
+            definition = self.find_class(class_name)
+            if definition is not None and definition.name not in definitions:
+                definitions[definition.name] = definition
+                queue += definition.super_classes
+        return list(definitions.values())
+
+    def collect_descendants(self, class_names: Iterable[str]) -> set[str]:
+        """Return the direct and indirect sub-classes of some classes. All names are in lower case."""
+        descendants: set[str] = set()
+        # A set, because with multiple inheritance the number of paths to a class can double at each level.
+        frontier = set(class_names)
+        while frontier := {child for name in frontier for child in self.subclasses.get(name, ())} - descendants:
+            descendants |= frontier
+        return descendants
+
+    def get_subclass_names(self, class_name: str) -> frozenset[str]:
+        """Return the names of a class and its sub-classes in lower case.
+
+        The set is empty if the class does not exist.
+        """
+        cached = self._subclass_cache.get(to_lower_case(class_name))
+        if cached is None:
+            names = {to_lower_case(class_name)} & self.classes.keys()
+            cached = self._subclass_cache[to_lower_case(class_name)] = frozenset(
+                names | self.collect_descendants(names)
+            )
+        return cached
+
+    def is_subclass(self, class_name: str, parent: str) -> bool:
+        """Return whether a class is `parent` or one of its sub-classes."""
+        return to_lower_case(class_name) in self.get_subclass_names(parent)
+
+    def list_cluster_ids(self, class_name: str) -> list[int]:
+        """Return the ids of the record clusters of a class and its sub-classes, in order."""
+        # Without the cache, because a node keeps its schemas, and requests could fill the cache.
+        names = {to_lower_case(class_name)} & self.classes.keys()
+        names |= self.collect_descendants(names)
+        return sorted({cluster_id for name in names for cluster_id in self.classes[name].cluster_ids})
+
+    def get_properties(self, class_name: str) -> Mapping[str, PropertyDefinition]:
+        """Return the own and inherited properties of a class by name. The nearest class that declares a name counts."""
+        properties = self._property_cache.get(class_name)
+        if properties is None:
+            properties = self._property_cache[class_name] = {
+                declared.name: declared
+                for definition in reversed(self.list_class_and_superclasses(class_name))
+                for declared in definition.properties
+            }
+        return properties
+
+    def find_property(self, class_name: str, name: str) -> PropertyDefinition | None:
+        """Return a property of a class or of the nearest super-class that declares it."""
+        return self.get_properties(class_name).get(name)
+
+    def ignores_case(self, class_name: str | None, field: str) -> bool:
+        """Return whether comparisons of a property ignore case (collate `ci`)."""
+        declared = self.find_property(class_name or "", field)
+        return declared is not None and to_lower_case(declared.collate) == "ci"
+
+    def find_cluster(self, name: str) -> RecordCluster | None:
+        """Return a record cluster by its name or number, or None."""
+        return self._clusters_by_name.get(to_lower_case(name))
+
+    def get_cluster(self, name_or_id: str | int) -> RecordCluster:
+        """Return a record cluster by its name or id.
+
+        Raises:
+            UnknownRecordCluster: the database has no such record cluster.
+        """
+        cluster = self.clusters.get(name_or_id) if isinstance(name_or_id, int) else self.find_cluster(name_or_id)
+        if cluster is None:
+            raise UnknownRecordCluster(cluster=name_or_id, database=self.name)
+        return cluster
+
+    def get_index(self, name: str) -> IndexDefinition:
+        """Return an index.
+
+        Raises:
+            UnknownIndex: the database has no index of this name.
+        """
+        index = self.indexes.get(name)
+        if index is None:
+            raise UnknownIndex(index=name, database=self.name)
+        return index
+
+    def count_records(self, cluster_ids: Iterable[int]) -> int:
+        """Return the total number of records in some record clusters."""
+        existing_ids = self.clusters.keys() & cluster_ids
+        return sum(self.clusters[cluster_id].records + self._count_changes[cluster_id] for cluster_id in existing_ids)
+
+    def adjust_record_counts(self, count_changes: Mapping[int, int]) -> Schema:
+        """Return a schema in which `count_records` adds these numbers, which are given by record cluster."""
+        adjusted = copy.copy(self)
+        adjusted._count_changes = self._count_changes.copy()  # noqa: SLF001  the same class
+        adjusted._count_changes.update(count_changes)  # noqa: SLF001
+        return adjusted
+
+
+def load_time_zone(name: str) -> tzinfo:
+    """Return a time zone by its name in the IANA database.
+
+    Raises:
+        InvalidRequest: this machine does not know the time zone.
+    """
+    try:
+        return UTC if name == "UTC" else ZoneInfo(name)
+    except (KeyError, ValueError, OSError):
+        raise InvalidRequest(
+            detail=f"there is no time zone `{name[:100]}` in the IANA database; an example is Europe/Rome. If the "
+            "name is right, install the Python package tzdata"
+        ) from None
