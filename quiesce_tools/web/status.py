@@ -24,17 +24,16 @@ from starlette.responses import Response
 from coordinator.health.conditions import ConditionKind
 from coordinator.health.report import fetch_health
 from coordinator.health.state import NODE_STATUS_TIMEOUT_S
-from quiesce.client import AsyncClient, AsyncServedDatabase, AsyncSnapshotRecords
+from quiesce.client import AsyncClient, AsyncCoordinator
+from quiesce.client.coordinator.snapshot_records import AsyncServedDatabase, AsyncSnapshotRecords
 from quiesce.errors import InvalidDocument, InvalidRequest, NotAllowed, QuiesceError, RequestTooLarge
 from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
-from quiesce.records.recovery_target import point_to_json
 from quiesce.records.schema import Schema
 from quiesce.sql.rows import RecordRow
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.health_pb2 import HealthReport
-from quiesce.v1.node_pb2 import Member, NodeStatus
 from quiesce_core.snapshot.lineage import Lineage
-from quiesce_tools.json_forms import fields_to_json, health_to_json
+from quiesce_tools.node_report import build_node_reports
 from quiesce_tools.web.backups import BackupReader
 from quiesce_tools.web.databases import describe_database
 from quiesce_tools.web.headlines import Headline, Urgency, build_database_headline, build_nodes_headline
@@ -113,10 +112,9 @@ class StatusPage:
         self._coordinator = coordinator
         # A user's clients end with the client for the nodes, which belongs to the log-in.
         self._readers: WeakKeyDictionary[AsyncClient, BackupReader] = WeakKeyDictionary()
-        self._snapshot_clients: WeakKeyDictionary[AsyncClient, AsyncSnapshotRecords] = WeakKeyDictionary()
         self._lineage: Lineage | None = None
         self.routes: dict[tuple[str, str], Callable[[WebRequest], Awaitable[Any]]] = {
-            ("GET", "health"): self._read_health,
+            ("GET", "health"): self._fetch_report,
             ("GET", "nodes"): self._read_nodes,
             ("GET", "backups"): self._read_backups,
             ("GET", "repositories"): self._read_repositories,
@@ -159,18 +157,9 @@ class StatusPage:
             report.conditions.extend(conditions)
         return report
 
-    async def _read_health(self, request: WebRequest) -> dict[str, Any]:
-        return health_to_json(await self._fetch_report(request))
-
     async def _read_nodes(self, request: WebRequest) -> dict[str, Any]:
-        client = request.session.client
-        statuses = await client.admin.statuses(timeout_s=NODE_STATUS_TIMEOUT_S)
-        commit_index = max((status.commit_index for _, status in statuses if isinstance(status, NodeStatus)), default=0)
-        return {
-            "cluster_id": client.cluster_id,
-            "answer": build_nodes_headline(statuses),
-            "nodes": [_node_to_json(member, status, commit_index) for member, status in statuses],
-        }
+        statuses = await request.session.client.admin.statuses(timeout_s=NODE_STATUS_TIMEOUT_S)
+        return {"answer": build_nodes_headline(statuses), "nodes": build_node_reports(statuses)}
 
     async def _read_backups(self, request: WebRequest) -> dict[str, Any]:
         """`zone` is the time zone of the calendar."""
@@ -210,7 +199,7 @@ class StatusPage:
     def _get_backup_reader(self, request: WebRequest) -> BackupReader:
         client = request.session.client
         if client not in self._readers:
-            self._readers[client] = BackupReader(self._coordinator, client.credentials)
+            self._readers[client] = BackupReader(AsyncCoordinator(self._coordinator, **client.credentials))
         return self._readers[client]
 
     # --- the views Data and Query. The second argument of a path is a live database, or a `SnapshotPath`.
@@ -225,9 +214,7 @@ class StatusPage:
         if path is None:
             return _database_to_json(await session.client.database(name), session.user)
         opened = await self._open_snapshot(request, path)
-        return _database_to_json(opened.definition, session.user) | {
-            "point": opened.point and point_to_json(opened.point)
-        }
+        return _database_to_json(opened.definition, session.user) | {"point": opened.point}
 
     async def _run_query(self, request: WebRequest) -> Response:
         """Run a statement that only reads, and return at most STATUS_ROWS rows."""
@@ -270,10 +257,7 @@ class StatusPage:
         )
 
     def _get_snapshot_client(self, request: WebRequest) -> AsyncSnapshotRecords:
-        client = request.session.client
-        if client not in self._snapshot_clients:
-            self._snapshot_clients[client] = AsyncSnapshotRecords(self._coordinator, **client.credentials)
-        return self._snapshot_clients[client]
+        return self._get_backup_reader(request).coordinator.snapshot_records
 
 
 def _build_error_response(status: HTTPStatus, reason: str, message: str) -> Response:
@@ -306,20 +290,6 @@ def parse_login_body(body: bytes) -> tuple[str, str]:
     except (InvalidDocument, KeyError):
         # Without the cause, which may quote the password.
         raise InvalidRequest(detail="a log-in needs `user` and `password`") from None
-
-
-def _node_to_json(member: Member, status: NodeStatus | QuiesceError, commit_index: int) -> dict[str, Any]:
-    identity = {"id": member.node_id, "address": member.address, "learner": member.learner}
-    if isinstance(status, QuiesceError):
-        return identity | {"role": "?", "serving": "unreachable", "error": status.message()}
-    return identity | {
-        **fields_to_json(status, "role", "serving", "version", "log_bytes"),
-        "lag": max(commit_index - status.applied_index, 0),
-        "disk": fields_to_json(status.disk, "free_bytes", "reserve_bytes", "full"),
-        "state_changes": [
-            fields_to_json(change, "state", "at_ms", "reason") for change in reversed(status.state_changes)
-        ],
-    }
 
 
 _EDGE_PREFIXES = ("out_", "in_")

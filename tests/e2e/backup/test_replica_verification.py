@@ -22,6 +22,7 @@ from quiesce_core.repository import open_repository
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.waiting import until
+from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.backup import wait_until_drainable
 from tests.support.e2e.metrics import value
 from tests.support.e2e.people import DATABASE, contents, make_database, person, write_people
@@ -65,30 +66,30 @@ def touch(cluster: Cluster, rid: RID, seen: int) -> None:
 def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster, people: Client) -> None:
     write_people(people, 200)
     open_repository(str(cluster.repository), create=True)
-    admin, out = people.admin, cluster.followers()[0]
+    admin, daemon, out = people.admin, connect_daemon_calls(people), cluster.followers()[0]
     lease = admin.acquire_lease(out, "test", "a test", 600_000)
 
     def epochs() -> list[list[int] | None]:
         found = [cluster.status(node, people) for node in cluster.members]
         return [None if status is None else list(status.checkpoints) for status in found]
 
-    admin.checkpoint(lease.epoch, verify=True)
+    daemon.checkpoint(lease.epoch, verify=True)
     until(lambda: epochs() == [[lease.epoch]] * 3, 10, "a checkpoint on every node")
     request = verify_pb2.ComputeContentIdRequest(epoch=lease.epoch)
-    held = {node: list(admin.compute_content_id(node, request))[-1].content_id for node in cluster.members}
+    held = {node: list(daemon.compute_content_id(node, request))[-1].content_id for node in cluster.members}
     assert len(set(held.values())) == 1
     assert len(held[out]) == 64
 
-    admin.delete_checkpoint(out, lease.epoch)
+    daemon.delete_checkpoint(out, lease.epoch)
     with pytest.raises(NoCheckpoint):
-        list(admin.compute_content_id(out, request))
+        list(daemon.compute_content_id(out, request))
     cluster.nodes[out].kill()
     cluster.nodes[out].start()
 
     # It would take hours: the end of the lease ends it.
     leader = cluster.leader()
     slow = verify_pb2.ComputeContentIdRequest(epoch=lease.epoch, rate_limit=10)
-    answers = admin.compute_content_id(leader, slow)
+    answers = daemon.compute_content_id(leader, slow)
     next(answers)
     admin.release_lease(lease.epoch)
     with pytest.raises(LeaseLost):
@@ -96,7 +97,7 @@ def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster,
     until(lambda: epochs() == [[]] * 3, 20, "no checkpoint any more")
     log_position = node_pb2.CheckpointPosition()
     with pytest.raises(LeaseLost):
-        log_position = admin.checkpoint(lease.epoch, verify=True)
+        log_position = daemon.checkpoint(lease.epoch, verify=True)
     assert not log_position.index
 
 
@@ -115,7 +116,7 @@ def back_up_diverged_replica(cluster: Cluster) -> tuple[int, list[RID]]:
     assert "Confirmed by: node 1, 2, 3" in shown.output
 
     # The one that the next backup would choose, because the first did not.
-    chosen = next(node for node in cluster.followers() if node != first["node_id"])
+    chosen = next(node for node in cluster.followers() if node != first["backup"]["node_id"])
     flip_silently(cluster, chosen, database_id, people[7])
     cluster.wait_until_serving()
     wait_until_drainable(cluster)
@@ -125,9 +126,9 @@ def back_up_diverged_replica(cluster: Cluster) -> tuple[int, list[RID]]:
     answer, second = backup(cluster)
     assert answer.failure is NodesDiverged, answer.error
     assert f"node {chosen} had different data" in answer.error
-    assert second["diverged_nodes"] == [chosen]
-    assert second["node_id"] not in (0, chosen)
-    assert any("quiesce check" in event["text"] for event in second["events"])  # type: ignore[attr-defined]
+    assert second["backup"]["diverged_nodes"] == [chosen]
+    assert second["backup"]["node_id"] not in (0, chosen)
+    assert any("quiesce check" in event["text"] for event in second["events"])
     manifest = repository.read_manifest(str(second["snapshot_id"]))
     assert manifest.replica_content_ids == {str(n): manifest.content_id for n in cluster.members if n != chosen}
     until(lambda: refuses_reads(cluster, chosen), 30, "the diverged node is out of service")
@@ -160,7 +161,7 @@ def test_diverged_replica_stays_out_of_service_until_it_agrees(cluster: Cluster,
     reconnect_coordinator(cluster)
     answer, third = backup(cluster)
     assert answer.failure is NodesDiverged
-    assert (third["diverged_nodes"], third["drained"]) == ([chosen], False)
+    assert (third["backup"]["diverged_nodes"], third["backup"]["drained"]) == ([chosen], False)
     listed = ask_coordinator(cluster, "jobs", "list")
     assert f"diverged: node {chosen}" in listed.output
     until(lambda: shown_as_diverged(cluster, chosen) == 1, 30, "the metric that names it")
