@@ -24,7 +24,6 @@ from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.repositories.stalls import StallDetector, TrackedStore
 from coordinator.repositories.threads import BackgroundThreads, run_detached
 from quiesce import reasons
-from quiesce.client import AsyncClient
 from quiesce.errors import (
     DamagedObject,
     InvalidRequest,
@@ -68,6 +67,7 @@ from quiesce_core.repository.upkeep.summary import (
     summarise_snapshots,
 )
 from quiesce_core.server.daemon_certificate import get_process_certificate
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot import Manifest, decode_manifest
 from quiesce_core.snapshot.containers import MalformedObject
 from quiesce_core.snapshot.lineage import Lineage
@@ -134,7 +134,7 @@ class Repositories:
 
     def __init__(
         self,
-        client: AsyncClient,
+        client: DaemonClient,
         configured: Mapping[str, str],
         profiled_addresses: Mapping[str, str] | None = None,
         stall_s: float = 120.0,

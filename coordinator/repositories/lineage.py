@@ -19,11 +19,11 @@ from coordinator.state.change_log import fetch_change_log, has_diverged
 from coordinator.state.documents import DocumentStore, define_json_class, retry_on_conflict
 from coordinator.state.jobs import JobStore
 from quiesce import reasons
-from quiesce.client import AsyncClient
 from quiesce.errors import ArchiveDiverged, DamagedObject, InvalidRequest, UnknownSnapshot
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.lineage import (
     Lineage,
@@ -142,7 +142,7 @@ class LineageChecker:
     The methods raise the errors of the cluster and of the repository.
     """
 
-    def __init__(self, client: AsyncClient, jobs: JobStore) -> None:
+    def __init__(self, client: DaemonClient, jobs: JobStore) -> None:
         self._client = client
         self._jobs = jobs
         self._store = DocumentStore(client, _DECISIONS)

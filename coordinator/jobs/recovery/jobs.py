@@ -19,7 +19,7 @@ from coordinator.jobs.runner import JobRunner
 from coordinator.state.jobs import JobStore, is_running
 from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.client.recoveries import RECOVERY_ID_PREFIX
+from quiesce.client.coordinator.recoveries import RECOVERY_ID_PREFIX
 from quiesce.errors import FailedAfterChange, NotApplied, QuiesceError, Scope, WrongCluster, is_error
 from quiesce.limits import RECOVERIES
 from quiesce.text import clock_ms

@@ -15,7 +15,7 @@ import msgspec
 
 from quiesce import reasons
 from quiesce.errors import ConstraintViolated, InvalidDocument, QuiesceError
-from quiesce.sql.times import TIME_ZONE_SECTION
+from quiesce.records.schema import TIME_ZONE_SECTION
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import (
     AddRecordCluster,

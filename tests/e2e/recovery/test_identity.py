@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import Recoveries, create, reasons
+from quiesce import create, reasons
+from quiesce.client import Coordinator
 from quiesce.errors import WrongCluster
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
@@ -63,10 +64,10 @@ def restart_refusing_coordinator(cluster: Cluster, refusals: int) -> None:
 
 def check_no_part_is_recovered(cluster: Cluster, snapshot_id: str) -> None:
     with (
-        Recoveries(cluster.coordinator_address) as recoveries,
+        Coordinator(cluster.coordinator_address) as coordinator,
         raises_error(reasons.part_of_other_database, match="set back"),
     ):
-        list(recoveries.run(snapshot_id, "lost", classes=["V"], dry_run=True))
+        list(coordinator.recoveries.run(snapshot_id, "lost", classes=["V"], dry_run=True))
 
 
 def try_backup(cluster: Cluster) -> str:
@@ -131,7 +132,7 @@ def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Pa
             daemon.kill()
         cluster.start()
         restart_refusing_coordinator(cluster, 2)
-        run(cluster, "policies", "resume", "nightly")
+        run(cluster, "policies", "update", "nightly", "--resume")
         run_policy("published")
         second = find_snapshot(repository, "latest")
         assert (second.cluster_name, second.ancestors[0].cluster_id) == (first.cluster_name, first.cluster_id)

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
 import shlex
 import time
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from quiesce import RID, Client, Recoveries, create, reasons, update
+from quiesce import RID, Client, create, reasons, update
+from quiesce.client import Coordinator
+from quiesce.client.blocking import Recoveries
 from quiesce.errors import InvalidRequest, NotAllowed, StaleVersion, WrongCluster
 from quiesce.v1.database_pb2 import PublishRecoveredRequest
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED
@@ -21,15 +25,20 @@ from scripts.harness.cli import quiesce, refused
 from scripts.harness.cluster import Cluster
 from scripts.harness.paths import ROOT
 from scripts.harness.waiting import until
+from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, person
 from tests.support.e2e.production import NAME, Production, turn_on_in_production
 from tests.support.errors import raises_error
 
 
-def connect_as(site: Production, user: str, *options: str) -> Recoveries:
+@contextlib.contextmanager
+def connect_as(site: Production, user: str, *options: str) -> Iterator[Recoveries]:
     site.run("users", "create", user, "--no-password", *options)
     coordinators = [f"{address}:7100" for address, host in site.hosts.items() if "coordinator" in host.daemons]
-    return Recoveries(coordinators, ca=site.application_ca, token=site.run("users", "token", user).strip())
+    with Coordinator(
+        coordinators, ca=site.application_ca, token=site.run("users", "token", user).strip()
+    ) as coordinator:
+        yield coordinator.recoveries
 
 
 def read_bodies(client: Client, database: str) -> dict[Any, bytes]:
@@ -86,7 +95,7 @@ def test_whole_database_comes_back_while_others_serve(production: Production) ->
         site.run("drills", "run")
         assert first["id"] in site.run("jobs")
         assert "succeeded" in site.run("jobs", "show", first["id"])
-        assert "Recovered 20 records" in site.run("jobs", "watch", first["id"])
+        assert "Recovered 20 records" in site.run("jobs", "show", "--watch", first["id"])
         assert "succeeded" in site.run("jobs", "cancel", first["id"])
 
 
@@ -108,7 +117,7 @@ def check_rights(site: Production, client: Client, foreign_job_id: str) -> None:
         assert (job.state, job.user) == (JOB_STATE_SUCCEEDED, "olga")
         assert recoveries.list() == [job]
     with pytest.raises(NotAllowed, match="coordinate"):
-        client.admin.publish_recovered(PublishRecoveredRequest(database="copy", new_name="mine"))
+        connect_daemon_calls(client).publish_recovered(PublishRecoveredRequest(database="copy", new_name="mine"))
 
     def list_audited_results() -> set[str]:
         entries = json.loads(site.run("audit", "--output", "json"))["entries"]
@@ -234,15 +243,15 @@ def test_console_saves_a_file_and_restores_it(cluster: Cluster, people: Client, 
     # The coordinator makes the checks of the command again.
     cut, names = tmp_path / "cut.snapshot", [database.name for database in people.list_databases(all=True)]
     cut.write_bytes(file.read_bytes()[:100_000])
-    with Recoveries(cluster.coordinator_address) as recoveries:
+    with Coordinator(cluster.coordinator_address) as coordinator:
         for path, error in ((file, reasons.snapshot_file_locked), (cut, reasons.damaged_snapshot_file)):
-            responses = recoveries.upload(path, passphrase=passphrase.read_text().upper())
+            responses = coordinator.recoveries.upload(path, passphrase=passphrase.read_text().upper())
             upload_id = next(response.upload_id for response in responses if response.upload_id)
             with pytest.raises(WrongCluster):
-                list(recoveries.run("", DATABASE, upload_id=upload_id, expected_cluster_id="another"))
+                list(coordinator.recoveries.run("", DATABASE, upload_id=upload_id, expected_cluster_id="another"))
             with raises_error(error, match=path.name):
-                list(recoveries.run("", DATABASE, upload_id=upload_id, replace=True))
+                list(coordinator.recoveries.run("", DATABASE, upload_id=upload_id, replace=True))
             assert list(responses) == []
             with raises_error(reasons.upload_gone):
-                list(recoveries.run("", DATABASE, upload_id=upload_id, dry_run=True))
+                list(coordinator.recoveries.run("", DATABASE, upload_id=upload_id, dry_run=True))
     assert [database.name for database in people.list_databases(all=True)] == names

@@ -17,7 +17,8 @@ from typing import Any
 
 import pytest
 
-from quiesce import Client, SnapshotRecords, reasons
+from quiesce import Client, reasons
+from quiesce.client import Coordinator
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Record
 from quiesce.records.changes import ChangePosition, format_statement_id
@@ -127,7 +128,7 @@ class InProcess:
         return list(self._site.read_all().values())
 
     def has_class(self, name: str) -> bool:
-        return any(definition.name == name for definition in self._site.catalog.database.classes)
+        return any(definition.name == name for definition in self._site.schema.definition.classes)
 
     def read_times(self) -> dict[int, tuple[int, int]]:
         return {line.id: (line.first_ms, line.last_ms) for line in self._site.history(limit=1_000).statements}
@@ -234,8 +235,8 @@ class RealProcesses:
         return any(definition.name == name for definition in self._clients[OPERATOR].database(self._database).classes)
 
     def read_times(self) -> dict[int, tuple[int, int]]:
-        with SnapshotRecords(self._cluster.coordinator_address) as records:
-            lines = records.get_history(self._database, limit=1_000).statements
+        with Coordinator(self._cluster.coordinator_address) as coordinator:
+            lines = coordinator.snapshot_records.get_history(self._database, limit=1_000).statements
         return {line.id: (line.first_ms, line.last_ms) for line in lines}
 
     def check_database(self) -> None:

@@ -7,11 +7,12 @@ import click
 from quiesce import reasons
 from quiesce.client import Client
 from quiesce.errors import NotAllowed
-from quiesce.text import clock_ms, escape_to_single_line, format_time
+from quiesce.text import clock_ms, format_time
 from quiesce.v1.access_pb2 import TokenInfo, User
-from quiesce_tools.cli.options import TIMEOUT_S, MutatingCommand, cluster_option, find_credentials
-from quiesce_tools.cli.output import Output, pass_output
-from quiesce_tools.json_forms import fields_to_json
+from quiesce_tools.cli.clients import connect_cluster
+from quiesce_tools.cli.options import MutatingCommand, cluster_option
+from quiesce_tools.cli.output import Column, Output, pass_output
+from quiesce_tools.json_forms import to_json
 
 _SHOWN_ID_CHARACTERS = 12
 # A shorter id is probably a mistake, and could match a token by chance.
@@ -44,23 +45,17 @@ def list_tokens(output: Output, user_name: str, cluster: str) -> None:
 
     $ quiesce tokens list --user shop
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        tokens = [(user.name, token) for user in _fetch_users(client, user_name) for token in user.tokens]
-    rows = [
-        [
-            token.id[:_SHOWN_ID_CHARACTERS],
-            name,
-            format_time(token.created_ms),
-            _format_expiry(token),
-            escape_to_single_line(token.description),
-        ]
-        for name, token in tokens
+    users = _fetch_users(connect_cluster(cluster), user_name)
+    tokens = [token for user in users for token in user.tokens]
+    owners = {token.id: user.name for user in users for token in user.tokens}
+    columns: list[Column[TokenInfo]] = [
+        Column("id", lambda token: token.id[:_SHOWN_ID_CHARACTERS]),
+        Column("user", lambda token: owners[token.id]),
+        Column("created", "created_ms", format_time),
+        Column("expires", _format_expiry),
+        Column("description"),
     ]
-    tokens_json = [
-        {"user": name, **fields_to_json(token, "id", "description", "created_ms", "expires_ms")}
-        for name, token in tokens
-    ]
-    output.print_table(("id", "user", "created", "expires", "description"), rows, {"tokens": tokens_json})
+    output.print_rows(tokens, columns, {"tokens": [to_json(token) | {"user": owners[token.id]} for token in tokens]})
 
 
 @tokens_group.command("revoke", cls=MutatingCommand)
@@ -77,18 +72,18 @@ def revoke_token(output: Output, token_id: str, cluster: str) -> None:
     if not len(token_id) >= _MIN_ID_CHARACTERS or token_id.strip("0123456789abcdef"):
         # The message must not repeat the argument: it may be the secret.
         raise click.UsageError(f"ID has at least {_MIN_ID_CHARACTERS} hexadecimal digits. `quiesce tokens` shows it.")
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        matches = [
-            (user.name, token.id)
-            for user in _fetch_users(client, "")
-            for token in user.tokens
-            # The argument may also be the whole hash, which is longer than the id.
-            if token.id.startswith(token_id) or token_id.startswith(token.id)
-        ]
-        if len(matches) != 1:
-            raise reasons.unknown_token_id(token=token_id, count=len(matches))
-        [(name, full_id)] = matches
-        client.users.revoke_tokens(name, full_id)
+    client = connect_cluster(cluster)
+    matches = [
+        (user.name, token.id)
+        for user in _fetch_users(client, "")
+        for token in user.tokens
+        # The argument may also be the whole hash, which is longer than the id.
+        if token.id.startswith(token_id) or token_id.startswith(token.id)
+    ]
+    if len(matches) != 1:
+        raise reasons.unknown_token_id(token=token_id, count=len(matches))
+    [(name, full_id)] = matches
+    client.users.revoke_tokens(name, full_id)
     output.print_result({"user": name, "id": full_id}, f"Token {token_id} of `{name}` revoked.")
 
 

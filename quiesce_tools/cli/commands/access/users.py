@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TextIO, cast
+from typing import TextIO, cast
 
 import click
 import msgspec
@@ -11,8 +11,9 @@ from quiesce import reasons
 from quiesce.client import Client
 from quiesce.contexts import ClusterContext, find_context_by_address, read_contexts, write_contexts
 from quiesce.errors import NotAuthenticated, suppress_errors
-from quiesce.text import escape_to_single_line, format_time
-from quiesce.v1.access_pb2 import Role, User
+from quiesce.text import format_time
+from quiesce.v1.access_pb2 import Role, TokenInfo, User
+from quiesce_tools.cli.clients import connect_cluster
 from quiesce_tools.cli.options import (
     DURATION,
     TIMEOUT_S,
@@ -23,8 +24,8 @@ from quiesce_tools.cli.options import (
     find_credentials,
     get_selected_context,
 )
-from quiesce_tools.cli.output import Output, pass_output
-from quiesce_tools.json_forms import fields_to_json, parse_enum_value
+from quiesce_tools.cli.output import Column, Output, pass_output
+from quiesce_tools.json_forms import parse_enum_value, to_json
 
 _ROLES = [name.removeprefix("ROLE_").lower() for name, _ in Role.items() if name != "ROLE_UNSPECIFIED"]
 
@@ -69,39 +70,20 @@ def list_users(output: Output, cluster: str) -> None:
 
     $ quiesce users list
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        users = client.users.list()
-    rows = [
-        [
-            user.name,
-            ", ".join(_list_role_names(user)),
-            ", ".join(user.databases) or "all",
-            "yes" if user.locked else "",
-            "\n".join(_format_tokens(user)),
-        ]
-        for user in users
+    users = connect_cluster(cluster).users.list()
+    columns: list[Column[User]] = [
+        Column("name"),
+        Column("roles", lambda user: ", ".join(to_json(user)["roles"])),
+        Column("databases", lambda user: ", ".join(user.databases) or "all"),
+        Column("locked", lambda user: "yes" if user.locked else ""),
+        Column("tokens", lambda user: ", ".join(map(_format_token, user.tokens)), wide=True),
     ]
-    output.print_table(
-        ("name", "roles", "databases", "locked", "tokens"), rows, {"users": [_user_to_json(user) for user in users]},
-        wide=("tokens",),
-    )  # fmt: skip
+    output.print_rows(users, columns, {"users": users})
 
 
-def _list_role_names(user: User) -> list[str]:
-    return [Role.Name(role).removeprefix("ROLE_").lower() for role in user.roles]
-
-
-def _format_tokens(user: User) -> list[str]:
-    return [
-        f"{token.id[:8]} {escape_to_single_line(token.description)}"
-        + (f" until {format_time(token.expires_ms)}" if token.expires_ms else "")
-        for token in user.tokens
-    ]
-
-
-def _user_to_json(user: User) -> dict[str, Any]:
-    tokens = [fields_to_json(token, "id", "description", "created_ms", "expires_ms") for token in user.tokens]
-    return {**fields_to_json(user, "name", "databases", "locked"), "roles": _list_role_names(user), "tokens": tokens}
+def _format_token(token: TokenInfo) -> str:
+    expiry = f" until {format_time(token.expires_ms)}" if token.expires_ms else ""
+    return f"{token.id[:8]} {token.description}{expiry}"
 
 
 def _add_grant_options(function: Decorated) -> Decorated:
@@ -145,10 +127,10 @@ def create_user(
     $ quiesce users create ada --role writer --database shop
     """
     password = "" if no_password else read_password(password_file, f"Password of {name}", confirm=True)
-    with Client(cluster, timeout_s=_PASSWORD_TIMEOUT_S, **find_credentials(cluster)) as client:
-        user = client.users.create(name, password=password, roles=_parse_roles(roles), databases=databases)
+    client = connect_cluster(cluster, _PASSWORD_TIMEOUT_S)
+    user = client.users.create(name, password=password, roles=_parse_roles(roles), databases=databases)
     hint = "" if roles else f" The user has no rights yet. To let it read: quiesce users update {name} --role reader"
-    output.print_result(_user_to_json(user), f"User `{name}` created.{hint}")
+    output.print_result(user, f"User `{name}` created.{hint}")
 
 
 @users_group.command("update", cls=MutatingCommand)
@@ -177,14 +159,13 @@ def update_user(
         raise click.UsageError("--database and --all-databases contradict each other.")
     if not roles and not databases and not all_databases and locked is None:
         raise click.UsageError("Nothing to change. See --help for the options.")
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        user = client.users.update(
-            name,
-            roles=_parse_roles(roles) if roles else None,
-            databases=databases if databases or all_databases else None,
-            locked=locked,
-        )
-    output.print_result(_user_to_json(user), f"User `{name}` changed.")
+    user = connect_cluster(cluster).users.update(
+        name,
+        roles=_parse_roles(roles) if roles else None,
+        databases=databases if databases or all_databases else None,
+        locked=locked,
+    )
+    output.print_result(user, f"User `{name}` changed.")
 
 
 @users_group.command("password", cls=MutatingCommand)
@@ -204,8 +185,7 @@ def change_password(output: Output, name: str, own: bool, password_file: TextIO 
     """
     old_password = read_password(password_file, "Present password") if own else ""
     new_password = read_password(password_file, f"New password of {name}", confirm=True)
-    with Client(cluster, timeout_s=_PASSWORD_TIMEOUT_S, **find_credentials(cluster)) as client:
-        client.users.set_password(name, new_password, old_password=old_password)
+    connect_cluster(cluster, _PASSWORD_TIMEOUT_S).users.set_password(name, new_password, old_password=old_password)
     output.print_result({"name": name}, f"Password of `{name}` changed.")
 
 
@@ -220,8 +200,7 @@ def delete_user(output: Output, name: str, cluster: str) -> None:
     $ quiesce users delete ada
     """
     output.confirm_change(lambda: f"This deletes user `{name}`. Programs with its tokens lose access.")
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        client.users.delete(name)
+    connect_cluster(cluster).users.delete(name)
     output.print_result({"name": name}, f"User `{name}` deleted.")
 
 
@@ -241,9 +220,8 @@ def create_token(output: Output, name: str, description: str, ttl_ms: int, clust
     The program presents it in the environment variable QUIESCE_TOKEN, and trusts the certificate in QUIESCE_CA.
     `quiesce tokens` lists and revokes tokens.
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        created = client.users.create_token(name, description=description, ttl_ms=ttl_ms)
-    output.print_result({"token": created.token, **fields_to_json(created.info, "id", "expires_ms")}, created.token)
+    created = connect_cluster(cluster).users.create_token(name, description=description, ttl_ms=ttl_ms)
+    output.print_result(created, created.token)
 
 
 @users_group.command("revoke", cls=MutatingCommand)
@@ -257,8 +235,7 @@ def revoke_tokens(output: Output, name: str, cluster: str) -> None:
 
     `quiesce tokens` lists them, and `quiesce tokens revoke` ends a single one.
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        client.users.revoke_tokens(name)
+    connect_cluster(cluster).users.revoke_tokens(name)
     output.print_result({"name": name}, f"All tokens of `{name}` revoked.")
 
 
@@ -276,12 +253,11 @@ def login(output: Output, user: str | None, password_file: TextIO | None, cluste
     """
     user = user or output.prompt_user_name()
     name, _ = _find_tls_context(cluster)
-    with Client(cluster, timeout_s=_PASSWORD_TIMEOUT_S, **find_credentials(cluster)) as client:
-        token = client.users.log_in(user, read_password(password_file))
+    token = connect_cluster(cluster, _PASSWORD_TIMEOUT_S).users.log_in(user, read_password(password_file))
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster) | {"token": token.token}) as client:
         _store_token(name, token.token, client.admin.members().cluster_id)
     output.print_result(
-        {"user": user, "context": name, **fields_to_json(token.info, "id", "expires_ms")},
+        {"user": user, "context": name, "info": token.info},
         f"Logged in as `{user}` until {format_time(token.info.expires_ms)}. Context `{name}` has the token.",
     )
 

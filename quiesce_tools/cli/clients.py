@@ -1,0 +1,24 @@
+"""The clients of a command. They have its credentials, and are closed when it ends."""
+
+from __future__ import annotations
+
+import click
+
+from quiesce.client import Client, Coordinator
+from quiesce_tools.cli.options import TIMEOUT_S, find_credentials
+
+
+def connect_cluster(addresses: str, timeout_s: float = TIMEOUT_S) -> Client:
+    """Return a new client of the nodes."""
+    client = Client(addresses, timeout_s=timeout_s, **find_credentials(addresses))
+    return click.get_current_context().with_resource(client)
+
+
+def connect_coordinator(addresses: str, timeout_s: float | None = None) -> Coordinator:
+    """Return the client of the coordinators. All steps of a command share it, so the leader is searched only once."""
+    ctx = click.get_current_context().find_root()
+    clients: dict[tuple[str, float | None], Coordinator] = ctx.meta.setdefault("quiesce.coordinators", {})
+    if (addresses, timeout_s) not in clients:
+        client = Coordinator(addresses, timeout_s=timeout_s, **find_credentials(addresses))
+        clients[addresses, timeout_s] = ctx.with_resource(client)
+    return clients[addresses, timeout_s]
