@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -34,16 +35,18 @@ def to_json(result: object) -> Any:
     enums are words, and log positions and statement ids have the form that options accept. A field that is not set is
     None. Bytes are hexadecimal. A time like `started_ms` also has its RFC 3339 form as `started`.
     """
-    return msgspec.to_builtins(result, enc_hook=convert_protobuf)
+    return msgspec.to_builtins(result, enc_hook=encode_hook)
 
 
-def convert_protobuf(value: object) -> object:
-    """Return a message, or a map or a list of one, in a form that msgspec can encode. It is an `enc_hook`."""
+def encode_hook(value: object) -> object:
+    """Return a value that msgspec cannot encode, such as a message or its maps and lists, in a form that it can."""
     match value:
         case change_pb2.ChangePosition():
             return str(ChangePosition.from_message(value))
         case Message():
             return _convert_message(value)
+        case Path():
+            return str(value)
         case Mapping():
             return dict(value)
         case Sequence():

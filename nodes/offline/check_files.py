@@ -23,7 +23,7 @@ from nodes.raft.startup import ParsedSegment, RecoveredLog, SegmentCorruption, p
 from nodes.store.engine import Engine
 from nodes.store.rocksdb_files import check_manifest, validate_log
 from quiesce import reasons
-from quiesce.errors import DamagedStore, DiskFailed, ErrorKind, QuiesceError, is_error
+from quiesce.errors import DamagedStore, DiskFailed, QuiesceError, is_error
 from quiesce.v1.peer_pb2 import LogEntry
 from quiesce_core._native import RaftCore
 
@@ -40,8 +40,8 @@ _UNLIMITED_BYTES = 1 << 62
 class Finding:
     """One finding. `location` is a file or a key of the store; `byte` is the position in the file."""
 
-    # The error that the damage would cause when the node starts or reads the data.
-    error: ErrorKind
+    # The reason of the error that the damage would cause when the node starts or reads the data.
+    reason: str
     location: str
     detail: str
     byte: int | None = None
@@ -67,7 +67,7 @@ class Findings:
         self.count += 1
         error = reasons.damaged_log if log else DamagedStore
         if len(self.listed) < MAX_FINDINGS:
-            self.listed.append(Finding(error, str(location), detail, byte))
+            self.listed.append(Finding(error.reason, str(location), detail, byte))
 
     def add_note(self, text: str) -> None:
         """Add a fact that is not damage."""

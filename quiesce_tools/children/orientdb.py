@@ -15,6 +15,7 @@ from quiesce_core.daemon.child_protocol import Parent
 from quiesce_tools.cli.commands.data.export import export_with_defaults
 from quiesce_tools.cli.commands.data.import_ import import_in_process, import_options_from_message
 from quiesce_tools.cli.output import JsonProgress, Output, ProgressDisplay
+from quiesce_tools.json_forms import to_json
 
 
 def import_file(task: ImportTask, parent: Parent[ImportResponse]) -> None:
@@ -52,11 +53,13 @@ class _ResponseOutput(Output):
         self._response_type = response_type
 
     def print_message(self, text: str, **details: object) -> None:
-        self._parent.report(self._response_type(message=FileNotice(text=text, facts=msgspec.json.encode(details))))
+        self._parent.report(
+            self._response_type(message=FileNotice(text=text, facts=msgspec.json.encode(to_json(details))))
+        )
 
-    def print_result(self, json_form: Mapping[str, Any], text: str) -> None:  # noqa: ARG002
+    def print_result(self, result: object, text: str, /, **extra: object) -> None:  # noqa: ARG002
         # The result lists the records that an import has skipped, so it may not fit into one message.
-        report = msgspec.json.encode(json_form)
+        report = msgspec.json.encode(to_json(result) | extra)
         for offset in range(0, len(report), CHUNK_BYTES):
             self._parent.report(self._response_type(report=report[offset : offset + CHUNK_BYTES]))
 

@@ -44,7 +44,7 @@ from quiesce.limits import (
     MEBIBYTE,
 )
 from quiesce_core.server.shares import SOLE_USER, CallerClass, Principal, Slot
-from quiesce_tools.json_forms import convert_protobuf
+from quiesce_tools.json_forms import encode_hook
 from quiesce_tools.web.capacity import WebCapacity
 
 Result = TypeVar("Result")
@@ -55,7 +55,7 @@ TEXT = "text/plain; charset=utf-8"
 SMALL_BODY_BYTES = 64 << 10
 # Bytes of memory for each byte of a body: a list of small values needs that much after it is decoded.
 _DECODED_SIZE_FACTOR = 32
-_encode = msgspec.json.Encoder(decimal_format="number", enc_hook=convert_protobuf).encode
+_encode = msgspec.json.Encoder(decimal_format="number", enc_hook=encode_hook).encode
 
 
 class HttpError(Exception):

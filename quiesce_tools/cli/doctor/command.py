@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterable, Sequence
-from dataclasses import asdict
 from pathlib import Path
 from typing import NamedTuple
 
@@ -63,7 +62,7 @@ def run_doctor(ctx: click.Context, output: Output, files: Sequence[Path], cluste
     findings = run_all_checks(ctx, files, cluster, coordinator).findings
     counts = {severity: sum(finding.severity is severity for finding in findings) for severity in Severity}
     errors, warnings = counts[Severity.ERROR], counts[Severity.WARNING]
-    json_form = {"errors": errors, "warnings": warnings, "checks": [asdict(finding) for finding in findings]}
+    json_form = {"errors": errors, "warnings": warnings, "checks": findings}
     output.print_result(json_form, format_findings(findings))
     return ExitCode.ATTENTION if errors else ExitCode.SUCCESS
 

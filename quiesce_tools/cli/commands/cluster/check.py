@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -42,7 +41,7 @@ def check_node(output: Output, directory: Path, quick: bool, extent: bool) -> in
             result = check_data_directory(data, deep=not quick, progress=_ProgressAdapter(bar), extent=extent)
     finally:
         data.unlock()
-    output.print_result(_result_to_json(result), "\n".join(_format_result_lines(result)))
+    _print_check_result(output, result)
     return ExitCode.DAMAGED if result.findings.count else ExitCode.SUCCESS
 
 
@@ -57,49 +56,11 @@ class _ProgressAdapter:
         self._bar.update(self._done, max(total or 0, self._done))
 
 
-def _result_to_json(result: DirectoryCheckResult) -> dict[str, Any]:
-    identity, log, findings = result.identity, result.log, result.findings
-    members = result.membership
-    return {
-        "data": str(result.path),
-        "intact": findings.count == 0,
-        "node_id": identity.node_id if identity else None,
-        "cluster_id": identity.cluster_id if identity else None,
-        "cluster_name": identity.lineage.name if identity else None,
-        "last_index": log.last[0] if log.last else None,
-        "last_term": log.last[1] if log.last else None,
-        "commit_index": log.commit,
-        "term": log.term,
-        "vote": log.vote,
-        "base_index": log.base[0] if log.base else None,
-        "applied_index": result.applied[0] if result.applied else None,
-        "applied_term": result.applied[1] if result.applied else None,
-        "members": {str(node.node_id): node.address for node in members.nodes} if members else None,
-        "removed": identity.removed if identity else None,
-        "examined": {
-            "deep": result.deep,
-            "segments": log.segments,
-            "log_records": log.records,
-            "log_entries": log.entries,
-            "log_bytes": log.size,
-            "tables": result.files.tables,
-            "table_bytes": result.files.bytes,
-            **{name: getattr(result.content, name) for name in result.content.__slots__},
-            "checkpoints": result.checkpoints,
-        },
-        "extent": asdict(result.extent) if result.extent else None,
-        "findings": [
-            {
-                "reason": finding.error.reason,
-                "where": finding.location,
-                "byte": finding.byte,
-                "detail": finding.detail,
-            }
-            for finding in findings.listed
-        ],
-        "findings_count": findings.count,
-        "notes": findings.notes,
-    }
+def _print_check_result(output: Output, result: DirectoryCheckResult) -> None:
+    # Operators compare nodes by the end of their logs.
+    last_index, last_term = result.log.last or (None, None)
+    text = "\n".join(_format_result_lines(result))
+    output.print_result(result, text, intact=not result.findings.count, last_index=last_index, last_term=last_term)
 
 
 def _format_result_lines(result: DirectoryCheckResult) -> list[str]:

@@ -110,6 +110,7 @@ def _validate_options(address: str | None, cluster_name: str | None) -> None:
 
 
 def _survivor_to_json(survivor: Survivor) -> dict[str, Any]:
+    """Return a summary, because the survivor itself has the entries of its log."""
     identity, last = survivor.identity, survivor.last
     return {
         "cluster_id": identity.cluster_id,
@@ -163,16 +164,6 @@ def _format_data_loss_warning(survivor: Survivor) -> str:
 def _print_report(output: Output, survivor: Survivor, report: SalvageReport, path: Path) -> None:
     identity = report.identity
     address = identity.members[identity.node_id]
-    result_json = {
-        "cluster_id": identity.cluster_id,
-        "cluster_name": identity.cluster_name,
-        "node_id": identity.node_id,
-        "address": address,
-        "data": str(path),
-        "index": report.index,
-        "term": report.term,
-        "salvaged": _survivor_to_json(survivor),
-    }
     text = (
         f"Cluster {identity.cluster_name} has one node, {identity.node_id}, in {path}. Start it:\n"
         f"quiesce node --node-id {identity.node_id} --data {path} --listen {address}\n"
@@ -180,4 +171,4 @@ def _print_report(output: Output, survivor: Survivor, report: SalvageReport, pat
         "Policies keep the snapshots of the old cluster for ever. To apply their rules to them, run later:\n"
         f"quiesce snapshots hand-over --source-cluster id:{survivor.identity.cluster_id}"
     )
-    output.print_result(result_json, text)
+    output.print_result(report, text, data=path, salvaged=_survivor_to_json(survivor))

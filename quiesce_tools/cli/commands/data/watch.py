@@ -11,7 +11,6 @@ from quiesce.client import WatchedRecord, WatchEvent
 from quiesce.records import RecordKind
 from quiesce.records.changes import describe_schema_change, format_statement_id
 from quiesce.text import escape_to_single_line, format_rfc3339, format_size, format_time
-from quiesce.v1.change_pb2 import DefinitionChange
 from quiesce_tools.cli.clients import connect_cluster
 from quiesce_tools.cli.options import LONG_TIMEOUT_S, cluster_option
 from quiesce_tools.cli.output import Output, pass_output
@@ -77,7 +76,6 @@ def _describe_record(changed: WatchedRecord, *, is_wide: bool) -> str:
 
 
 def _event_to_json(event: WatchEvent) -> dict[str, Any]:
-    schema = event.schema
     return {
         "token": str(event.token),
         "position": str(event.token.position),
@@ -85,10 +83,10 @@ def _event_to_json(event: WatchEvent) -> dict[str, Any]:
         "time": format_rfc3339(event.time_ms),
         "database_id": event.database_id,
         "user": event.user,
-        "statement": format_statement_id(event.statement_id),
+        "statement_id": format_statement_id(event.statement_id),
         "records": list(map(_record_to_json, event.records)),
         "rescan": event.rescan,
-        "schema": None if schema is None else _schema_change_to_json(schema),
+        "schema": event.schema,
     }
 
 
@@ -100,14 +98,3 @@ def _record_to_json(changed: WatchedRecord) -> dict[str, Any]:
         return {**json_form, "version": record.version, "blob": base64.b64encode(record.body).decode()}
     # As a text, because not every reader of JSON keeps all digits of a number.
     return {**json_form, "version": record.version, "body": record.body.decode(errors="replace")}
-
-
-def _schema_change_to_json(schema: DefinitionChange) -> dict[str, Any]:
-    return {
-        "created": schema.created,
-        "dropped": schema.dropped,
-        "published": schema.published,
-        "former_name": schema.former_name or None,
-        "dropped_clusters": list(schema.dropped_clusters),
-        "published_clusters": list(schema.published_clusters),
-    }

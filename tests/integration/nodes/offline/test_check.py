@@ -110,7 +110,7 @@ def test_all_damage_is_listed_not_only_the_first(node: Path) -> None:
     missed = {path for path in damaged if str(path) not in places}
     # If the keys of two damaged tables overlap, RocksDB reports one of them.
     assert missed < set(tables[:3])
-    assert {finding.error for finding in seen.findings.listed} == {reasons.damaged_log, DamagedStore}
+    assert {finding.reason for finding in seen.findings.listed} == {reasons.damaged_log.reason, DamagedStore.reason}
 
 
 def test_many_findings_are_counted_and_some_listed(node: Path) -> None:
@@ -157,13 +157,16 @@ def test_check_command(node: Path, capsys: pytest.CaptureFixture[str]) -> None:
     facts = json.loads(capsys.readouterr().out.splitlines()[-1])
     assert facts["intact"] is True
     assert facts["last_index"] == run_check(node).log.last[0]  # type: ignore[index]
-    assert facts["examined"]["records"] == 119
+    assert facts["content"]["records"] == 119
     last = min((node / "raft").glob("*.log"))
     last.write_bytes(last.read_bytes()[:-1])
     assert check_node.main([str(node)], standalone_mode=False, obj=_output()) == reasons.damaged_log.exit_code
     text = capsys.readouterr().out
     assert f"DAMAGED: {last} at byte" in text
     assert "quiesce nodes remove" in text
+    check_node.main([str(node), "--extent"], standalone_mode=False, obj=_output("json"))
+    facts = json.loads(capsys.readouterr().out.splitlines()[-1])
+    assert (facts["intact"], facts["findings"]["listed"][0]["reason"]) == (False, "DAMAGED_LOG")
     holder = DataDirectory(node)
     holder.lock()
     with raises_error(reasons.directory_in_use):

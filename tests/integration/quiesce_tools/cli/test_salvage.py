@@ -75,9 +75,9 @@ def test_json_lines(old: Path, tmp_path: Path) -> None:
     wanted = ("--cluster-name", "rest", "--node-id", 9, "--address", "10.0.0.1:7101")
     done = run(old, "--data", tmp_path / "new", "--yes", *wanted, json_lines=True)
     result = json.loads(done.output.splitlines()[-1])
-    assert (result["type"], result["cluster_name"], result["node_id"], result["address"]) == (
-        "result", "rest", 9, "10.0.0.1:7101",
-    )  # fmt: skip
+    identity = result["identity"]
+    assert (result["type"], identity["cluster_name"], identity["node_id"]) == ("result", "rest", 9)
+    assert identity["members"] == {"9": "10.0.0.1:7101"}
     assert result["salvaged"]["uncertain_commands"] == 1
 
 
