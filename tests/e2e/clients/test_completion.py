@@ -85,7 +85,7 @@ def test_tab_completes_commands_names_and_ids(cluster: Cluster, shell: Shell) ->
     # Bash splits words at colons.
     shell.completed(f"quiesce databases --cluster {cluster.addresses} show pet", "shop ")
     shell.completed(f"quiesce databases show --cluster={cluster.addresses} pet", "shop ")
-    shell.completed(f"quiesce policies --coordinator {cluster.coordinator_address} pause ni", "ghtly ")
+    shell.completed(f"quiesce policies --coordinator {cluster.coordinator_address} update ni", "ghtly ")
     shell.run(f"quiesce context add mine --cluster {cluster.addresses} {' '.join(coordinator)}")
     shell.completed("quiesce nodes drain ", "1 ")
     shell.completed("quiesce export pe", "tshop ")

@@ -253,7 +253,7 @@ def test_a_password_needs_a_terminal_or_a_file() -> None:
 
 @pytest.mark.parametrize("subcommand", [policies.create_policy, policies.update_policy])
 def test_keep_within_refuses_the_unit_m(subcommand: click.Command) -> None:
-    [option] = [option for option in subcommand.params if option.name == "keep_within"]
+    [option] = [option for option in subcommand.params if "--keep-within" in option.opts]
     for text in ("7m", "7 m", "1h30m", "2m10s"):
         with pytest.raises(click.BadParameter, match="months in restic"):
             option.type.convert(text, None, None)
