@@ -19,9 +19,10 @@ from nodes.data_directory import NodeIdentity, write_identity
 from nodes.raft import Consensus
 from nodes.serving.proposals import Proposer
 from nodes.state import ReplicatedState
+from quiesce import reasons
 from quiesce.addresses import format_members
 from quiesce.client.connections import ConnectionPool
-from quiesce.errors import DeadlineExceeded, InvalidConfiguration, NodeRemoved, OutcomeUnknown, QuiesceError
+from quiesce.errors import DeadlineExceeded, InvalidConfiguration, OutcomeUnknown, QuiesceError
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1.peer_pb2 import Membership
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
@@ -81,7 +82,7 @@ class AddressReconciler:
             )
         return advertise
 
-    def record_removal(self) -> NodeRemoved:
+    def record_removal(self) -> QuiesceError:
         """Record durably that this node was removed, for all later starts. Return the error to stop with.
 
         Raises:
@@ -89,7 +90,7 @@ class AddressReconciler:
         """
         self._identity = replace(self._identity, removed=True)
         write_identity(self._directory, self._identity)
-        return NodeRemoved(node_id=self._identity.node_id, cluster_id=self._identity.cluster_id)
+        return reasons.node_removed(node_id=self._identity.node_id, cluster_id=self._identity.cluster_id)
 
     async def run(self, consensus: Consensus, proposals: Proposer) -> None:
         """Replicate the initial members and new addresses, until cancelled.

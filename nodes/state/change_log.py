@@ -19,7 +19,8 @@ from nodes.state.working import WorkingState, WriteSet
 from nodes.store import keys
 from nodes.store.change_log import CHANGE_KEY, KEYS_END, ChangeKey, ChangeLogState, get_key_after
 from nodes.store.engine import CHANGES, META, RECORDS
-from quiesce.errors import ChangeLogOff, ChangeTooLarge, InvalidRequest
+from quiesce import reasons
+from quiesce.errors import InvalidRequest
 from quiesce.limits import CHANGE_BYTES, CHANGE_KEYS_BYTES
 from quiesce.records.changes import ChangePosition, derive_statement_id
 from quiesce.v1.change_pb2 import AccountChange, Change, LogEvent
@@ -27,7 +28,7 @@ from quiesce.v1.database_pb2 import Database
 from quiesce.v1.peer_pb2 import Command, TrimChanges
 from quiesce_core._native import encode_change
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.schema.write_budget import WriteBudget
 
@@ -69,7 +70,7 @@ def delete_change_log(working: WorkingState) -> None:
 def _record_archived(working: WorkingState, archived: ChangePosition, position: ChangePosition) -> None:
     state = working.state.change_log
     if state is None:
-        raise ChangeLogOff
+        raise reasons.change_log_off()
     if archived >= position:
         raise InvalidRequest(detail=f"position {archived} cannot be archived, because the log ends at {position}")
     working.set_change_log(replace(state, archived=max(state.archived, archived)))
@@ -129,7 +130,7 @@ def record_write(
     working: WorkingState,
     command: Command,
     position: ChangePosition,
-    schema: DatabaseSchema,
+    schema: CompiledSchema,
     write_set: WriteSet,
     budget: WriteBudget,
 ) -> None:
@@ -162,16 +163,16 @@ def record_write(
 
 def _check_change_size(size_bytes: int) -> None:
     if size_bytes > CHANGE_BYTES:
-        raise ChangeTooLarge(size=size_bytes, unit="bytes", limit=CHANGE_BYTES)
+        raise reasons.change_too_large(size=size_bytes, unit="bytes", limit=CHANGE_BYTES)
 
 
 def check_dictionary_keys(entry_keys: Iterable[bytes]) -> None:
     """Raise ChangeTooLarge if one change cannot list these keys. A small request may change gigabytes of them."""
     if (size_bytes := sum(len(key) + _KEY_OWNER_BYTES for key in entry_keys)) > CHANGE_KEYS_BYTES:
-        raise ChangeTooLarge(size=size_bytes, unit="bytes of DICTIONARY keys", limit=CHANGE_KEYS_BYTES)
+        raise reasons.change_too_large(size=size_bytes, unit="bytes of DICTIONARY keys", limit=CHANGE_KEYS_BYTES)
 
 
-def _add_key_owners(change: Change, schema: DatabaseSchema, entries: Changes) -> None:
+def _add_key_owners(change: Change, schema: CompiledSchema, entries: Changes) -> None:
     """Add the changed entries of DICTIONARY indexes. Unlike other entries, they do not follow from the records."""
     prefix_size = keys.INDEX.size
     # The key that is only a prefix holds the progress of a build.
@@ -196,7 +197,7 @@ def record_command(
     working: WorkingState,
     command: Command,
     position: ChangePosition,
-    databases_before: Mapping[str, DatabaseSchema],
+    databases_before: Mapping[str, CompiledSchema],
     index_entries: Changes,
 ) -> None:
     """Add the changes of a command that is no write. The change log must be on, and the command not flushed yet.
@@ -245,7 +246,7 @@ def _append_command_change(working: WorkingState, command: Command, position: Ch
 
 
 def _describe_definition_change(
-    working: WorkingState, change: Change, old: DatabaseSchema | None, new: DatabaseSchema | None
+    working: WorkingState, change: Change, old: CompiledSchema | None, new: CompiledSchema | None
 ) -> None:
     """Set `schema` and `hidden` of a change. None stands for a database that does not exist."""
     was_visible, described = old is not None and not old.importing, change.schema
@@ -267,12 +268,12 @@ def _describe_definition_change(
     kept_clusters = new.clusters.keys() - dropped_clusters
     described.published_clusters.extend(
         cluster.id
-        for cluster in old.message.clusters
+        for cluster in old.definition.clusters
         if cluster.importing and cluster.id in kept_clusters and not new.clusters[cluster.id].importing
     )
     described.published = old.importing and not new.importing
     described.former_name = "" if old.name == new.name else old.name
-    lost_ids = dropped_clusters & {cluster.id for cluster in old.message.clusters if not cluster.importing}
+    lost_ids = dropped_clusters & {cluster.id for cluster in old.definition.clusters if not cluster.importing}
     described.dropped_from_classes.extend(sorted({old.owners[lost].name for lost in lost_ids & old.owners.keys()}))
     change.hidden = new.importing or not (lost_ids or _get_visible_part(old) != _get_visible_part(new))
     if described.published or described.former_name:
@@ -282,17 +283,17 @@ def _describe_definition_change(
         described.edits.extend(list_schema_edits(old, new))
 
 
-def _get_visible_part(schema: DatabaseSchema) -> Database:
+def _get_visible_part(schema: CompiledSchema) -> Database:
     """Return a definition without what the first steps of a merge change."""
     message = Database()
-    message.CopyFrom(schema.message)
+    message.CopyFrom(schema.definition)
     del message.clusters[:]
-    message.clusters.extend(cluster for cluster in schema.message.clusters if not cluster.importing)
+    message.clusters.extend(cluster for cluster in schema.definition.clusters if not cluster.importing)
     message.changed_at = 0
     return message
 
 
-def _build_full_definition(working: WorkingState, schema: DatabaseSchema) -> Database:
+def _build_full_definition(working: WorkingState, schema: CompiledSchema) -> Database:
     """Return a definition with its counters and its allocation, as `SnapshotReader.list_databases` does."""
     message, pending = working.get_definition_with_counters(schema), working.pending
     stored_rows = working.store.engine.scan(META, *keys.get_counters_range(schema.id))

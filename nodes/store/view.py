@@ -26,15 +26,8 @@ from nodes.store.engine import (
     translate_rocksdb_error,
 )
 from nodes.store.metadata import StoreState
-from quiesce.errors import (
-    DamagedStore,
-    DatabaseImporting,
-    ReadTooCostly,
-    ReadTooLarge,
-    StoreClosed,
-    UnknownDatabase,
-    UnknownRecordCluster,
-)
+from quiesce import reasons
+from quiesce.errors import DamagedStore, ReadTooLarge, UnknownDatabase
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.limits import INDEX_PAGE_ENTRIES, READ_PROCESSOR_S, READ_RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
@@ -51,7 +44,7 @@ from quiesce.v1.record_pb2 import (
     RecordId,
 )
 from quiesce_core._native import pack_records
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 
 # The limits of one step. Other threads must wait during a step, so it covers only a few blocks of a table.
 STEP_RECORDS = 250
@@ -111,7 +104,7 @@ class StoreView:
         The limit of one scan applies to both views together.
         """
         if self._snapshots is None:
-            raise StoreClosed
+            raise reasons.store_closed()
         return StoreView(self._snapshots, self._iterators, self._state, self._directory, lambda _: on_closed())
 
     def limit_time(self, seconds: float) -> None:
@@ -132,7 +125,7 @@ class StoreView:
     def _iterate_in_time(self, items: Sequence[Item]) -> Iterator[Item]:
         for item in items:
             if self.is_out_of_time():
-                raise ReadTooCostly(count=len(items), seconds=READ_PROCESSOR_S)
+                raise reasons.read_too_costly(count=len(items), seconds=READ_PROCESSOR_S)
             yield item
 
     @property
@@ -194,7 +187,7 @@ class StoreView:
         """Return a database with the counters of its record clusters."""
         return self._build_database_with_counters(self.get_schema(name))
 
-    def get_schema(self, name: str) -> DatabaseSchema:
+    def get_schema(self, name: str) -> CompiledSchema:
         """Return the decoded schema of a database. It must not be changed."""
         schema = self._state.databases.get(name)
         if schema is None:
@@ -207,7 +200,8 @@ class StoreView:
         Raises:
             UnknownClass: there is no class with that name.
         """
-        return self._get_readable_schema(database).list_class_clusters(class_name)
+        schema = self._get_readable_schema(database)
+        return schema.list_cluster_ids(schema.get_class(class_name).name)
 
     # --- records
 
@@ -253,7 +247,7 @@ class StoreView:
         """
         schema = self._get_readable_schema(database)
         if schema.get_cluster(cluster).importing:
-            raise UnknownRecordCluster(cluster=cluster, database=database)
+            raise reasons.unknown_record_cluster(cluster=cluster, database=database)
         begin, end = keys.get_cluster_range(schema.id, cluster)
         if after is not None:
             begin = keys.RECORD.pack(schema.id, cluster, min(after, MAX_POSITION) + 1)
@@ -374,7 +368,7 @@ class StoreView:
 
         return self._scan_with_iterator(INDEXES, scan_rows)
 
-    def _read_indexed_record(self, schema: DatabaseSchema, index: IndexPlan, rid: tuple[int, int]) -> bytes:
+    def _read_indexed_record(self, schema: CompiledSchema, index: IndexPlan, rid: tuple[int, int]) -> bytes:
         key = keys.RECORD.pack(schema.id, *rid)
         value = get_from_snapshot(self._get_family_snapshot(RECORDS), key, self._directory)
         if value is None:
@@ -419,15 +413,15 @@ class StoreView:
 
     # --- internal
 
-    def _get_readable_schema(self, name: str) -> DatabaseSchema:
+    def _get_readable_schema(self, name: str) -> CompiledSchema:
         schema = self.get_schema(name)
         if schema.importing:
-            raise DatabaseImporting(database=name)
+            raise reasons.database_importing(database=name)
         return schema
 
-    def _build_database_with_counters(self, schema: DatabaseSchema) -> Database:
+    def _build_database_with_counters(self, schema: CompiledSchema) -> Database:
         message = Database()
-        message.CopyFrom(schema.message)
+        message.CopyFrom(schema.definition)
         begin, end = keys.get_counters_range(schema.id)
         by_id = {cluster.id: cluster for cluster in message.clusters}
         for index in schema.building_indexes:
@@ -446,7 +440,7 @@ class StoreView:
 
     def _get_family_snapshot(self, name: str) -> Snapshot:
         if self._snapshots is None:
-            raise StoreClosed
+            raise reasons.store_closed()
         return self._snapshots[name]
 
     def _scan_range(self, family: str, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -458,7 +452,7 @@ class StoreView:
         Only one scan at a time may use it.
         """
         if self._snapshots is None:
-            raise StoreClosed
+            raise reasons.store_closed()
         rows = self._iterators.pop(family, None)
         if rows is None:
             raise RuntimeError(f"a view scans its {family} one at a time")
@@ -466,7 +460,7 @@ class StoreView:
             for step in scan_rows(rows):
                 yield step
                 if self._snapshots is None:
-                    raise StoreClosed
+                    raise reasons.store_closed()
         finally:
             if self._snapshots is not None:
                 self._iterators[family] = rows

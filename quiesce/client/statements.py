@@ -18,22 +18,17 @@ from contextlib import contextmanager
 from dataclasses import is_dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
+from quiesce import reasons
 from quiesce.client.calls import CallDispatcher, RetryState, is_outcome_ambiguous
 from quiesce.client.connections import Connection, Request, Response
 from quiesce.client.results import WriteResult
 from quiesce.client.single_reads import KnownDefinition, SingleRead, ViewNeeded, may_need_one_read
-from quiesce.errors import (
-    DatabaseReplaced,
-    NodeOverloaded,
-    QuiesceError,
-    ServerOverloaded,
-    ViewClosed,
-)
+from quiesce.errors import QuiesceError, ServerOverloaded, is_error
 from quiesce.indexing import KeyInterval
 from quiesce.limits import INDEX_PAGE_ENTRIES, INDEX_RANGES, MESSAGE_BYTES
 from quiesce.records import RID, Record, arguments, encode_key
+from quiesce.records.schema import Schema
 from quiesce.rpc.method import Idempotency
-from quiesce.sql.catalog import Catalog
 from quiesce.sql.database_access import IndexPage
 from quiesce.sql.execution import CommandResult, WriteStatement, run_command, run_query
 from quiesce.sql.parsing.parameters import Parameters
@@ -110,7 +105,7 @@ def execute_query(
 
     def try_single_read() -> Generator[Row]:
         read = SingleRead(definition, client._read_without_view)  # noqa: SLF001
-        view = ClientView(definition.catalog, read, loop)
+        view = ClientView(definition.schema, read, loop)
         rows: Iterable[Row]
         try:
             rows = read.collect_rows(lambda: QueryExecutor(view).execute_select(select))
@@ -292,9 +287,9 @@ class ClientDatabase:
         self._open_views.add(node_view)
         try:
             if self._database_id not in (0, node_view.database.id):
-                raise DatabaseReplaced(database=self._name)
+                raise reasons.database_replaced(database=self._name)
             self._database_id = node_view.database.id
-            yield ClientView(Catalog(node_view.database), node_view, self._loop)
+            yield ClientView(Schema(node_view.database), node_view, self._loop)
         finally:
             self._open_views.discard(node_view)
             self._view_error = node_view.end_error or self._view_error
@@ -324,8 +319,8 @@ class ClientDatabase:
 class ClientView:
     """One state of a database, as `quiesce.sql` reads it (`DatabaseView`)."""
 
-    def __init__(self, catalog: Catalog, view: NodeView | SingleRead, loop: CoroutineRunner) -> None:
-        self.catalog = catalog
+    def __init__(self, schema: Schema, view: NodeView | SingleRead, loop: CoroutineRunner) -> None:
+        self.schema = schema
         self._view = view
         self._loop = loop
 
@@ -357,7 +352,7 @@ class ClientView:
             index_name=index,
             keys=map(encode_key, keys),
             # With a small limit, the node needs no thread.
-            limit=1 if self.catalog.get_index(index).type.upper().startswith("UNIQUE") else MAX_LOOKUP_RECORDS,
+            limit=1 if self.schema.get_index(index).type.upper().startswith("UNIQUE") else MAX_LOOKUP_RECORDS,
             max_response_bytes=MESSAGE_BYTES,
         )
         response = self._loop.run(self._view.call_unary(lambda node: node.records.Lookup, request))
@@ -473,7 +468,7 @@ class NodeView:
                 return await self._calls.connections.call_unary(
                     self._address, select_method, request, _OPERATION, timeout_s
                 )
-            except (NodeOverloaded, ServerOverloaded) as error:
+            except ServerOverloaded as error:
                 attempts.last_error = error
                 await attempts.back_off()
             except QuiesceError as error:
@@ -504,9 +499,9 @@ class NodeView:
 
     async def _handle_read_error(self, attempts: RetryState, error: QuiesceError) -> QuiesceError:
         """Return the error for the caller of a read. If the view has ended, it is the reason."""
-        view_ended = isinstance(error, ViewClosed) or error.retryable or is_outcome_ambiguous(error)
+        view_ended = is_error(error, reasons.view_closed) or error.retryable or is_outcome_ambiguous(error)
         try:
-            if isinstance(error, ViewClosed):
+            if is_error(error, reasons.view_closed):
                 # The call that keeps the view open has ended too, and has the reason.
                 await anext(self._open_stream, None)
             self._calls.handle_failed_attempt(attempts, self._address, error, final=True)

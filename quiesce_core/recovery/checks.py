@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 
-from quiesce.errors import ConstraintViolated, InvalidDocument, RecoveryTooLarge
+from quiesce import reasons
+from quiesce.errors import ConstraintViolated, InvalidDocument
 from quiesce.indexing import build_index_entries, decode_key, plan_index
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, RECOVERY_KEY_HANDOVERS, STORED_KEYS_WORK
 from quiesce.records import RID, RecordKind
@@ -21,8 +22,8 @@ from quiesce_core.recovery.vertices import MutableVertex
 from quiesce_core.recovery.worksheet import Worksheet
 from quiesce_core.recovery.writer import LiveDatabase
 from quiesce_core.schema.bodies import validate_and_read_class, validate_strictly_and_read_class
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.constraints import check_constraints, check_read_only_unchanged
-from quiesce_core.schema.database_schema import DatabaseSchema
 
 # Stands for the record id at the end of a key in an index that is not unique. Only its length matters here.
 _RID_BYTES = bytes(10)
@@ -35,7 +36,7 @@ class DraftChecker:
     """
 
     def __init__(
-        self, live: LiveDatabase, sheet: Worksheet, rules: PlanRules, schema: DatabaseSchema, attempt: RecoveryAttempt
+        self, live: LiveDatabase, sheet: Worksheet, rules: PlanRules, schema: CompiledSchema, attempt: RecoveryAttempt
     ) -> None:
         self.obstacles: Obstacles = {}
         self._rules = rules
@@ -105,7 +106,7 @@ class DraftChecker:
         for taker, giver in islice(handovers, RECOVERY_KEY_HANDOVERS):
             givers.setdefault(taker, []).append(giver)
         if next(handovers, None) is not None:
-            raise RecoveryTooLarge(limit=f"{RECOVERY_KEY_HANDOVERS:,} unique keys that pass to other records")
+            raise reasons.recovery_too_large(limit=f"{RECOVERY_KEY_HANDOVERS:,} unique keys that pass to other records")
         groups = list(find_strong_components(givers))
         for group in groups:
             records = filter(None, map(self._sheet.find_old_record, group))

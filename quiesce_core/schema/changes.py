@@ -11,9 +11,11 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from quiesce.errors import DefinitionTooLarge, InvalidDatabaseName, InvalidSchemaChange, UnknownClass
+from quiesce import reasons
+from quiesce.errors import InvalidSchemaChange, UnknownClass
 from quiesce.indexing import fill_index_field_defaults, is_updated_by_writes
 from quiesce.limits import DEFINITION_BYTES, PATTERN_BYTES
+from quiesce.records.schema import Schema
 from quiesce.records.types import ENGINE_CLUSTERS, MAX_CHOSEN_POSITION, MAX_CLUSTER_ID
 from quiesce.unicode import is_printable, strip_spaces, to_lower_case, to_upper_case
 from quiesce.v1.database_pb2 import (
@@ -55,7 +57,7 @@ def check_definition_size(database: Database) -> None:
     """Check that a definition fits into one message. Raises DefinitionTooLarge."""
     size = measure_definition_bytes(database)
     if size > DEFINITION_BYTES:
-        raise DefinitionTooLarge(database=database.name, size=size, unit="bytes", limit=DEFINITION_BYTES)
+        raise reasons.definition_too_large(database=database.name, size=size, unit="bytes", limit=DEFINITION_BYTES)
 
 
 def change_schema(
@@ -85,7 +87,7 @@ def change_schema(
 def check_database_name(name: str) -> None:
     """Raise InvalidDatabaseName if no database can have this name."""
     if _DATABASE_NAME.fullmatch(name) is None:
-        raise InvalidDatabaseName(database=name)
+        raise reasons.invalid_database_name(database=name)
 
 
 def build_new_database(name: str, database_id: int, *, importing: bool) -> SchemaResult:
@@ -528,7 +530,7 @@ def find_property_problem(database: Database, definition: ClassDefinition, new_p
         if _normalize_key_attribute(getattr(old_property, part))
         != _normalize_key_attribute(getattr(new_property, part))
     ]
-    class_names = _collect_class_and_subclasses(database, definition.name) if changed else ()
+    class_names = Schema(database).get_subclass_names(definition.name) if changed else ()
     index_names = [
         index.name
         for index in database.indexes
@@ -547,21 +549,6 @@ def find_property_problem(database: Database, definition: ClassDefinition, new_p
 
 def _normalize_key_attribute(value: str) -> str:
     return to_upper_case(value) or "DEFAULT"
-
-
-def _collect_class_and_subclasses(database: Database, name: str) -> set[str]:
-    """Return the lower-case names of a class and all its sub-classes: their indexes may use its properties."""
-    subclasses: dict[str, list[str]] = {}
-    for definition in database.classes:
-        for parent in definition.super_classes:
-            subclasses.setdefault(to_lower_case(parent), []).append(to_lower_case(definition.name))
-    class_names = {to_lower_case(name)}
-    stack = [to_lower_case(name)]
-    while stack:
-        unvisited = set(subclasses.get(stack.pop(), ())) - class_names
-        class_names.update(unvisited)
-        stack += unvisited
-    return class_names
 
 
 def find_super_class_problem(classes: Mapping[str, ClassDefinition]) -> str:

@@ -24,11 +24,12 @@ from starlette.responses import Response
 from coordinator.health.conditions import ConditionKind
 from coordinator.health.report import fetch_health
 from coordinator.health.state import NODE_STATUS_TIMEOUT_S
+from quiesce import reasons
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.client.coordinator.snapshot_records import AsyncServedDatabase, AsyncSnapshotRecords
-from quiesce.errors import InvalidDocument, InvalidRequest, NotAllowed, QuiesceError, RequestTooLarge
+from quiesce.errors import ErrorKind, InvalidDocument, InvalidRequest, NotAllowed, QuiesceError, is_error
 from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.rows import RecordRow
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.health_pb2 import HealthReport
@@ -266,10 +267,13 @@ def _build_error_response(status: HTTPStatus, reason: str, message: str) -> Resp
 
 def build_page_error_response(error: QuiesceError) -> Response:
     """Return an error in the form that the page reads."""
-    statuses = {NotAllowed: HTTPStatus.FORBIDDEN, RequestTooLarge: HTTPStatus.REQUEST_ENTITY_TOO_LARGE}
-    status = next((status for kind, status in statuses.items() if isinstance(error, kind)), HTTPStatus.BAD_REQUEST)
+    statuses: dict[ErrorKind, HTTPStatus] = {
+        NotAllowed: HTTPStatus.FORBIDDEN,
+        reasons.request_too_large: HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+    }
+    status = next((status for kind, status in statuses.items() if is_error(error, kind)), HTTPStatus.BAD_REQUEST)
     return _build_error_response(
-        HTTPStatus.SERVICE_UNAVAILABLE if error.retryable else status, error.reason(), error.message()
+        HTTPStatus.SERVICE_UNAVAILABLE if error.retryable else status, error.reason, error.message()
     )
 
 
@@ -301,12 +305,12 @@ async def list_databases(request: WebRequest) -> dict[str, Any]:
 
 
 def _database_to_json(database: Database, user: str) -> dict[str, Any]:
-    description, catalog = describe_database(database, user), Catalog(database)
+    description, schema = describe_database(database, user), Schema(database)
     kinds = {
         definition.name: "vertex"
-        if catalog.is_subclass(definition.name, "V")
+        if schema.is_subclass(definition.name, "V")
         else "edge"
-        if catalog.is_subclass(definition.name, "E")
+        if schema.is_subclass(definition.name, "E")
         else ""
         for definition in database.classes
     }

@@ -10,9 +10,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from quiesce.errors import CheckFailed, InvalidDocument
+from quiesce import reasons
+from quiesce.errors import InvalidDocument
 from quiesce.records import RID, Document, Record, RecordKind
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.expressions.conversion import is_collection
 from quiesce.sql.expressions.link_cache import fetch_records
 from quiesce.text import format_amount
@@ -49,18 +50,18 @@ def check_database(session: ConsoleSession, output: Output) -> None:
     Raises:
         CheckFailed: the check found problems.
     """
-    catalog = session.fetch_catalog()
+    schema = session.fetch_schema()
     state = _CheckState()
     output.print_message("Checking records...")
     for record in session.client.scan(session.database_name):
         state.records.add([record.rid])
         state.record_count += 1
     state.records.close()
-    _check_links(session, catalog, state)
+    _check_links(session, schema, state)
     output.print_message("Checking indexes...")
-    for index in catalog.database.indexes:
+    for index in schema.definition.indexes:
         if index.maintained:
-            _check_index(session, catalog, index, state)
+            _check_index(session, schema, index, state)
     for text in state.listed_problems:
         output.print_message(f"- {text}", problem=text)
     if state.problem_count > len(state.listed_problems):
@@ -75,10 +76,10 @@ def check_database(session: ConsoleSession, output: Output) -> None:
     checked = f"{format_amount(state.record_count, 'records')}, {format_amount(state.link_count, 'links')}"
     output.print_result(json_form, f"Database `{session.database_name}` is {verdict}: {checked}.")
     if state.problem_count:
-        raise CheckFailed(database=session.database_name, problems=state.problem_count)
+        raise reasons.check_failed(database=session.database_name, problems=state.problem_count)
 
 
-def _check_links(session: ConsoleSession, catalog: Catalog, state: _CheckState) -> None:
+def _check_links(session: ConsoleSession, schema: Schema, state: _CheckState) -> None:
     """Check the targets of links. Records can change during the scan, so each missing target is looked up once more."""
     suspect_links: list[tuple[RID, str, RID]] = []
     edges: list[tuple[RID, Document]] = []
@@ -95,7 +96,7 @@ def _check_links(session: ConsoleSession, catalog: Catalog, state: _CheckState) 
             if link not in state.records:
                 suspect_links.append((record.rid, path, link))
         class_name = document.class_name
-        if class_name is not None and catalog.is_subclass(class_name, "E"):
+        if class_name is not None and schema.is_subclass(class_name, "E"):
             edges.append((record.rid, document))
         if len(suspect_links) >= BATCH_SIZE:
             _recheck_suspect_links(session, suspect_links, state)
@@ -161,8 +162,8 @@ def _iter_links(value: Any, path: str) -> Iterator[tuple[str, RID]]:
             yield from _iter_links(element, path)
 
 
-def _check_index(session: ConsoleSession, catalog: Catalog, index: IndexDefinition, state: _CheckState) -> None:
-    clusters = set(catalog.list_cluster_ids(index.class_name))
+def _check_index(session: ConsoleSession, schema: Schema, index: IndexDefinition, state: _CheckState) -> None:
+    clusters = set(schema.list_cluster_ids(index.class_name))
     for response in session.client.scan_index(session.database_name, index.name):
         suspect_rids = []
         for rid in (RID.from_proto(entry.id) for entry in response.entries):

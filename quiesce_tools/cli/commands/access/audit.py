@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 
+from quiesce import reasons
 from quiesce.audit import hash_entry
 from quiesce.client import Client
-from quiesce.errors import AuditLogChanged
 from quiesce.text import clock_ms, format_amount, format_time, parse_duration_ms
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce_tools.cli.clients import connect_cluster
@@ -95,7 +95,9 @@ def _add_hash(entry: AuditEntry) -> dict[str, Any]:
 def _verify_audit_log(output: Output, client: Client, expected_hash: str) -> None:
     entries, unverified_nodes = client.audit.verify()
     if expected_hash and expected_hash.lower() not in {hash_entry(entry).hex() for entry in entries}:
-        raise AuditLogChanged(detail=f"no entry has the hash {expected_hash}, unless the entry was too old and deleted")
+        raise reasons.audit_log_changed(
+            detail=f"no entry has the hash {expected_hash}, unless the entry was too old and deleted"
+        )
     newest = {entry.chain: entry for entry in entries}
     chain_heads = list(map(_add_hash, newest.values()))
     lines = [f"{format_amount(len(entries), 'entries')} verified. Nothing is missing or changed."]

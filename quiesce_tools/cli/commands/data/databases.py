@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
+from quiesce import reasons
 from quiesce.client import Client
-from quiesce.errors import DatabaseNotImporting
 from quiesce.text import format_amount
 from quiesce.v1.database_pb2 import Database, DatabaseState, SchemaChange
 from quiesce_tools.cli.clients import connect_cluster
@@ -104,7 +104,7 @@ def _discard_import(output: Output, client: Client, name: str) -> None:
     is_whole = database.state == DatabaseState.DATABASE_STATE_IMPORTING
     unfinished = [cluster for cluster in database.clusters if is_whole or cluster.importing]
     if not is_whole and not unfinished:
-        raise DatabaseNotImporting(database=name)
+        raise reasons.database_not_importing(database=name)
     records = format_amount(sum(cluster.records for cluster in unfinished), "records")
     output.confirm_change(lambda: f"This deletes {records} of an unfinished import into `{name}`.")
     if is_whole:
