@@ -118,7 +118,9 @@ def plain_text_refused(*, address: object) -> None:
 
 @_row(NotApplied, Status.UNAUTHENTICATED)
 def log_in_failed(*, user: object) -> None:
-    """User `{user}` does not exist, is locked, or has another password."""
+    """User `{user}` does not exist, is locked, or has another password. Check the name and the password, or ask an
+    administrator.
+    """
 
 
 @_row(NotApplied, Status.RESOURCE_EXHAUSTED, retryable=True)
@@ -193,7 +195,7 @@ def earlier_write_open(*, seconds: object, detail: object) -> None:
 @_row(QuiesceError, Status.FAILED_PRECONDITION)
 def outcome_forgotten(*, sequence: object, session_id: object) -> None:
     """Sequence number {sequence} of session {session_id} is closed, and its result is no longer stored. The write may
-    have been applied earlier. It will not be applied from now on.
+    have been applied earlier. It will not be applied from now on. Read the records before you repeat the write.
     """
 
 
@@ -245,12 +247,12 @@ def database_importing(*, database: object) -> None:
 
 @_row(NotApplied, Status.NOT_FOUND)
 def unknown_record_cluster(*, cluster: object, database: object) -> None:
-    """There is no record cluster {cluster} in database `{database}`."""
+    """There is no record cluster {cluster} in database `{database}`. In the console, LIST CLUSTERS shows them."""
 
 
 @_row(NotApplied, Status.NOT_FOUND)
 def unknown_index(*, index: object, database: object) -> None:
-    """There is no index `{index}` in database `{database}`."""
+    """There is no index `{index}` in database `{database}`. In the console, LIST INDEXES shows them."""
 
 
 @_row(NotApplied, Status.FAILED_PRECONDITION)
@@ -260,7 +262,7 @@ def index_not_built(*, index: object, detail: object) -> None:
 
 @_row(NotApplied, Status.FAILED_PRECONDITION)
 def index_not_maintained(*, index: object, type: object) -> None:
-    """Index `{index}` of type {type} cannot be queried: only its definition is stored."""
+    """Index `{index}` of type {type} cannot be queried: only its definition is stored. Query its class with WHERE."""
 
 
 @_row(NotApplied, Status.NOT_FOUND)
@@ -361,7 +363,9 @@ def invalid_database_name(*, database: object) -> None:
 
 @_row(NotApplied, Status.FAILED_PRECONDITION)
 def database_not_importing(*, database: object) -> None:
-    """Database `{database}` is not being imported. Only an import can choose the positions and versions of records."""
+    """Database `{database}` is not being imported. Only an import can choose the positions and versions of records.
+    `quiesce databases` shows its state.
+    """
 
 
 @_row(ReadTooLarge)
@@ -514,7 +518,9 @@ def ambiguous_statement(*, statement: object, choices: object) -> None:
 
 @_row(UnknownDatabase)
 def database_not_in_history(*, repository: object, database: object) -> None:
-    """The archive in repository {repository} knows no database `{database}` at this time."""
+    """The archive in repository {repository} knows no database `{database}` at this time. Check the name, or choose
+    another time.
+    """
 
 
 @_row(QuiesceError, Status.FAILED_PRECONDITION, exit_code=ExitCode.UNAVAILABLE)
@@ -595,12 +601,12 @@ def unknown_job(*, job_id: object) -> None:
 
 @_row(QuiesceError, Status.ABORTED)
 def backup_failed(*, step: object, detail: object) -> None:
-    """The backup failed at the step {step}: {detail}."""
+    """The backup failed at the step {step}: {detail}. Correct the cause, and run the backup again."""
 
 
 @_row(QuiesceError, Status.CANCELLED)
 def backup_cancelled(*, job_id: object) -> None:
-    """Backup {job_id} was cancelled."""
+    """Backup {job_id} was cancelled. To start another one, run `quiesce backup`."""
 
 
 @_row(QuiesceError, Status.FAILED_PRECONDITION)
@@ -622,7 +628,9 @@ def staging_shares_authority(*, node_id: object, cluster: object) -> None:
 
 @_row(OutOfService, scope=Scope.COMMAND)
 def awaiting_restore(*, node_id: object) -> None:
-    """Node {node_id} is waiting for a snapshot to be restored. It cannot answer this request."""
+    """Node {node_id} is waiting for a snapshot to be restored. It cannot answer this request. Try again after the
+    restore.
+    """
 
 
 @_row(NotApplied, Status.FAILED_PRECONDITION)
@@ -634,7 +642,8 @@ def cluster_awaits_restore() -> None:
 
 @_row(QuiesceError, Status.ABORTED)
 def snapshot_worker_failed(*, node_id: object, detail: object) -> None:
-    """The snapshot worker on node {node_id} has failed: {detail}."""
+    """The snapshot worker on node {node_id} has failed: {detail}. Check the log of the node, and run the backup again.
+    """
 
 
 @_row(QuiesceError, Status.ABORTED)
@@ -644,7 +653,9 @@ def restore_worker_failed(*, detail: object) -> None:
 
 @_row(QuiesceError, Status.ALREADY_EXISTS)
 def snapshot_exists(*, snapshot_id: object, repository: object) -> None:
-    """Snapshot `{snapshot_id}` already exists in repository {repository}. Snapshots are never overwritten."""
+    """Snapshot `{snapshot_id}` already exists in repository {repository}. Snapshots are never overwritten. Make a new
+    backup, which gets a new id.
+    """
 
 
 @_row(QuiesceError, Status.ALREADY_EXISTS)
@@ -667,7 +678,8 @@ def membership_changing() -> None:
 
 @_row(QuiesceError, Status.INVALID_ARGUMENT)
 def malformed_export(*, file: object, detail: object, byte: object, section: object, record: object = None) -> None:
-    """{file} is not a valid OrientDB export: {detail}, at byte {byte} in section {section}."""
+    """{file} is not a valid OrientDB export: {detail}, at byte {byte} in section {section}. Export the database again.
+    """
 
 
 @_row(QuiesceError, Status.INVALID_ARGUMENT)
@@ -729,7 +741,7 @@ def unfit_record_in_export(*, file: object, rid: object, byte: object, detail: o
 @_row(QuiesceError, Status.INTERNAL)
 def import_incomplete(*, cluster: object, database: object, actual: object, expected: object) -> None:
     """Record cluster `{cluster}` of database `{database}` has {actual} records after the import, not {expected}. The
-    database was not published.
+    database was not published. Import again, and report this as a bug.
     """
 
 
@@ -757,7 +769,7 @@ def database_not_empty(*, database: object) -> None:
 @_row(QuiesceError, Status.FAILED_PRECONDITION)
 def merge_conflict(*, file: object, database: object, detail: object) -> None:
     """{file} cannot be merged into database `{database}`, because their definitions differ: {detail}. Nothing was
-    imported.
+    imported. Make the definitions equal, or import into a new database.
     """
 
 
@@ -768,7 +780,7 @@ def spool_full(*, detail: object) -> None:
 
 @_row(QuiesceError, Status.INTERNAL)
 def import_export_failed(*, detail: object) -> None:
-    """The import or export failed at the coordinator: {detail}."""
+    """The import or export failed at the coordinator: {detail}. Check its log, and try again."""
 
 
 @_row(NotApplied, Status.INVALID_ARGUMENT, exit_code=ExitCode.LIMIT)
@@ -1017,7 +1029,7 @@ def recovery_refused(*, detail: object) -> None:
 
 @_row(QuiesceError, Status.CANCELLED)
 def recovery_cancelled(*, job_id: object) -> None:
-    """Recovery {job_id} was cancelled. Nothing was changed."""
+    """Recovery {job_id} was cancelled. Nothing was changed. To start again, repeat the command."""
 
 
 @_row(QuiesceError, Status.ABORTED)
@@ -1068,7 +1080,9 @@ def nodes_diverged(*, snapshot_id: object, nodes: object) -> None:
 
 @_row(QuiesceError, Status.DATA_LOSS)
 def drill_failed(*, drill_id: object, snapshot_id: object, repository: object, step: object, detail: object) -> None:
-    """Restore drill {drill_id} of snapshot {snapshot_id} in {repository} failed at the step {step}: {detail}."""
+    """Restore drill {drill_id} of snapshot {snapshot_id} in {repository} failed at the step {step}: {detail}. See
+    docs/guide/drills.md.
+    """
 
 
 @_row(QuiesceError, Status.RESOURCE_EXHAUSTED)
@@ -1090,7 +1104,7 @@ def drill_running(*, drill_id: object, snapshot_id: object) -> None:
 
 @_row(QuiesceError, Status.UNAVAILABLE, exit_code=ExitCode.REFUSED, retryable=True)
 def not_serving(*, service: object, address: object, detail: object) -> None:
-    """The health check of {service} at {address} failed: the status is `{detail}`."""
+    """The health check of {service} at {address} failed: the status is `{detail}`. `quiesce status` shows why."""
 
 
 # --- coordinators
@@ -1146,7 +1160,7 @@ def statement_too_large(*, limit: object, unit: object, purpose: object, remedy:
 
 @_row(NotApplied, Status.INVALID_ARGUMENT)
 def invalid_transaction(*, detail: object) -> None:
-    """Wrong use of a transaction or a script: {detail}."""
+    """Wrong use of a transaction or a script: {detail}. See docs/sql.md."""
 
 
 @_row(QuiesceError, Status.FAILED_PRECONDITION)
@@ -1163,12 +1177,14 @@ def server_distribution_missing() -> None:
 
 @_row(NotApplied, Status.INVALID_ARGUMENT)
 def wrong_parameters(*, detail: object) -> None:
-    """The parameters do not fit the statement: {detail}."""
+    """The parameters do not fit the statement: {detail}. See docs/guide/client.md."""
 
 
 @_row(QuiesceError, Status.DATA_LOSS)
 def check_failed(*, database: object, problems: object) -> None:
-    """Database `{database}` is not consistent. Problems: {problems}."""
+    """Database `{database}` is not consistent. Problems: {problems}. Correct the listed records, or recover them from a
+    snapshot.
+    """
 
 
 @_row(NotApplied, Status.ABORTED)
@@ -1180,4 +1196,4 @@ def position_taken(*, cluster: object, actual: object, expected: object) -> None
 
 @_row(QuiesceError, Status.INVALID_ARGUMENT)
 def unreadable_script(*, path: object, detail: object) -> None:
-    """{path} cannot be read: {detail}."""
+    """{path} cannot be read: {detail}. Give a readable file in UTF-8."""
