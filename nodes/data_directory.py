@@ -80,7 +80,7 @@ class DataDirectory:
             DiskFailed: the directory cannot be created or opened.
             DataDirectoryTooOld: an older version wrote it. Not even the lock file is touched.
         """
-        # `quiesce check` must be able to lock a damaged directory.
+        # `quiesce nodes check` must be able to lock a damaged directory.
         with suppress(DamagedStore, DiskFailed):
             read_identity(self.path)
         try:

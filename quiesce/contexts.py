@@ -1,7 +1,8 @@
 """Contexts: names for clusters, so that users type no addresses, and see which cluster they change.
 
-They are in one file of the user, which `quiesce context` and `quiesce login` change. Commands without addresses use the
-current context. A client without own credentials, also in a program, takes those of the context with its address.
+They are in one file of the user, which `quiesce context` and `quiesce users login` change. Commands without addresses
+use the current context. A client without own credentials, also in a program, takes those of the context with its
+address.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ class ClusterContext(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cluster_id: str = ""
     # The file with the certificate of the authority that issued the certificates of the daemons; empty: no TLS.
     ca: str = ""
-    # The token from `quiesce login`.
+    # The token from `quiesce users login`.
     token: str = ""
 
     @property

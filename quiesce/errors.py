@@ -220,7 +220,9 @@ class NotApplied(QuiesceError, status=Status.FAILED_PRECONDITION):
 
 
 class NotAuthenticated(NotApplied, status=Status.UNAUTHENTICATED):
-    """The cluster does not know who calls: {detail}. Log in with `quiesce login`, or set QUIESCE_TOKEN to a token."""
+    """The cluster does not know who calls: {detail}. Log in with `quiesce users login`, or set QUIESCE_TOKEN to a
+    token.
+    """
 
 
 class NotAllowed(NotApplied, status=Status.PERMISSION_DENIED):
@@ -434,7 +436,7 @@ class RepositoryMissing(RepositoryUnusable, status=Status.NOT_FOUND):
 
 class RepositoryFull(QuiesceError, status=Status.RESOURCE_EXHAUSTED):
     """Repository {repository} is full: {detail}. Free some space, then try again. To delete backups, keep fewer
-    snapshots or shorten the recovery window, and then prune and collect: docs/guide/retention.md.
+    snapshots or shorten the recovery window, and then forget and prune: docs/guide/retention.md.
     """
 
 

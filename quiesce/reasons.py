@@ -135,12 +135,12 @@ def unknown_user(*, user: object) -> None:
 
 @_row(NotApplied, Status.NOT_FOUND)
 def unknown_token(*, user: object, token: object) -> None:
-    """User `{user}` has no token `{token}`, or several that begin so. `quiesce tokens` lists them."""
+    """User `{user}` has no token `{token}`, or several that begin so. `quiesce users tokens` lists them."""
 
 
 @_row(NotApplied, Status.NOT_FOUND)
 def unknown_token_id(*, count: object, token: object) -> None:
-    """{count} tokens that you may revoke have an id that begins with `{token}`. `quiesce tokens` lists them."""
+    """{count} tokens that you may revoke have an id that begins with `{token}`. `quiesce users tokens` lists them."""
 
 
 @_row(NotApplied, Status.ALREADY_EXISTS)
@@ -642,8 +642,7 @@ def cluster_awaits_restore() -> None:
 
 @_row(QuiesceError, Status.ABORTED)
 def snapshot_worker_failed(*, node_id: object, detail: object) -> None:
-    """The snapshot worker on node {node_id} has failed: {detail}. Check the log of the node, and run the backup again.
-    """
+    """The snapshot worker on node {node_id} has failed: {detail}. Check its log, and run the backup again."""
 
 
 @_row(QuiesceError, Status.ABORTED)
@@ -678,8 +677,7 @@ def membership_changing() -> None:
 
 @_row(QuiesceError, Status.INVALID_ARGUMENT)
 def malformed_export(*, file: object, detail: object, byte: object, section: object, record: object = None) -> None:
-    """{file} is not a valid OrientDB export: {detail}, at byte {byte} in section {section}. Export the database again.
-    """
+    """{file} is not a valid OrientDB export: {detail}, at byte {byte} in section {section}. Repeat the export."""
 
 
 @_row(QuiesceError, Status.INVALID_ARGUMENT)
@@ -1064,7 +1062,8 @@ def replica_diverged(*, node_id: object, detail: object) -> None:
 @_row(QuiesceError, Status.DATA_LOSS)
 def checksum_mismatch(*, node_id: object, detail: object, path: object) -> None:
     """Node {node_id} has read all its records, and they do not match its checksums: {detail}. It gives no snapshot. To
-    find the cause, stop the node and run `quiesce check {path:shell}` on its machine. See docs/guide/verification.md.
+    find the cause, stop the node and run `quiesce nodes check {path:shell}` on its machine. See
+    docs/guide/verification.md.
     """
 
 

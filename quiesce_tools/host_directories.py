@@ -171,7 +171,7 @@ def _format_coordinator_config(plan: ClusterPlan, host: Host) -> str:
             *_format_toml_pairs({f"repositories.{name}": address for name, address in other_repositories.items()}),
             "",
             "# The alarms `webhook` and `heartbeats.POLICY`: docs/guide/monitoring.md. Change them on all",
-            "# coordinators, and in the recovery kit: see `quiesce kit write --help`.",
+            "# coordinators, and in the recovery kit: see `quiesce repository kit write --help`.",
             *_format_toml_pairs(alarms),
             "",
         )

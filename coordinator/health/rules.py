@@ -79,7 +79,7 @@ def _check_cluster(state: HealthState) -> Iterator[Condition]:
         elif state.observer:
             summary, remedy = f"The nodes refuse {observer}.", "Renew its certificate: docs/guide/security.md"
         else:
-            summary, remedy = f"The nodes refuse {observer}.", "Log in with `quiesce login`."
+            summary, remedy = f"The nodes refuse {observer}.", "Log in with `quiesce users login`."
         yield Condition(Kind.CLUSTER_UNREACHABLE, "", _ERROR, summary, remedy, detail=_get_error_detail(error))
     elif not state.has_leader:
         yield Condition(

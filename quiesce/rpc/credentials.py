@@ -73,7 +73,7 @@ def _parse_token(token: TokenSource | None) -> TokenSource:
         return token or ""
     # The message must not show the value. A token from a file ends with a line break.
     if not isinstance(token, str) or not (token.isascii() and token.strip().isprintable()):
-        raise InvalidRequest(detail="`token` must be a function, or a token: see `quiesce users token --help`")
+        raise InvalidRequest(detail="`token` must be a function, or a token: see `quiesce users tokens create --help`")
     return token.strip()
 
 

@@ -152,7 +152,7 @@ def open_repository(
     if pinned and protection not in pinned:
         detail = (
             f"the recovery kit says that it is {pinned[0]}, but it is {protection}. Find out who changed it. If the "
-            "change is intended, write the kit again with --repository: see `quiesce kit write --help`"
+            "change is intended, write the kit again with --repository: see `quiesce repository kit write --help`"
         )
         raise RepositoryUnusable(repository=objects.location, detail=detail)
     if protection.encrypted:

@@ -17,7 +17,7 @@ def run_drill_node(task: list[str], _parent: Parent[object]) -> None:
 
 
 def check_drill_node(task: Path, parent: Parent[DrillCheckReport]) -> None:
-    """Check the data directory `task` as `quiesce check --extent` does."""
+    """Check the data directory `task` as `quiesce nodes check --extent` does."""
     done = 0
 
     def report_progress(entries: int, total: int | None) -> None:

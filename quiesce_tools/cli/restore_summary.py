@@ -143,7 +143,7 @@ class RestoreSummary:
             warnings.append(
                 f"users are as they were at {format_time(users_ms)}. Later revocations are lost: "
                 "revoked tokens, old passwords, and deleted or locked users work again. "
-                "Check `quiesce users` and `quiesce tokens`."
+                "Check `quiesce users` and `quiesce users tokens`."
             )
         return warnings
 

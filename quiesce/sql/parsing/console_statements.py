@@ -20,7 +20,7 @@ _WORD = re.compile(r"\"[^\"]*\"|'[^']*'|`[^`]*`|\S+")
 _URL = re.compile(r"([A-Za-z]+):(.*)", re.DOTALL)
 _LOCAL_SCHEMES = frozenset(("plocal", "memory", "local", "embedded", "disk"))
 _DATABASE_TYPES = frozenset(("graph", "document", "object"))
-_CREDENTIALS = "user name and password (the shell's `quiesce login` logs in)"
+_CREDENTIALS = "user name and password (the shell's `quiesce users login` logs in)"
 
 
 @dataclass(frozen=True, slots=True)

@@ -42,7 +42,7 @@ _UNSUPPORTED_STATEMENTS = {
     "REVOKE": "the shell's `quiesce users` manages users",
     "REBUILD INDEX": "indexes are always up to date",
     "OPTIMIZE": "",
-    "REPAIR": "CHECK DATABASE examines the records; for a node, see the shell's `quiesce check --help`",
+    "REPAIR": "CHECK DATABASE examines the records; for a node, see the shell's `quiesce nodes check --help`",
     "COMPARE": "quiesce_core.orientdb.compare_exports compares two exports",
     "FREEZE": "a backup needs no freeze here",
     "RELEASE": "a backup needs no freeze here",

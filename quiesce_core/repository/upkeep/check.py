@@ -83,7 +83,7 @@ class CheckReport:
     snapshots: int
     packs: int
     stored_bytes: int
-    # Packs that no snapshot needs. `quiesce snapshots collect` removes them after a grace period.
+    # Packs that no snapshot needs. `quiesce snapshots prune` removes them after a grace period.
     unused_bytes: int
     # All records of all snapshots before compression, as if the snapshots shared nothing.
     raw_bytes: int

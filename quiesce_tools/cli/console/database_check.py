@@ -1,7 +1,7 @@
 """CHECK DATABASE: checks the records and indexes of a database through a client, in bounded memory.
 
 Links must point to existing records. Both vertices of an edge must link to it. The entries of an index must point to
-records of its class. Blocks and checksums are checked by the shell's `quiesce check`, on a stopped node.
+records of its class. Blocks and checksums are checked by the shell's `quiesce nodes check`, on a stopped node.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ def test_the_second_site_has_all_changes_and_repairs_the_first(tmp_path: Path) -
             lambda: "after the restart" in read_notes(site.offsite), 120, "the second site has the changes", every_s=2
         )
         assert "after the rotation" in read_notes(site.offsite)
-        assert "starts from it" not in (plan := site.run("snapshots", "prune", "--policy", POLICY, "--dry-run"))
+        assert "starts from it" not in (plan := site.run("snapshots", "forget", "--policy", POLICY, "--dry-run"))
         assert "in the recovery window of 7 d" in plan
 
         before = normalize_utc_time(datetime.now(UTC).isoformat())

@@ -120,9 +120,9 @@ def test_repository_without_a_free_byte_is_pruned(cluster: Cluster) -> None:
     wait_for_condition(cluster, f"The recovery window of policy {CONTINUOUS_POLICY} keeps")
     update = ("policies", "update", CONTINUOUS_POLICY)
     assert "shrinks" in run(cluster, *update, "--continuous", "1s", "--keep-last", "1").error
-    run(cluster, "snapshots", "prune", "--policy", CONTINUOUS_POLICY, "--yes")
+    run(cluster, "snapshots", "forget", "--policy", CONTINUOUS_POLICY, "--yes")
     use_all_space(cluster.repository)
-    run(cluster, "snapshots", "collect", "--grace", "0s")
+    run(cluster, "snapshots", "prune", "--grace", "0s")
     wait_until_restorable(cluster)
     run(cluster, "policies", "run", CONTINUOUS_POLICY, "--wait")
     assert "recovery window" in run(cluster, *update, "--no-continuous").error

@@ -154,6 +154,7 @@ def test_salvaged_cluster_begins_an_archive_of_its_own(archived: Cluster) -> Non
     node = cluster.nodes[1]
     node.stop()
     answer = quiesce(
+        "nodes",
         "salvage",
         str(cluster.data(1).rename(cluster.directory / "old")),
         f"--data={cluster.data(1)}",

@@ -53,7 +53,7 @@ def test_commands_and_page_read_a_time_between_snapshots(site: Production, page:
     site.run("export", DATABASE, "good.json", "--plain", "--before", statement)
     assert (site.operator / "good.json").read_text().count('"Good"') == 5
     site.run("users", "create", "clerk", "--role", "reader", "--database", "orders", "--no-password")
-    clerk_token = site.run("users", "token", "clerk").strip()
+    clerk_token = site.run("users", "tokens", "create", "clerk").strip()
     refused(site.try_run("console", "--at", "end", *query, QUIESCE_TOKEN=clerk_token), NotAllowed)
 
     create_user(site, "ada", "--role", "admin")

@@ -82,7 +82,7 @@ def test_jump_of_all_clocks_gives_no_wrong_state_and_deletes_nothing(
         set_clocks(7_200)
         during = shop.insert("b")
         shop.back_up()
-        assert "gone" not in shop.run("snapshots", "prune", "--policy", CONTINUOUS_POLICY, "--yes")
+        assert "gone" not in shop.run("snapshots", "forget", "--policy", CONTINUOUS_POLICY, "--yes")
         set_clocks(0)
         after = shop.insert("c")
         shop.insert("d")

@@ -139,10 +139,10 @@ def test_change_log_stays_within_the_lowest_limit_without_a_coordinator(tmp_path
 def test_watch_names_users_and_statements_and_needs_the_right(tmp_path: Path) -> None:
     with open_empty_site(tmp_path) as site:
         site.create()
-        refused(site.try_run("watch", "--database", DATABASE), reasons.change_log_off, "--continuous")
+        refused(site.try_run("databases", "watch", "--database", DATABASE), reasons.change_log_off, "--continuous")
         turn_on_in_production(site)
         site.run("users", "create", "auditor", "--role", "reader", "--database", "orders", "--no-password")
-        limited_token = site.run("users", "token", "auditor").strip()
+        limited_token = site.run("users", "tokens", "create", "auditor").strip()
         with site.connect_application() as client:
             events = client.watch(DATABASE, progress=True)
             start = next(events).token
@@ -159,7 +159,7 @@ def test_watch_names_users_and_statements_and_needs_the_right(tmp_path: Path) ->
                 connect_daemon_calls(client).set_change_log(enabled=False)
 
             site.restart()
-            after = ("watch", "--database", DATABASE, "--limit", "1", "--after")
+            after = ("databases", "watch", "--database", DATABASE, "--limit", "1", "--after")
             text = site.run(*after, str(seen[2].token))
             assert f"statement {format_statement_id(committed)} by application, token {seen[3].token}" in text
             assert '"name":"Ada"' in text

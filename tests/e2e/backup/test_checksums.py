@@ -73,7 +73,7 @@ def test_snapshot_with_missing_page_is_not_published(tmp_path: Path) -> None:
         make_database(client, 2_100)
         answer, _ = backup(cluster)
         assert answer.failure is reasons.checksum_mismatch, answer.error
-        assert f"quiesce check {tmp_path}/node-" in answer.error
+        assert f"quiesce nodes check {tmp_path}/node-" in answer.error
         assert not open_repository(cluster.repository).list_snapshots()
         # No replica differs from the others, so all of them serve.
         cluster.wait_until_serving()

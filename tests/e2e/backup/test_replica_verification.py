@@ -129,7 +129,7 @@ def back_up_diverged_replica(cluster: Cluster) -> tuple[int, list[RID]]:
     assert f"node {chosen} had different data" in answer.error
     assert second["backup"]["diverged_nodes"] == [chosen]
     assert second["backup"]["node_id"] not in (0, chosen)
-    assert any("quiesce check" in event["text"] for event in second["events"])
+    assert any("quiesce nodes check" in event["text"] for event in second["events"])
     manifest = repository.read_manifest(str(second["snapshot_id"]))
     assert manifest.replica_content_ids == {str(n): manifest.content_id for n in cluster.members if n != chosen}
     until(lambda: refuses_reads(cluster, chosen), 30, "the diverged node is out of service")
@@ -147,9 +147,9 @@ def test_diverged_replica_stays_out_of_service_until_it_agrees(cluster: Cluster,
     chosen, people = back_up_diverged_replica(cluster)
     repository = open_repository(str(cluster.repository))
 
-    # It serves no reads after a restart either. `quiesce check` finds the cause.
+    # It serves no reads after a restart either. `quiesce nodes check` finds the cause.
     cluster.nodes[chosen].stop()
-    checked = quiesce("check", str(cluster.data(chosen)))
+    checked = quiesce("nodes", "check", str(cluster.data(chosen)))
     assert checked.code == DamagedStore.exit_code
     assert "its rolling checksum is" in checked.output + checked.error
     cluster.nodes[chosen].start()

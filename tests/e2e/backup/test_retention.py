@@ -84,7 +84,7 @@ def test_retention_applies_rules_and_respects_pins(cluster: Cluster, tmp_path: P
 
     command(cluster, "snapshots", "delete", first, "--force", "--yes", failure=reasons.snapshot_pinned)
     command(cluster, "snapshots", "unpin", first)
-    prune = ("snapshots", "prune", "--policy", "nightly")
+    prune = ("snapshots", "forget", "--policy", "nightly")
     dry = json.loads(command(cluster, *prune, "--dry-run", "--output", "json").output)
     assert [row["decision"]["snapshot_id"] for row in dry["snapshots"] if row["outcome"] != "keep"] == [first]
     assert first in snapshots(cluster)
@@ -100,11 +100,11 @@ def test_retention_applies_rules_and_respects_pins(cluster: Cluster, tmp_path: P
     command(cluster, "snapshots", "delete", kept[2], "--yes", failure=reasons.last_snapshot)
 
     repository = str(cluster.repository)
-    waiting = json.loads(quiesce("snapshots", "collect", "--repository", repository, "--output", "json").output)
+    waiting = json.loads(quiesce("snapshots", "prune", "--repository", repository, "--output", "json").output)
     assert waiting["removed"] == 0
     assert waiting["waiting"] > 0
     swept = json.loads(
-        quiesce("snapshots", "collect", "--repository", repository, "--grace", "1ms", "--output", "json").output
+        quiesce("snapshots", "prune", "--repository", repository, "--grace", "1ms", "--output", "json").output
     )
     assert swept["removed"] == waiting["waiting"]
     verify_snapshot(open_repository(repository), kept[2])
@@ -155,7 +155,7 @@ def test_objects_reusable_by_paused_worker_are_not_collected(cluster: Cluster) -
             for snapshot_id in before:
                 command(cluster, "snapshots", "delete", snapshot_id, "--force", "--yes")
             for _ in range(2):
-                answer = quiesce("snapshots", "collect", "--repository", repository.location, "--grace", "1ms")
+                answer = quiesce("snapshots", "prune", "--repository", repository.location, "--grace", "1ms")
                 assert answer.code == 0, answer.error
                 assert answer.output.startswith("0 objects deleted"), answer.output
         finally:
@@ -182,7 +182,7 @@ def test_coordinator_killed_during_removal(cluster: Cluster) -> None:
     command(cluster, "policies", "create", "daily", "--cron", LEAP_DAY, "--keep-last", "1")
     kill = threading.Timer(0.6, cluster.coordinator.kill)
     kill.start()
-    quiesce("snapshots", "prune", "--policy", "daily", "--yes", "--coordinator", cluster.coordinator_address)
+    quiesce("snapshots", "forget", "--policy", "daily", "--yes", "--coordinator", cluster.coordinator_address)
     kill.join()
     cluster.coordinator.start()
     repository = open_repository(cluster.repository)

@@ -211,7 +211,7 @@ def test_connect_goes_to_the_address_that_it_names(cluster: Cluster) -> None:
     assert done.code == 0, done.error
     assert f"Current database is: people (cluster {one})" in done.output
     assert "only: people" in done.output
-    assert "`quiesce login` logs in" in done.error
+    assert "`quiesce users login` logs in" in done.error
 
 
 def test_syntax_error_names_its_position_in_script(cluster: Cluster) -> None:

@@ -111,7 +111,7 @@ def test_corrupt_read_fails_over_and_stops_node(tmp_path: Path) -> None:
         compact_store(cluster.data(node) / "store" / "store-1")
         table = max((cluster.data(node) / "store").rglob("*.sst"), key=lambda path: path.stat().st_size)
         flip(table, table.stat().st_size // 3)
-        checked = quiesce("check", str(cluster.data(node)))
+        checked = quiesce("nodes", "check", str(cluster.data(node)))
         assert checked.code == ExitCode.DAMAGED
         assert f"DAMAGED: {cluster.data(node)}/store" in checked.output
         assert f"DAMAGED: {table}" in checked.output
@@ -143,7 +143,7 @@ def test_corrupt_wal_loses_no_acknowledged_write(tmp_path: Path) -> None:
         wal = max((cluster.data(1) / "store").rglob("*.log"), key=lambda path: path.stat().st_size)
         assert wal.stat().st_size > 4096
         flip(wal, wal.stat().st_size // 2)
-        checked = quiesce("check", str(cluster.data(1)), "--quick")
+        checked = quiesce("nodes", "check", str(cluster.data(1)), "--quick")
         assert checked.code == ExitCode.DAMAGED
         assert f"DAMAGED: {cluster.data(1)}/store" in checked.output
         assert f"DAMAGED: {wal} at byte" in checked.output

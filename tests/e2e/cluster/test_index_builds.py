@@ -59,5 +59,5 @@ def test_an_index_is_built_while_clients_write_and_the_leader_dies(tmp_path: Pat
         cluster.wait_until_serving()
         cluster.stop()
         for node in cluster.members:
-            answer = quiesce("check", str(cluster.data(node)))
+            answer = quiesce("nodes", "check", str(cluster.data(node)))
             assert answer.code == 0, answer.output + answer.error

@@ -97,9 +97,9 @@ def test_nodes_on_python_3_11_and_3_14_agree_and_restore_on_both(tmp_path: Path)
     for number, (repository, python) in enumerate(itertools.product(repositories.values(), (older, newer))):
         data = tmp_path / f"restored-{number}"
         run(python, "restore", "latest", "--repository", tmp_path / repository, "--data", data, "--nodes", "1")
-        run(newer if python == older else older, "check", data / "node-1")
-    run(newer, "check", cluster.data(1))
-    run(older, "check", cluster.data(3))
+        run(newer if python == older else older, "nodes", "check", data / "node-1")
+    run(newer, "nodes", "check", cluster.data(1))
+    run(older, "nodes", "check", cluster.data(3))
 
 
 @pytest.mark.long

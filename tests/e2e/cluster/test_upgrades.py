@@ -82,7 +82,7 @@ def test_older_data_directory_is_refused_unchanged_and_moves_by_snapshot(tmp_pat
     before = read_tree(old)
     cluster.nodes[1].start()
     assert cluster.nodes[1].wait_for_failure() is reasons.data_directory_too_old
-    for arguments in (["check"], ["salvage", "--dry-run"], ["salvage", "--data", str(new)]):
+    for arguments in (["nodes", "check"], ["nodes", "salvage", "--dry-run"], ["nodes", "salvage", "--data", str(new)]):
         answer = quiesce(*arguments, str(old))
         assert answer.code == reasons.data_directory_too_old.exit_code, answer.error
     assert read_tree(old) == before

@@ -484,7 +484,7 @@ def shorten_authority(site: Production) -> Case:
         run_beside_certificates(site, f"quiesce certs issue {directory.name}")
         shutil.copytree(authority / directory.name, directory, dirs_exist_ok=True)
     yield
-    site.run("kit", "write", str(site.kit), "--certs", str(authority))
+    site.run("repository", "kit", "write", str(site.kit), "--certs", str(authority))
 
 
 # --- Coordinators
@@ -788,7 +788,7 @@ def wipe_repository(site: Production) -> Case:
 
 def add_local_to_kit(site: Production) -> None:
     options = ("--repository", f"{LOCAL}={get_local_repository(site)}", "--key-file", "local.key")
-    site.run("kit", "write", str(site.kit), *options, *format_key_option(site))
+    site.run("repository", "kit", "write", str(site.kit), *options, *format_key_option(site))
 
 
 def format_key_option(site: Production) -> list[str]:

@@ -314,11 +314,11 @@ def test_production_then_disaster_guide_keeps_writes_users_and_alarms(tmp_path: 
 
         site.application_ca = site.kit.with_name("ca.crt")
         site.run("users", "create", "leaver", "--role", "reader", "--no-password")
-        deleted_token = site.run("users", "token", "leaver").strip()
+        deleted_token = site.run("users", "tokens", "create", "leaver").strip()
         site.back_up()
         site.run("console", "--database", "orders", "-c", "CREATE CLASS Sale")
         site.run("users", "create", "joiner", "--role", "writer", "--no-password")
-        site.application_token = site.run("users", "token", "joiner").strip()
+        site.application_token = site.run("users", "tokens", "create", "joiner").strip()
         site.run("users", "delete", "leaver", "--yes")
         with site.connect_application() as client:
             client.write("orders", [create({"must_survive": True}, class_name="Sale")])

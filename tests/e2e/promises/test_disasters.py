@@ -46,8 +46,8 @@ def test_retention_explains_its_plan_and_deletes_nothing_else(tmp_path: Path) ->
         )
         run("snapshots", "pin", pinned, "--reason", "an audit")
         run("policies", "update", POLICY, "--keep-last", "1")
-        plan = run("snapshots", "prune", "--policy", POLICY, "--dry-run")
+        plan = run("snapshots", "forget", "--policy", POLICY, "--dry-run")
         assert "pinned: an audit" in plan
         assert "last 1 of 1" in plan
-        run("snapshots", "prune", "--policy", POLICY, "--yes")
+        run("snapshots", "forget", "--policy", POLICY, "--yes")
         assert open_repository(cluster.repository).list_snapshot_ids() == {pinned, newest}

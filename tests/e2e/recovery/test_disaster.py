@@ -84,7 +84,7 @@ def test_salvage_recovers_from_loss_of_majority_under_load(tmp_path: Path, daemo
         leader = cluster.leader()
         survivor, kept, burnt = sorted(cluster.nodes, key=lambda node_id: (node_id == leader, node_id))
         old, address = cluster.data(survivor), cluster.members[survivor]
-        refused = quiesce("salvage", str(old), "--data", str(new), "--yes")
+        refused = quiesce("nodes", "salvage", str(old), "--data", str(new), "--yes")
         assert refused.failure is reasons.directory_in_use, refused
         for lost in (burnt, kept):
             cluster.nodes[lost].kill()
@@ -95,9 +95,9 @@ def test_salvage_recovers_from_loss_of_majority_under_load(tmp_path: Path, daemo
         cluster.coordinator.stop()
         cluster.nodes[survivor].kill()
 
-        looked = quiesce("salvage", str(old), "--dry-run", "--output", "json")
+        looked = quiesce("nodes", "salvage", str(old), "--dry-run", "--output", "json")
         facts = json.loads(looked.output)
-        made = quiesce("salvage", str(old), "--data", str(new), "--yes", "--output", "json")
+        made = quiesce("nodes", "salvage", str(old), "--data", str(new), "--yes", "--output", "json")
         assert made.code == 0, made.error
         salvaged = json.loads(made.output.splitlines()[-1])["salvaged"]
         assert salvaged["last_index"] == facts["last_index"] > facts["committed_index"] - 1
@@ -139,10 +139,10 @@ def test_salvage_survives_kill_and_rejects_live_cluster(tmp_path: Path, daemons:
         away = cluster.followers()[0]
         cluster.nodes[away].kill()
         old, new = cluster.data(away), tmp_path / "new"
-        refused = quiesce("salvage", str(old), "--data", str(new), "--yes")
+        refused = quiesce("nodes", "salvage", str(old), "--data", str(new), "--yes")
         assert refused.failure is reasons.cluster_alive, refused
         assert not new.exists()
-    command = [sys.executable, "-m", "quiesce_tools", "salvage", str(old), "--data", str(new), "--yes"]
+    command = [sys.executable, "-m", "quiesce_tools", "nodes", "salvage", str(old), "--data", str(new), "--yes"]
     for pause_s in (0.6, 0.8, 1.0, 1.2):
         # SIGKILL, at different steps.
         run = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
@@ -194,9 +194,9 @@ def test_rolled_back_directory_is_detected_and_excluded(tmp_path: Path) -> None:
 
 
 def test_unsalvageable_directories_are_rejected(tmp_path: Path) -> None:
-    refused = quiesce("salvage", str(tmp_path), "--dry-run")
+    refused = quiesce("nodes", "salvage", str(tmp_path), "--dry-run")
     assert refused.failure is FileUnusable
     assert "not the data directory of a node" in refused.error
-    missing = quiesce("salvage", str(tmp_path / "nowhere"), "--dry-run")
+    missing = quiesce("nodes", "salvage", str(tmp_path / "nowhere"), "--dry-run")
     assert missing.code == 2
     assert list(tmp_path.iterdir()) == []

@@ -136,15 +136,15 @@ def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Pa
         run_policy("published")
         second = find_snapshot(repository, "latest")
         assert (second.cluster_name, second.ancestors[0].cluster_id) == (first.cluster_name, first.cluster_id)
-        assert "would go" not in run(cluster, "snapshots", "prune", "--policy", "nightly", "--dry-run")
+        assert "would go" not in run(cluster, "snapshots", "forget", "--policy", "nightly", "--dry-run")
         run(cluster, "snapshots", "hand-over", "--source-cluster", first.cluster_id[:8], "--yes")
-        assert first.snapshot_id in run(cluster, "snapshots", "prune", "--policy", "nightly", "--dry-run")
+        assert first.snapshot_id in run(cluster, "snapshots", "forget", "--policy", "nightly", "--dry-run")
 
         # Salvaged: the node starts twice with its old configuration.
         for daemon in cluster.nodes.values():
             daemon.stop()
         survivor = cluster.data(1).rename(tmp_path / "survivor")
-        salvage = quiesce("salvage", str(survivor), "--data", str(cluster.data(1)), "--yes")
+        salvage = quiesce("nodes", "salvage", str(survivor), "--data", str(cluster.data(1)), "--yes")
         [hand_over] = re.findall(r"^quiesce (snapshots hand-over .*)", salvage.output, re.MULTILINE)
         del cluster.nodes[2], cluster.nodes[3]
         cluster.start()

@@ -130,7 +130,7 @@ def check_wrong_update(site: Production, client: Client) -> None:
         client.write(DATABASE, [Operation(put=put)])
 
     def list_audited_puts() -> set[str]:
-        entries = json.loads(site.run("audit", "--output", "json"))["entries"]
+        entries = json.loads(site.run("users", "audit", "--output", "json"))["entries"]
         return {entry["result"] for entry in entries if entry["call"] == "Records/Put"}
 
     # A write that met a newer edge has the result STALE_VERSION, and was planned again.

@@ -88,7 +88,7 @@ def test_restored_store_has_checksums_and_indexes_before_its_first_start(
     shutil.unpack_archive(ARCHIVES / file_name, tmp_path)
     monkeypatch.setenv("QUIESCE_KEY_FILE", str(tmp_path / "recovery.key"))
     restore_node(tmp_path / "node", tmp_path / "repository", "latest", 1, "new", {1: "127.0.0.1:1"})
-    assert main.run(["check", str(tmp_path / "node")]) == 0
+    assert main.run(["nodes", "check", str(tmp_path / "node")]) == 0
 
 
 @pytest.mark.long

@@ -36,7 +36,7 @@ def connect_as(site: Production, user: str, *options: str) -> Iterator[Recoverie
     site.run("users", "create", user, "--no-password", *options)
     coordinators = [f"{address}:7100" for address, host in site.hosts.items() if "coordinator" in host.daemons]
     with Coordinator(
-        coordinators, ca=site.application_ca, token=site.run("users", "token", user).strip()
+        coordinators, ca=site.application_ca, token=site.run("users", "tokens", "create", user).strip()
     ) as coordinator:
         yield coordinator.recoveries
 
@@ -122,7 +122,7 @@ def check_rights(site: Production, client: Client, foreign_job_id: str) -> None:
         connect_daemon_calls(client).publish_recovered(PublishRecoveredRequest(database="copy", new_name="mine"))
 
     def list_audited_results() -> set[str]:
-        entries = json.loads(site.run("audit", "--output", "json"))["entries"]
+        entries = json.loads(site.run("users", "audit", "--output", "json"))["entries"]
         own = [entry for entry in entries if entry["user"] == "olga"]
         return {
             f"{entry['call']} {entry['result']} {entry['subject'].get('target_database', '')}".strip() for entry in own

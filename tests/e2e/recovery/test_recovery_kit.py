@@ -49,9 +49,9 @@ def test_kit_stays_current_and_restores_nodes_without_key_objects(
         client.create_database("shop")
         client.create_class("shop", "Note")
         assert "is in no recovery kit" in read_diagnosis()
-        run_ok(f"kit write {kit} --repository {old.repository}")
+        run_ok(f"repository kit write {kit} --repository {old.repository}")
         assert "does not have the certificate authority" in read_diagnosis()
-        run_ok(f"kit write {kit} --certs certs")
+        run_ok(f"repository kit write {kit} --certs certs")
         assert read_diagnosis() == "ok kit The recovery kit is current."
 
         run_ok(f"repository keys add {old.repository} new.key --label cluster")
@@ -60,7 +60,7 @@ def test_kit_stays_current_and_restores_nodes_without_key_objects(
         client.write("shop", [create({"text": "after the rotation"}, class_name="Note")])
         run_ok("backup")
         assert "have changed since the recovery kit" in read_diagnosis()
-        run_ok(f"kit write {kit}")
+        run_ok(f"repository kit write {kit}")
         assert read_diagnosis() == "ok kit The recovery kit is current."
 
     monkeypatch.setenv(KEY_FILE_VARIABLE, str(kit))

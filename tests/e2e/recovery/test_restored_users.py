@@ -69,9 +69,9 @@ def test_a_revocation_ends_one_token_and_a_restore_undoes_it(
     source: Source, certificates: Path, tmp_path: Path
 ) -> None:
     address, authority, kept, leaked = source.cluster.addresses, certificates / "ca.crt", *source.tokens.values()
-    listed = run_json("tokens", "--user=web", f"--cluster={address}")["tokens"]
+    listed = run_json("users", "tokens", "--user=web", f"--cluster={address}")["tokens"]
     assert {token["description"]: token["id"] for token in listed}["leaked"] == hash_token(leaked)[:16]
-    revoke = ("tokens", "revoke", hash_token(leaked), f"--cluster={address}")
+    revoke = ("users", "tokens", "revoke", hash_token(leaked), f"--cluster={address}")
     assert run_json(*revoke)["user"] == "web"
     refused(quiesce(*revoke), reasons.unknown_token_id)
     assert [is_accepted(address, authority, token) for token in (kept, leaked)] == [True, False]
@@ -125,7 +125,7 @@ def test_staging_and_production_refuse_each_other(source: Source, certificates: 
             cluster_option = f"--cluster={staging.addresses}"
             assert run_json("users", cluster_option)["users"] == []
             run_json("users", "create", "web", "--role=writer", "--no-password", cluster_option)
-            staging_token = run_json("users", "token", "web", cluster_option)["token"]
+            staging_token = run_json("users", "tokens", "create", "web", cluster_option)["token"]
 
             tokens = [
                 source.tokens["kept"],

@@ -50,7 +50,7 @@ def check_recovered_cluster(production: Production, *host_numbers: int) -> None:
 def test_nodes_without_data_wait_for_restore_and_keep_users(production: Production) -> None:
     expected = write_and_back_up(production, 100)
     refused(production.try_run("restore", "latest"), reasons.not_awaiting_restore)
-    plan = production.run_json("snapshots", "prune", "--policy", POLICY, "--dry-run")["snapshots"]
+    plan = production.run_json("snapshots", "forget", "--policy", POLICY, "--dry-run")["snapshots"]
     assert [row["decision"]["repository"] for row in plan] == ["default", "offsite"]
     assert production.run_json("jobs", "show", "latest")["snapshot_id"] == plan[0]["decision"]["snapshot_id"]
 
@@ -128,7 +128,7 @@ def test_staging_shares_data_but_no_credentials(production: Production) -> None:
     production.wait_for_coordinator()
     assert production.run_json("users")["users"] == []
     production.run("users", "create", "application", "--role", "reader", "--no-password")
-    user_token = production.run("users", "token", "application").strip()
+    user_token = production.run("users", "tokens", "create", "application").strip()
     contexts = json.loads((production.operator / "quiesce" / "contexts.json").read_text())["contexts"]
     live, staging = contexts[NAME], contexts["staging"]
     with Client(staging["cluster"], ca=staging["ca"], token=user_token) as client:

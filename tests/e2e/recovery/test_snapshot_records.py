@@ -112,7 +112,7 @@ def test_users_read_only_their_databases_and_are_audited(production: Production)
         ("night", "--role", "backup", "--role", "operator"),
     ):
         site.run("users", "create", name, "--no-password", *options)
-        tokens[name] = site.run("users", "token", name).strip()
+        tokens[name] = site.run("users", "tokens", "create", name).strip()
     # A user has no credentials for the buckets.
     analyst = {"QUIESCE_TOKEN": tokens["analyst"], "AWS_SHARED_CREDENTIALS_FILE": os.devnull}
     query = ("console", "--snapshot", "latest", "-c", "SELECT name FROM Person WHERE number = 15000", "--database")
@@ -148,14 +148,14 @@ def test_users_read_only_their_databases_and_are_audited(production: Production)
             list(orders.query(f"SELECT FROM #6:{position}"))
 
         def list_audited_gets() -> list[str]:
-            lines = site.run("audit", "--user", "analyst", "--output", "wide").splitlines()
+            lines = site.run("users", "audit", "--user", "analyst", "--output", "wide").splitlines()
             return [line for line in lines if "SnapshotRecords/Get" in line]
 
         until(lambda: bool(list_audited_gets()), 60, "the read is in the audit log")
         [entry] = list_audited_gets()
         assert first_id in entry
         assert "orders" in entry
-        assert "NOT_ALLOWED" in site.run("audit", "--user", "night", "--output", "wide")
+        assert "NOT_ALLOWED" in site.run("users", "audit", "--user", "night", "--output", "wide")
 
         # A scan continues at the other coordinator.
         rows = orders.query("SELECT number FROM Person")
@@ -170,7 +170,7 @@ def test_users_read_only_their_databases_and_are_audited(production: Production)
         with raises_error(reasons.snapshot_deleted):
             list(orders.query("SELECT FROM #6:30"))
         orders = coordinator.snapshot_records.open("latest", "orders")
-        site.run("users", "revoke", "analyst")
+        site.run("users", "tokens", "revoke", "--user", "analyst")
 
         def is_refused() -> bool:
             try:

@@ -56,7 +56,7 @@ def test_statements_are_found_and_undone_while_others_serve(production: Producti
 def check_wrong_update(site: Production, client: Client) -> None:
     operator = create_token(site, "olga", "operator")
     site.run("users", "create", "pat", "--no-password", "--role=operator", "--role=reader", "--database=people")
-    stranger = {"QUIESCE_TOKEN": site.run("users", "token", "pat").strip()}
+    stranger = {"QUIESCE_TOKEN": site.run("users", "tokens", "create", "pat").strip()}
     expected = read_documents(client, "Person")
     first, second, *_ = expected
     client.command(DATABASE, "UPDATE Person SET name = 'secret'")
@@ -88,7 +88,7 @@ def check_wrong_update(site: Production, client: Client) -> None:
     assert (own["id"], own["user"], own["updated"]) == (answer.output.split()[-1], "olga", PEOPLE - 1)
 
     def list_audited_jobs() -> list[tuple[str, str]]:
-        entries = json.loads(site.run("audit", "--call", "Recoveries/Job", "--output", "json"))["entries"]
+        entries = json.loads(site.run("users", "audit", "--call", "Recoveries/Job", "--output", "json"))["entries"]
         return [(entry["user"], entry["subject"]["undo"]) for entry in entries]
 
     until(lambda: list_audited_jobs() == [("olga", wrong["id"])], 30, "the audit log has the undo")

@@ -199,7 +199,7 @@ class RealProcesses:
         self._clients = {}
         for user in (*USERS, OPERATOR):
             self._call("users", "create", user, "--no-password", "--role=developer")
-            token = self._call("users", "token", user).output.strip()
+            token = self._call("users", "tokens", "create", user).output.strip()
             self._clients[user] = resources.enter_context(Client(cluster.addresses, token=token, timeout_s=60))
 
     def _start_coordinator(self, *, stops_before_write: bool) -> None:

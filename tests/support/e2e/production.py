@@ -140,7 +140,7 @@ class Production(RunningCluster):
         self.wait_for_coordinator()
         self.run("policies", "create", POLICY, *schedule, "--keep-last", "5", "--copy-to", "offsite")
         self.run("users", "create", "application", "--role", "developer", "--no-password")
-        self.application_token = self.run("users", "token", "application").strip()
+        self.application_token = self.run("users", "tokens", "create", "application").strip()
         shutil.copy(self.operator / NAME / "certs" / "ca.crt", self.application_ca)
         with self.connect_application() as client:
             for database in DATABASES:

@@ -47,4 +47,4 @@ def read_documents(client: Client, class_name: str) -> dict[RID, Any]:
 
 def create_token(site: Production, user: str, *roles: str) -> dict[str, str]:
     site.run("users", "create", user, "--no-password", *(f"--role={role}" for role in roles))
-    return {"QUIESCE_TOKEN": site.run("users", "token", user).strip()}
+    return {"QUIESCE_TOKEN": site.run("users", "tokens", "create", user).strip()}

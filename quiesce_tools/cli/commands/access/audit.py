@@ -1,4 +1,4 @@
-"""quiesce audit: who did what."""
+"""quiesce users audit: who did what."""
 
 from __future__ import annotations
 
@@ -52,9 +52,9 @@ def _parse_since_ms(text: str) -> int:
 def show_audit_log(
     output: Output, since: int, user: str, call: str, about: str, verify: bool, contains: str, cluster: str
 ) -> None:
-    """Show who did what, from where, and with what result, the newest entry last.
+    """Show who did what, from where, and with what result. The newest entry is last.
 
-    $ quiesce audit --since 7d --user ada
+    $ quiesce users audit --since 7d --user ada
 
     The audit log has log-ins, refused calls, exports, scans, and calls that change databases, backups, nodes or users.
     Entries are kept for 90 days.

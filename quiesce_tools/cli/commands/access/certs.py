@@ -100,7 +100,8 @@ def rotate_authority(output: Output, directory: Path, finish: bool) -> None:
     text = "contains only the new authority" if finish else "contains the old authority and a new one"
     output.print_result({"authority": str(path)}, f"{path} {text}. Copy it to all daemons and clients.")
     output.print_message(
-        f"Write the recovery kit again, with --certs {shlex.quote(str(directory))}: see `quiesce kit write --help`"
+        f"Write the recovery kit again, with --certs {shlex.quote(str(directory))}: "
+        "see `quiesce repository kit write --help`"
     )
 
 

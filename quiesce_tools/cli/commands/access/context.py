@@ -100,11 +100,11 @@ def add_context(output: Output, name: str, cluster: str, coordinator: str, ca: P
     if contexts.current == name:
         text += " It is the current context."
     if ca is not None and not token:
-        output.print_message("To get a token, log in: quiesce login")
+        output.print_message("To get a token, log in: quiesce users login")
     elif token and not cluster_id:
         output.print_message(
             "The cluster does not answer, or refuses the token. After a restore or a new installation, create the "
-            "users again, and log in: quiesce login"
+            "users again, and log in: quiesce users login"
         )
     elif not cluster_id:
         output.print_message("The cluster does not answer now. Check the addresses.")

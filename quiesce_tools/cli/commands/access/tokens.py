@@ -1,4 +1,4 @@
-"""quiesce tokens: lists the tokens of programs and log-ins, and revokes single ones."""
+"""quiesce users tokens: creates, lists and revokes the tokens of programs and log-ins."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from quiesce.errors import NotAllowed
 from quiesce.text import clock_ms, format_time
 from quiesce.v1.access_pb2 import TokenInfo, User
 from quiesce_tools.cli.clients import connect_cluster
-from quiesce_tools.cli.options import MutatingCommand, cluster_option
+from quiesce_tools.cli.options import DURATION, MutatingCommand, cluster_option
 from quiesce_tools.cli.output import Column, Output, pass_output
 from quiesce_tools.json_forms import to_json
 
@@ -26,11 +26,11 @@ _user_option = click.option("--user", "user_name", default="", metavar="NAME", h
 @cluster_option
 @click.pass_context
 def tokens_group(ctx: click.Context, user_name: str, cluster: str) -> None:
-    """List tokens, and revoke single ones. Without a subcommand: list.
+    """Create, list and revoke tokens. Without a subcommand: list.
 
-    $ quiesce tokens
+    $ quiesce users tokens
 
-    An administrator manages the tokens of all users. Other users manage their own. `quiesce users token` creates one.
+    An administrator manages the tokens of all users. Other users manage their own.
     """
     if ctx.invoked_subcommand is None:
         ctx.invoke(list_tokens, user_name=user_name, cluster=cluster)
@@ -43,7 +43,7 @@ def tokens_group(ctx: click.Context, user_name: str, cluster: str) -> None:
 def list_tokens(output: Output, user_name: str, cluster: str) -> None:
     """List the tokens. The cluster does not know their secrets.
 
-    $ quiesce tokens list --user shop
+    $ quiesce users tokens list --user shop
     """
     users = _fetch_users(connect_cluster(cluster), user_name)
     tokens = [token for user in users for token in user.tokens]
@@ -58,20 +58,48 @@ def list_tokens(output: Output, user_name: str, cluster: str) -> None:
     output.print_rows(tokens, columns, {"tokens": [to_json(token) | {"user": owners[token.id]} for token in tokens]})
 
 
-@tokens_group.command("revoke", cls=MutatingCommand)
-@click.argument("token_id", metavar="ID")
+@tokens_group.command("create", cls=MutatingCommand)
+@click.argument("name")
+@click.option("--description", default="", help="What the token is for.")
+@click.option(
+    "--expires", "ttl_ms", type=DURATION, default=0, help="Time until it expires, for example 90d.  [default: never]"
+)
 @cluster_option
 @pass_output
-def revoke_token(output: Output, token_id: str, cluster: str) -> None:
-    """End one token. The other tokens of its user stay valid.
+def create_token(output: Output, name: str, description: str, ttl_ms: int, cluster: str) -> None:
+    """Create a token for a program, and print it.
 
-    $ quiesce tokens revoke 3fa9c1d2e8b0
+    $ quiesce users tokens create shop --description "web server"
 
-    `quiesce tokens` shows the ids. `quiesce users revoke` ends all tokens of a user.
+    The program presents it in the environment variable QUIESCE_TOKEN, and trusts the certificate in QUIESCE_CA.
     """
-    if not len(token_id) >= _MIN_ID_CHARACTERS or token_id.strip("0123456789abcdef"):
+    created = connect_cluster(cluster).users.create_token(name, description=description, ttl_ms=ttl_ms)
+    output.print_result(created, created.token)
+
+
+@tokens_group.command("revoke", cls=MutatingCommand)
+@click.argument("token_id", metavar="[ID]", default="")
+@click.option("--user", "user_name", default="", metavar="NAME", help="End all tokens of this user.")
+@cluster_option
+@pass_output
+def revoke_token(output: Output, token_id: str, user_name: str, cluster: str) -> None:
+    """End one token, or all tokens of a user.
+
+    $ quiesce users tokens revoke 3fa9c1d2e8b0
+
+    `quiesce users tokens` shows the ids.
+    """
+    if bool(token_id) == bool(user_name):
+        raise click.UsageError("Give either ID or --user.")
+    if user_name:
+        connect_cluster(cluster).users.revoke_tokens(user_name)
+        output.print_result({"user": user_name}, f"All tokens of `{user_name}` revoked.")
+        return
+    if len(token_id) < _MIN_ID_CHARACTERS or token_id.strip("0123456789abcdef"):
         # The message must not repeat the argument: it may be the secret.
-        raise click.UsageError(f"ID has at least {_MIN_ID_CHARACTERS} hexadecimal digits. `quiesce tokens` shows it.")
+        raise click.UsageError(
+            f"ID has at least {_MIN_ID_CHARACTERS} hexadecimal digits. `quiesce users tokens` shows it."
+        )
     client = connect_cluster(cluster)
     matches = [
         (user.name, token.id)

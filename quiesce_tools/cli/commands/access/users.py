@@ -1,4 +1,4 @@
-"""quiesce users, login and logout: who may use a cluster, and what they may do."""
+"""quiesce users: who may use a cluster, and what they may do."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ from quiesce.errors import NotAuthenticated, suppress_errors
 from quiesce.text import format_time
 from quiesce.v1.access_pb2 import Role, TokenInfo, User
 from quiesce_tools.cli.clients import connect_cluster
+from quiesce_tools.cli.commands.access.audit import show_audit_log
+from quiesce_tools.cli.commands.access.tokens import tokens_group
 from quiesce_tools.cli.options import (
-    DURATION,
     TIMEOUT_S,
     Decorated,
     MutatingCommand,
@@ -50,7 +51,7 @@ def read_password(file: TextIO | None, question: str = "Password", *, confirm: b
 @cluster_option
 @click.pass_context
 def users_group(ctx: click.Context, cluster: str) -> None:
-    """Manage users, their roles and tokens. Without a subcommand: list.
+    """Log in, and manage users, their roles and tokens. Without a subcommand: list.
 
     $ quiesce users
 
@@ -60,6 +61,10 @@ def users_group(ctx: click.Context, cluster: str) -> None:
     """
     if ctx.invoked_subcommand is None:
         ctx.invoke(list_users, cluster=cluster)
+
+
+users_group.add_command(tokens_group)
+users_group.add_command(show_audit_log)
 
 
 @users_group.command(name="list")
@@ -109,7 +114,9 @@ def _parse_roles(roles: tuple[str, ...]) -> list[Role.ValueType]:
 @users_group.command("create", cls=MutatingCommand)
 @click.argument("name")
 @_add_grant_options
-@click.option("--no-password", is_flag=True, help="The user cannot log in. A program uses `quiesce users token`.")
+@click.option(
+    "--no-password", is_flag=True, help="The user cannot log in. A program uses `quiesce users tokens create`."
+)
 @password_option
 @cluster_option
 @pass_output
@@ -204,42 +211,7 @@ def delete_user(output: Output, name: str, cluster: str) -> None:
     output.print_result({"name": name}, f"User `{name}` deleted.")
 
 
-@users_group.command("token", cls=MutatingCommand)
-@click.argument("name")
-@click.option("--description", default="", help="What the token is for.")
-@click.option(
-    "--expires", "ttl_ms", type=DURATION, default=0, help="Time until it expires, for example 90d.  [default: never]"
-)
-@cluster_option
-@pass_output
-def create_token(output: Output, name: str, description: str, ttl_ms: int, cluster: str) -> None:
-    """Create a token for a program, and print it.
-
-    $ quiesce users token shop --description "web server"
-
-    The program presents it in the environment variable QUIESCE_TOKEN, and trusts the certificate in QUIESCE_CA.
-    `quiesce tokens` lists and revokes tokens.
-    """
-    created = connect_cluster(cluster).users.create_token(name, description=description, ttl_ms=ttl_ms)
-    output.print_result(created, created.token)
-
-
-@users_group.command("revoke", cls=MutatingCommand)
-@click.argument("name")
-@cluster_option
-@pass_output
-def revoke_tokens(output: Output, name: str, cluster: str) -> None:
-    """End all tokens of a user, for example after one has leaked.
-
-    $ quiesce users revoke shop
-
-    `quiesce tokens` lists them, and `quiesce tokens revoke` ends a single one.
-    """
-    connect_cluster(cluster).users.revoke_tokens(name)
-    output.print_result({"name": name}, f"All tokens of `{name}` revoked.")
-
-
-@click.command(name="login")
+@users_group.command("login")
 @click.argument("user", required=False)
 @password_option
 @cluster_option
@@ -247,7 +219,7 @@ def revoke_tokens(output: Output, name: str, cluster: str) -> None:
 def login(output: Output, user: str | None, password_file: TextIO | None, cluster: str) -> None:
     """Log in to a cluster with users.
 
-    $ quiesce login ada
+    $ quiesce users login ada
 
     The context of the cluster keeps a token for a week. All commands and programs that use its addresses present it.
     """
@@ -262,13 +234,13 @@ def login(output: Output, user: str | None, password_file: TextIO | None, cluste
     )
 
 
-@click.command(name="logout")
+@users_group.command("logout")
 @cluster_option
 @pass_output
 def logout(output: Output, cluster: str) -> None:
     """End the log-in, and remove its token from the context.
 
-    $ quiesce logout
+    $ quiesce users logout
     """
     name, context = _find_tls_context(cluster)
     if context.token:

@@ -1,4 +1,4 @@
-"""quiesce kit: writes and shows the recovery kit."""
+"""quiesce repository kit: writes and shows the recovery kit."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ _file_argument = click.argument("file", type=click.Path(path_type=Path, dir_okay
 
 @click.group(name="kit")
 def kit_group() -> None:
-    """Write and show the recovery kit: one secret file with all that a restore needs beside the bucket.
+    """Write and show the recovery kit. This secret file has all that a restore needs beside the bucket.
 
-    $ quiesce kit show recovery-kit.toml
+    $ quiesce repository kit show recovery-kit.toml
 
     It has the address, format and keys of each repository, and the certificate authority. It has no credentials of
     buckets. To use it, set QUIESCE_KEY_FILE to it.
@@ -69,7 +69,7 @@ def write_recovery_kit(
 ) -> int:
     """Write the recovery kit with the current keys and authority.
 
-    $ quiesce kit write recovery-kit.toml
+    $ quiesce repository kit write recovery-kit.toml
 
     Run it after a rotation, and when `quiesce doctor` says so. The first kit needs --repository. A repository without a
     known recovery key gets a new one. A repository that cannot be read stays in the kit as it was, and the exit code
@@ -80,7 +80,7 @@ def write_recovery_kit(
         raise FileUnusable(file=file, detail=detail)
     kit, now_ms = read_kit(file) if file.exists() else RecoveryKit(), clock_ms()
     if unknown_names := {*removed_names} - {repository.name for repository in kit.repositories}:
-        command = f"`quiesce kit show {shlex.quote(str(file))}`"
+        command = f"`quiesce repository kit show {shlex.quote(str(file))}`"
         raise InvalidRequest(detail=f"the kit has no repository `{min(unknown_names)}`; see {command}")
     kit = msgspec.structs.replace(kit, alarms=update_alarms(kit.alarms, webhook, heartbeats))
     authority, addresses = _select_authority(kit, certs), _parse_repositories(kit, repositories)
@@ -146,7 +146,7 @@ def _select_authority(kit: RecoveryKit, certs: Path | None) -> KitAuthority | No
 def show_recovery_kit(output: Output, file: Path) -> None:
     """Show what a recovery kit contains, without its secrets. This needs no repository and no cluster.
 
-    $ quiesce kit show recovery-kit.toml
+    $ quiesce repository kit show recovery-kit.toml
 
     `quiesce repository keys test` checks that the kit opens a repository.
     """

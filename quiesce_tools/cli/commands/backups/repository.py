@@ -52,6 +52,7 @@ from quiesce_core.repository.upkeep.summary import read_statistics
 from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
 from quiesce_core.snapshot.lineage import select_cluster_snapshots
 from quiesce_tools.cli.clients import connect_coordinator
+from quiesce_tools.cli.commands.backups.kit import kit_group
 from quiesce_tools.cli.formatting import format_properties
 from quiesce_tools.cli.options import (
     NAMED_REPOSITORY,
@@ -94,6 +95,9 @@ def repository_group() -> None:
 
     $ quiesce repository init s3://backups/shop
     """
+
+
+repository_group.add_command(kit_group)
 
 
 @repository_group.command("init")
@@ -198,7 +202,7 @@ def run_repository_check(output: Output, repository: str, read_fraction: float) 
         "Snapshots": f"{report.snapshots:,}, {format_size(report.raw_bytes)} of records",
         "Stored": f"{format_size(report.stored_bytes)} in {format_amount(report.packs, 'packs')}",
         **_describe_change_files(report.change_files, report.change_bytes),
-        "Unused": f"{format_size(report.unused_bytes)}; `quiesce snapshots collect` removes it after a grace period",
+        "Unused": f"{format_size(report.unused_bytes)}; `quiesce snapshots prune` removes it after a grace period",
         "Read": format_size(report.read_bytes),
         "Damaged": _format_object_count(len(report.damages)),
         "Protection": format_protection(opened_repository.protection.encrypted, opened_repository.protection.lock_days),

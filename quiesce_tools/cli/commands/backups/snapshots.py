@@ -253,7 +253,7 @@ def _verify_object_locks(output: Output, repository: Repository, snapshot_id: st
 @add_source_options
 @pass_output
 def run_snapshot_deletion(output: Output, snapshot_id: str, force: bool, source: Source) -> None:
-    """Delete a snapshot that is not pinned. `snapshots collect` frees its space after the grace period.
+    """Delete a snapshot that is not pinned. `snapshots prune` frees its space after the grace period.
 
     $ quiesce snapshots delete 20261218T183000Z-3fa9c1
     """
@@ -325,7 +325,7 @@ def unpin_snapshot_command(output: Output, snapshot_id: str, source: Source) -> 
     output.print_result({"id": snapshot_id, "pins": count}, text)
 
 
-@snapshots_group.command("prune", cls=MutatingCommand)
+@snapshots_group.command("forget", cls=MutatingCommand)
 @click.option(
     "--policy",
     "policies",
@@ -339,17 +339,19 @@ def unpin_snapshot_command(output: Output, snapshot_id: str, source: Source) -> 
 @add_yes_option
 @coordinator_option
 @pass_output
-def prune_snapshots(output: Output, policies: tuple[str, ...], dry_run: bool, coordinator: str) -> None:
+def forget_snapshots(output: Output, policies: tuple[str, ...], dry_run: bool, coordinator: str) -> None:
     """Delete the snapshots that a policy does not keep.
 
-    $ quiesce snapshots prune --policy nightly --dry-run
+    $ quiesce snapshots forget --policy nightly --dry-run
 
-    After each backup, a policy does this by itself.
+    After each backup, a policy does this by itself. `quiesce snapshots prune` then frees the space.
     """
     retention = connect_coordinator(coordinator).retention
     if not dry_run:
         output.confirm_change(
-            lambda: _describe_prune_loss([decision for policy in policies for decision in retention.plan(policy)])
+            lambda: _describe_forgotten_snapshots(
+                [decision for policy in policies for decision in retention.plan(policy)]
+            )
         )
     outcomes: list[_RetentionOutcome] = []
     for policy in policies:
@@ -387,8 +389,8 @@ def _list_outcomes(policy: str, result: ApplyRetentionResponse, *, dry_run: bool
             yield _RetentionOutcome(policy, decision, outcome, "; ".join(decision.reasons))
 
 
-def _describe_prune_loss(decisions: list[RetentionDecision]) -> str:
-    """Return which snapshots `prune_snapshots` would delete now, for `Output.confirm_change`."""
+def _describe_forgotten_snapshots(decisions: list[RetentionDecision]) -> str:
+    """Return which snapshots `forget_snapshots` would delete now, for `Output.confirm_change`."""
     deletions = [decision for decision in decisions if not decision.keep]
     if not deletions:
         return ""
@@ -461,7 +463,7 @@ def hand_over_snapshots(output: Output, source_cluster: str, repository: str, co
 
     output.confirm_change(describe_loss)
     others = snapshots.hand_over(source_cluster, repository=repository)
-    plans = "".join(f"\nSee the plan: quiesce snapshots prune --policy {name} --dry-run" for name in others.policies)
+    plans = "".join(f"\nSee the plan: quiesce snapshots forget --policy {name} --dry-run" for name in others.policies)
     output.print_result(others, f"Handed over: {_format_other_snapshots(others)}.{plans}")
 
 
@@ -473,7 +475,7 @@ def _format_other_snapshots(others: OtherSnapshots) -> str:
     )
 
 
-@snapshots_group.command(name="collect", cls=MutatingCommand)
+@snapshots_group.command("prune", cls=MutatingCommand)
 @click.option(
     "--grace",
     type=DURATION,
@@ -482,10 +484,10 @@ def _format_other_snapshots(others: OtherSnapshots) -> str:
 @click.option("--dry-run", is_flag=True, help="Only show how much would be deleted.")
 @add_source_options
 @pass_output
-def collect_garbage_command(output: Output, grace: int | None, dry_run: bool, source: Source) -> None:
-    """Delete objects that were unused during the grace period.
+def prune_unused_objects(output: Output, grace: int | None, dry_run: bool, source: Source) -> None:
+    """Free the space of deleted snapshots. Objects must have been unused for the grace period.
 
-    $ quiesce snapshots collect --dry-run
+    $ quiesce snapshots prune --dry-run
     """
     report = open_route(source).collect_garbage(grace, dry_run=dry_run)
     verb = "would be deleted" if dry_run else "deleted"

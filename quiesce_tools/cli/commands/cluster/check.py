@@ -1,4 +1,4 @@
-"""The command `quiesce check`: checks whether the disk of a stopped node still holds what was written to it."""
+"""The command `quiesce nodes check`: checks whether the disk of a stopped node still holds what was written to it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 def check_node(output: Output, directory: Path, quick: bool, extent: bool) -> int:
     """Check DIRECTORY, the data of a stopped node. The command changes nothing in it.
 
-    $ quiesce check node-1
+    $ quiesce nodes check node-1
 
     Reads and compares the identity, the Raft log, the store and the checkpoints. It prints what it read,
     the end of the log, and all damage. The exit code is 0 without damage, and 8 if there is some.

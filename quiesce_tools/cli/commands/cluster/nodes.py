@@ -18,6 +18,8 @@ from quiesce.errors import InvalidConfiguration, InvalidRequest, QuiesceError, i
 from quiesce.text import escape_to_single_line, format_amount, format_exact_duration, format_rfc3339, format_size
 from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ReplicaLease
 from quiesce_tools.cli.clients import connect_cluster
+from quiesce_tools.cli.commands.cluster.check import check_node
+from quiesce_tools.cli.commands.cluster.salvage import salvage_data
 from quiesce_tools.cli.completion import complete_nodes
 from quiesce_tools.cli.formatting import get_os_user_name
 from quiesce_tools.cli.options import (
@@ -38,12 +40,16 @@ _node_id_argument = click.argument("node_id", shell_complete=complete_nodes, typ
 @cluster_option
 @click.pass_context
 def nodes_group(ctx: click.Context, cluster: str) -> None:
-    """Show, add, remove and drain nodes. Without a subcommand: list.
+    """List, add, remove, drain, check and salvage nodes. Without a subcommand: list.
 
     $ quiesce nodes
     """
     if ctx.invoked_subcommand is None:
         ctx.invoke(list_nodes, cluster=cluster)
+
+
+nodes_group.add_command(check_node)
+nodes_group.add_command(salvage_data)
 
 
 @nodes_group.command(name="list")

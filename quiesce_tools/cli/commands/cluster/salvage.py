@@ -1,4 +1,4 @@
-"""The command `quiesce salvage`: creates a new cluster from a surviving node of a lost majority."""
+"""The command `quiesce nodes salvage`: creates a new cluster from a surviving node of a lost majority."""
 
 from __future__ import annotations
 
@@ -46,13 +46,13 @@ def salvage_data(
     node_id: int | None,
     dry_run: bool,
 ) -> None:
-    """Create a new cluster of one node from DIRECTORY, the data of a stopped node whose cluster lost its majority.
+    """Create a new cluster after the loss of quorum. DIRECTORY is the data of a stopped node.
 
-    $ quiesce salvage node-1 --data salvaged
+    $ quiesce nodes salvage node-1 --data salvaged
 
-    The new cluster keeps the whole log, including entries that no majority had. Writes that never reached this node are
-    lost. DIRECTORY does not change. If several nodes are left, use --dry-run on each, and salvage the one whose log has
-    the greatest term and index.
+    The new cluster has one node. It keeps the whole log, including entries that no majority had. Writes that never
+    reached this node are lost. DIRECTORY does not change. If several nodes are left, use --dry-run on each, and salvage
+    the one whose log has the greatest term and index.
     """
     from nodes.data_directory import DataDirectory, require_identity
     from nodes.offline.salvage import probe_peers, read_survivor

@@ -257,7 +257,7 @@ async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certifi
             token = previous.token if previous is not None else ""
             has_valid_token = any(hash_token(token).startswith(tuple(ids)) for ids in token_ids_by_user.values())
             if not has_valid_token and _ADMIN_USER not in token_ids_by_user:
-                access["login"] = f"quiesce login NAME --context {name}"
+                access["login"] = f"quiesce users login NAME --context {name}"
             elif not has_valid_token:
                 token = (
                     await client.users.create_token(_ADMIN_USER, description=f"quiesce up, {get_os_user_name()}")

@@ -9,6 +9,8 @@ from quiesce.client import Client
 from quiesce.text import format_amount
 from quiesce.v1.database_pb2 import Database, DatabaseState, SchemaChange
 from quiesce_tools.cli.clients import connect_cluster
+from quiesce_tools.cli.commands.data.orientdb import diff_export_files
+from quiesce_tools.cli.commands.data.watch import watch_database
 from quiesce_tools.cli.completion import complete_databases
 from quiesce_tools.cli.formatting import format_index_status
 from quiesce_tools.cli.options import MutatingCommand, add_yes_option, cluster_option
@@ -20,12 +22,16 @@ from quiesce_tools.json_forms import format_enum
 @cluster_option
 @click.pass_context
 def databases_group(ctx: click.Context, cluster: str) -> None:
-    """List, create, show and drop databases. Without a subcommand: list.
+    """List, create, show, watch and drop databases. Without a subcommand: list.
 
     $ quiesce databases
     """
     if ctx.invoked_subcommand is None:
         ctx.invoke(list_databases, cluster=cluster)
+
+
+databases_group.add_command(watch_database)
+databases_group.add_command(diff_export_files)
 
 
 @databases_group.command(name="list")

@@ -1,4 +1,4 @@
-"""quiesce orientdb: compares export files without a cluster."""
+"""quiesce databases diff-exports: compares export files without a cluster."""
 
 from __future__ import annotations
 
@@ -9,19 +9,10 @@ import click
 
 from quiesce import reasons
 from quiesce.text import format_amount
-from quiesce_core.orientdb import Difference, Differences, compare_exports
 from quiesce_tools.cli.output import Output, pass_output
 
 
-@click.group(name="orientdb")
-def orientdb_group() -> None:
-    """Compare files in OrientDB's export format. No cluster is needed.
-
-    $ quiesce orientdb diff before.json.gz after.json.gz
-    """
-
-
-@orientdb_group.command("diff")
+@click.command("diff-exports")
 @click.argument("left", type=click.Path(path_type=Path))
 @click.argument("right", type=click.Path(path_type=Path))
 @click.option("--ignore-versions", is_flag=True, help="Ignore versions of records, which OrientDB's import changes.")
@@ -35,14 +26,17 @@ def orientdb_group() -> None:
 )
 @pass_output
 def diff_export_files(output: Output, left: Path, right: Path, ignore_versions: bool, limit: int) -> None:
-    """Compare two export files.
+    """Compare two files in OrientDB's export format. No cluster is needed.
 
-    $ quiesce orientdb diff before.json.gz after.json.gz
+    $ quiesce databases diff-exports before.json.gz after.json.gz
 
     The command compares all records and definitions. The order of fields and of sets is ignored. Types, digits of
     numbers and everything else must be equal. The files may have any size, and may come from any program. Internal
     records of OrientDB are ignored.
     """
+    # Imported here, so that the other commands of `databases` start quickly.
+    from quiesce_core.orientdb import Difference, Differences, compare_exports
+
     printed_count = 0
 
     def print_difference(difference: Difference) -> None:

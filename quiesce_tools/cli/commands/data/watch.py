@@ -1,4 +1,4 @@
-"""quiesce watch: the changes of a database, as they are committed."""
+"""quiesce databases watch: the changes of a database, as they are committed."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _MAX_BODY_CHARACTERS = 200
 def watch_database(output: Output, database: str, after: str | None, limit: int | None, cluster: str) -> None:
     """Print the committed changes of a database, until Ctrl-C.
 
-    $ quiesce watch --database shop --output json
+    $ quiesce databases watch --database shop --output json
 
     Each transaction comes once, in order, with a token. If a node fails, the watch continues on another one. The change
     log must be on: a policy with --continuous turns it on. Long records are cut, except as JSON or with --output wide.

@@ -1,4 +1,4 @@
-"""The findings of `quiesce check`, and that it changes no byte of the directory."""
+"""The findings of `quiesce nodes check`, and that it changes no byte of the directory."""
 
 from __future__ import annotations
 

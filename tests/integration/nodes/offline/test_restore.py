@@ -391,7 +391,7 @@ def test_policies_and_known_repositories_are_restored(tmp_path: Path, capsys: py
     assert json.loads(remembered.body)["location"] == "/backups"
     assert [json.loads(record.body)["name"] for record in records] == ["nightly", "weekly"]
     # Nothing of it is part of the content, and the directory is in order.
-    assert run(["check", str(tmp_path / "new" / "node-2")]) == 0
+    assert run(["nodes", "check", str(tmp_path / "new" / "node-2")]) == 0
 
 
 def test_old_snapshot_reports_missing_policies(

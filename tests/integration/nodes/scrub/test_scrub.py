@@ -1,4 +1,4 @@
-"""The scrub finds what `quiesce check` finds in a store, in steps, while the store changes, and across restarts."""
+"""The scrub finds what `quiesce nodes check` finds, in steps, while the store changes, and across restarts."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_record_that_will_fail_the_build_of_an_index_is_no_damage(tmp_path: Path
         check = ContentCheck(engine, replica.state.store.state, "store", findings, lambda _: None)
         for family in (META, PAGES, RECORDS, INDEXES):
             check.check_family(family)
-        assert not findings.listed, "`quiesce check` agrees"
+        assert not findings.listed, "`quiesce nodes check` agrees"
         # The record must not hide that another index lacks its entry.
         batch = engine.create_batch()
         engine.add_changes(batch, {INDEXES: {max(engine.scan(INDEXES, b"", b"\xff"))[0]: None}})

@@ -94,7 +94,10 @@ def build_site() -> None:
     back_up("s1")
     run_ok("repository copy main ./copy")
     run_ok("certs init")
-    run_ok(f"kit write {KIT} --repository main --repository offsite=copy --certs certs --key-file main-recovery.key")
+    run_ok(
+        f"repository kit write {KIT} --repository main --repository offsite=copy --certs certs "
+        "--key-file main-recovery.key"
+    )
 
 
 @pytest.mark.parametrize("repository", ["main", "copy", "moved"])
@@ -143,7 +146,7 @@ def test_repair_with_the_kit_lets_backups_continue(loss: str, capsys: Capture) -
 def test_kit_repairs_a_locked_bucket(s3: S3Server) -> None:
     address, client = s3.address("kit", bucket=LOCKED_BUCKET), s3.client()
     run_ok(f"repository init {address} --key-file main.key --recovery-key-file main-recovery.key --lock-days 1")
-    run_ok(f"kit write {KIT} --repository locked={address}")
+    run_ok(f"repository kit write {KIT} --repository locked={address}")
     back_up("s1", address)
     for stored_object in client.list_objects_v2(Bucket=LOCKED_BUCKET, Prefix="kit/")["Contents"]:
         if stored_object["Key"].split("/")[1] not in ("packs", "tables", "snapshots"):
@@ -190,7 +193,7 @@ def test_old_kit_without_key_objects_reads_old_snapshots_and_revives_no_key() ->
 def test_new_kit_has_the_rotated_keys() -> None:
     replace_cluster_key()
     back_up("s2", key_file="new.key")
-    run_ok(f"kit write {KIT}", "new.key")
+    run_ok(f"repository kit write {KIT}", "new.key")
     keep_only_snapshots("main")
     run_ok("repository repair main", KIT)
     back_up("s3", key_file="new.key")
@@ -211,12 +214,12 @@ def test_kit_ignores_key_objects_from_before_its_rotation() -> None:
     shutil.copytree("main/keys", "old-keys")
     run_ok(f"repository keys rotate main {KIT} --yes")
     back_up("s2")
-    run_ok(f"kit write {KIT}")
+    run_ok(f"repository kit write {KIT}")
     shutil.rmtree("main/keys")
     Path("old-keys").rename("main/keys")
     verify_with_kit("s2")
     master_keys = read_kit(KIT).repositories[0].master_keys
-    assert run_with_key(f"kit write {KIT}", "cluster.key") == ExitCode.ATTENTION
+    assert run_with_key(f"repository kit write {KIT}", "cluster.key") == ExitCode.ATTENTION
     assert read_kit(KIT).repositories[0].master_keys == master_keys
 
 
@@ -231,13 +234,13 @@ def test_kit_refuses_another_repository_at_its_address(impostor: str) -> None:
         verify_with_kit("s1")
     assert run_with_key("restore latest --repository ./main --data restored", KIT) == RepositoryUnusable.exit_code
     if impostor == "plain":
-        assert run(["kit", "write", str(KIT), "--repository", "main"]) != 0
+        assert run(["repository", "kit", "write", str(KIT), "--repository", "main"]) != 0
     assert read_kit(KIT).repositories[0].encrypted
 
 
 def test_kit_opens_a_plain_repository_that_it_lists() -> None:
     take_snapshot(build_sample_store(pages=1), open_repository("plain", create=True), "s1")
-    assert run(["kit", "write", str(KIT), "--repository", "tape=plain"]) == 0
+    assert run(["repository", "kit", "write", str(KIT), "--repository", "tape=plain"]) == 0
     keep_only_snapshots("plain")
     run_ok("snapshots verify s1 --repository ./plain", KIT)
 
@@ -252,8 +255,8 @@ def test_rotation_names_the_keys_that_stay(capsys: Capture) -> None:
 
 def test_kit_is_private_and_only_the_kit_has_its_secrets(capsys: Capture) -> None:
     assert KIT.stat().st_mode & 0o777 == 0o600
-    run_ok(f"kit show {KIT}")
-    run_ok(f"kit write {KIT} --output json")
+    run_ok(f"repository kit show {KIT}")
+    run_ok(f"repository kit write {KIT} --output json")
     kit = read_kit(KIT)
     shown = "".join(capsys.readouterr()) + repr(kit) + repr(read_key_file(KIT))
     for repository in kit.repositories:
@@ -268,13 +271,13 @@ def test_kit_never_loses_a_secret() -> None:
     kit = read_kit(KIT)
     Path("copy").rename("unreachable")
     Path("certs").rename("elsewhere")
-    assert run_with_key(f"kit write {KIT}", "cluster.key") == ExitCode.ATTENTION
+    assert run_with_key(f"repository kit write {KIT}", "cluster.key") == ExitCode.ATTENTION
     assert (read_kit(KIT).repositories, read_kit(KIT).authority) == (kit.repositories, kit.authority)
     assert not list(Path().glob("kit.*.toml"))
-    run_ok(f"kit write {KIT} --remove offsite")
+    run_ok(f"repository kit write {KIT} --remove offsite")
     [previous_file] = Path().glob("kit.*.toml")
     assert read_kit(previous_file).repositories == kit.repositories
-    assert run_with_key("kit write main.key --repository main", "cluster.key") == FileUnusable.exit_code
+    assert run_with_key("repository kit write main.key --repository main", "cluster.key") == FileUnusable.exit_code
 
 
 def test_authority_of_the_kit_issues_certificates() -> None:
@@ -383,7 +386,7 @@ def find_kit_problems(key_file: str = "cluster.key", **more_repositories: str) -
         ([f"repository keys rotate copy {KIT} --yes"], {}, "keys of repository offsite have changed"),
         (["repository keys rotate main new.key --yes"], {}, "keys of repository default have changed"),
         (["certs rotate"], {}, "certificate authority"),
-        (["certs rotate", f"kit write {KIT}", "certs rotate --finish"], {}, "certificate authority"),
+        (["certs rotate", f"repository kit write {KIT}", "certs rotate --finish"], {}, "certificate authority"),
         (["repository init tape --key-file main.key --recovery-key-file r"], {"tape": "tape"}, "in no recovery kit"),
         ([], {"offsite": "moved"}, "another address"),
     ],

@@ -127,7 +127,7 @@ def test_exit_codes_of_ctrl_c_and_usage_error(probe: list[str], capsys: pytest.C
 
 @pytest.mark.parametrize(
     ("typed", "meant"),
-    [(["bakup"], "backup"), (["orientdb", "dif"], "diff"), (["orientdb", "diff", "--limt"], "--limit")],
+    [(["bakup"], "backup"), (["databases", "drp"], "drop"), (["databases", "diff-exports", "--limt"], "--limit")],
 )
 def test_a_wrong_name_gets_a_suggestion(typed: list[str], meant: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main.run(typed) == 2

@@ -280,4 +280,4 @@ def test_context_with_refused_token_suggests_login(
     ca = str(create_authority(tmp_path))
     write_contexts(Contexts(contexts={"shop": ClusterContext("p:1", "p:3", "old", ca, "of the old cluster")}))
     assert main.run(["context", "add", "shop"]) == 0
-    assert "quiesce login" in capsys.readouterr().err
+    assert "quiesce users login" in capsys.readouterr().err

@@ -201,7 +201,7 @@ def files(tmp_path: Path) -> tuple[str, str]:
 
 
 def test_diff_prints_each_difference(files: tuple[str, str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["orientdb", "diff", *files]) == reasons.exports_differ.exit_code
+    assert run(["databases", "diff-exports", *files]) == reasons.exports_differ.exit_code
     out, err = capsys.readouterr()
     assert out.splitlines() == [
         "record #9:0: @version: 1 | 3",
@@ -213,7 +213,10 @@ def test_diff_prints_each_difference(files: tuple[str, str], capsys: pytest.Capt
 
 
 def test_diff_honours_ignore_versions_and_limit(files: tuple[str, str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["orientdb", "diff", *files, "--ignore-versions", "--limit", "1"]) == reasons.exports_differ.exit_code
+    assert (
+        run(["databases", "diff-exports", *files, "--ignore-versions", "--limit", "1"])
+        == reasons.exports_differ.exit_code
+    )
     assert capsys.readouterr().out.splitlines() == [
         "record #9:2: n: 2 | 7 (l)",
         "3 equal records; 2 differences, 1 of them shown.",
@@ -221,7 +224,10 @@ def test_diff_honours_ignore_versions_and_limit(files: tuple[str, str], capsys: 
 
 
 def test_diff_prints_json(files: tuple[str, str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["orientdb", "diff", *files, "--limit", "0", "--output", "json"]) == reasons.exports_differ.exit_code
+    assert (
+        run(["databases", "diff-exports", *files, "--limit", "0", "--output", "json"])
+        == reasons.exports_differ.exit_code
+    )
     out, err = capsys.readouterr()
     lines = [json.loads(line) for line in out.splitlines()]
     assert lines[1] == {
@@ -232,10 +238,10 @@ def test_diff_prints_json(files: tuple[str, str], capsys: pytest.CaptureFixture[
 
 
 def test_diff_of_equal_files_succeeds(files: tuple[str, str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["orientdb", "diff", files[0], files[0]]) == 0
+    assert run(["databases", "diff-exports", files[0], files[0]]) == 0
     assert capsys.readouterr().out == "5 equal records; 0 differences.\n"
 
 
 def test_diff_refuses_file_that_is_no_export(files: tuple[str, str], tmp_path: Path) -> None:
     (tmp_path / "bad").write_text("[]")
-    assert run(["orientdb", "diff", files[0], str(tmp_path / "bad")]) == reasons.malformed_export.exit_code
+    assert run(["databases", "diff-exports", files[0], str(tmp_path / "bad")]) == reasons.malformed_export.exit_code

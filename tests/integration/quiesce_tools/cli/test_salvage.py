@@ -1,4 +1,4 @@
-"""`quiesce salvage`: what it says, what it asks, and what it refuses."""
+"""`quiesce nodes salvage`: what it says, what it asks, and what it refuses."""
 
 from __future__ import annotations
 

@@ -60,7 +60,7 @@ def holders(replica: Replica, name: str = "Person.name") -> list[int]:
 
 
 def problems(replica: Replica) -> list[Finding]:
-    """Return what `quiesce check` finds in the store."""
+    """Return what `quiesce nodes check` finds in the store."""
     findings, store = Findings(), replica.state.store
     check = ContentCheck(store.engine, store.state, "store", findings, lambda _: None)
     for family in (META, PAGES, RECORDS, INDEXES):

@@ -99,7 +99,7 @@ def test_a_relative_path_is_for_this_machine_only(tmp_path: Path, monkeypatch: p
         ["backup"],
         ["snapshots", "list"],
         ["snapshots", "verify", "latest"],
-        ["snapshots", "collect"],
+        ["snapshots", "prune"],
         ["drills", "run"],
         ["policies", "create", "nightly", "--every=6h"],
         ["restore", "latest", "--data=x"],

@@ -276,7 +276,21 @@ def test_kit_brings_back_changed_alarms_and_never_prints_them(capsys: pytest.Cap
     assert not Path("shop/db1/coordinator.toml").stat().st_mode & 0o077
     lose_site()
     Path("hook").unlink()
-    assert run(["kit", "write", str(KIT), "--heartbeat", "nightly=", "--heartbeat", "hourly=https://ping/canary"]) == 0
+    assert (
+        run(
+            [
+                "repository",
+                "kit",
+                "write",
+                str(KIT),
+                "--heartbeat",
+                "nightly=",
+                "--heartbeat",
+                "hourly=https://ping/canary",
+            ]
+        )
+        == 0
+    )
     assert run([*RECOVER, "--webhook", "ftp://canary"]) == InvalidConfiguration.exit_code
     assert run(RECOVER) == 0
     assert read_alarms("shop/db1") == ("https://chat/canary", {"hourly": "https://ping/canary"})

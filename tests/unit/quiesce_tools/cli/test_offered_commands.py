@@ -79,14 +79,18 @@ def find_mistake(line: str) -> str:
 
 
 @pytest.mark.parametrize(
-    "line", ["quiesce nodes remove", "quiesce login USER", "quiesce bakup", "quiesce backup --fast", "quiesce certs"]
+    "line",
+    ["quiesce nodes remove", "quiesce users login USER", "quiesce bakup", "quiesce backup --fast", "quiesce certs"],
 )
 def test_incomplete_command_is_found(line: str) -> None:
     assert find_mistake(line)
 
 
 def test_path_in_a_command_is_quoted() -> None:
-    assert "`quiesce check '/my data'`" in reasons.checksum_mismatch(node_id=1, detail="x", path="/my data").message()
+    assert (
+        "`quiesce nodes check '/my data'`"
+        in reasons.checksum_mismatch(node_id=1, detail="x", path="/my data").message()
+    )
 
 
 def test_offered_commands_are_complete() -> None:

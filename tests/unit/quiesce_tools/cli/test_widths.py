@@ -50,7 +50,7 @@ COMMANDS = [
         "world, customers, orders"),
     (["snapshots"], blocking, "Snapshots", {"list": [make_snapshot_summary(0), make_snapshot_summary(1,
         "b")]}, "bbbbbbbb"),
-    (["snapshots", "prune", "--dry-run", "--policy=x"], blocking, "Retention", {"plan": [DECISION]}, LONG_ERROR),
+    (["snapshots", "forget", "--dry-run", "--policy=x"], blocking, "Retention", {"plan": [DECISION]}, LONG_ERROR),
     (["jobs"], blocking, "Backups", {"list": [JOB]}, LONG_ERROR),
     (["drills"], blocking, "Drills", {"list": [DRILL]}, LONG_ERROR),
     (["policies"], blocking, "Policies", {"list": [POLICY]}, "+05:30"),

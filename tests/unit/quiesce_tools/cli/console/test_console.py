@@ -182,7 +182,7 @@ def test_connect_switches_session_to_named_cluster(console: Console) -> None:
     assert (console.session.cluster, console.session.database) == ("there:2", None)
     assert before.closed  # type: ignore[attr-defined]
     assert "Current database is: shop (cluster there:2)" in console.out.getvalue()
-    assert "`quiesce login` logs in" in console.err.getvalue()
+    assert "`quiesce users login` logs in" in console.err.getvalue()
     assert "secret" not in console.err.getvalue() + console.out.getvalue()
 
 
