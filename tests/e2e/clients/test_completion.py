@@ -101,7 +101,7 @@ def test_fish_shows_names_and_whole_descriptions(cluster: Cluster, tmp_path: Pat
         assert done.stderr == ""
         return done.stdout.splitlines()
 
-    assert completions("quiesce datab") == ["databases\tList, create, show and drop databases."]
+    assert completions("quiesce datab") == ["databases\tList, create, drop and watch databases; compare exports."]
     known = f"quiesce databases --cluster={cluster.addresses} show pet"
     until(lambda: completions(known) == ["petshop"], ANSWERS_WITHIN_S, "the name of the database")
     assert completions("quiesce databases --cluster=127.0.0.1:9 show pet") == []
