@@ -297,6 +297,12 @@ class Pruner:
         policy = (await self._policies.find_policy(policy_name)).value
         if not (await self._build_owner(policy)).owns_snapshot(manifest):
             return None
+        find_location = self._context.repositories.find_location
+        if find_location(repository) not in map(find_location, policy.retention_repositories):
+            reason = f"its policy {policy_name} deletes nothing in this repository"
+            return RetentionDecision(
+                snapshot_id=manifest.snapshot_id, at_ms=manifest.log_position.time_ms, keep=True, reasons=[reason]
+            )
         decisions = await self._plan_repository(repository, policy, await self._read_retention_clock_ms())
         return next((decision for decision in decisions if decision.snapshot_id == manifest.snapshot_id), None)
 

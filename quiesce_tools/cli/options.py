@@ -110,7 +110,7 @@ def require_repository_address(text: str) -> str:
     if is_repository_name(text) and not Path(text).exists():
         raise click.UsageError(
             f"This command needs the address of the repository, not its name, because {KEYS_STAY_IN_COORDINATOR}. "
-            f"For a directory, write ./{text}. To see the address: quiesce snapshots show latest --repository {text}"
+            f"The address is in the coordinator's configuration. For a directory, write ./{text}"
         )
     return _parse_address(text)
 

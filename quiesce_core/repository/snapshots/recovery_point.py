@@ -146,7 +146,7 @@ class RecoveryPoint:
     @property
     def has_changes(self) -> bool:
         """Whether the position is after the snapshot."""
-        return self.manifest is not self.snapshot
+        return self.position != ChangePosition(self.snapshot.log_position.index)
 
     def list_differing_databases(self, table: PageTable, own_rows: Callable[[str], list[SegmentRow]]) -> list[str]:
         """Return the names of the databases in a table that have other pages than `own_rows` returns for them.
