@@ -30,7 +30,7 @@ MAX_CODE_LINES = {
     "quiesce": 15_178,
 }
 PACKAGES = tuple(MAX_CODE_LINES)
-GENERATED = Path("quiesce/v1")
+GENERATED = ("quiesce/v1/", "quiesce/rpc/methods_pb2.py")
 TEST_NAME_LENGTH = 80
 FUNCTION_LINES = 80
 CONSTRUCTOR_PARAMETERS = 8
@@ -188,7 +188,7 @@ def main() -> int:
         for top in (*PACKAGES, "tests", "benchmarks", "demo", "scripts")
         for path in sorted((ROOT / top).rglob("*.py"))
     )
-    found = complaints({path: (ROOT / path).read_text() for path in paths if not path.is_relative_to(GENERATED)})
+    found = complaints({path: (ROOT / path).read_text() for path in paths if not str(path).startswith(GENERATED)})
     for text in found:
         print(text, file=sys.stderr)
     return 1 if found else 0
