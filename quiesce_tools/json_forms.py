@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 from google.protobuf.message import Message
 
+from quiesce.errors import QuiesceError
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import format_rfc3339
 from quiesce.v1 import change_pb2
@@ -41,12 +42,14 @@ def to_json(result: object) -> Any:
 
 
 def convert_protobuf(value: object) -> object:
-    """Return a message, or a map or a list of one, in a form that msgspec can encode. It is an `enc_hook`."""
+    """Return a message, its map or list, or an error, in a form that msgspec can encode. It is an `enc_hook`."""
     match value:
         case change_pb2.ChangePosition():
             return str(ChangePosition.from_message(value))
         case Message():
             return _convert_message(value)
+        case QuiesceError():
+            return value.message()
         case Mapping():
             return dict(value)
         case Sequence():

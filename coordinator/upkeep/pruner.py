@@ -45,8 +45,8 @@ from quiesce_core.repository.removal import (
     copy_pins,
     read_pin_reasons,
     remove_snapshot,
-    select_intact_snapshots,
 )
+from quiesce_core.repository.repository import ObjectListing
 from quiesce_core.repository.upkeep.archive_upkeep import (
     delete_abandoned_archives,
     find_first_needed_group,
@@ -138,7 +138,7 @@ def _plan_from_manifests(
     upcoming: RetentionCandidate | None = None,
 ) -> list[RetentionDecision]:
     own_manifests = [manifest for manifest in manifests if owner.owns_snapshot(manifest)]
-    intact_ids = {manifest.snapshot_id for manifest in select_intact_snapshots(repository, own_manifests)}
+    intact_ids = {manifest.snapshot_id for manifest in filter(ObjectListing(repository).is_intact, own_manifests)}
     verified = read_verified_times(repository, intact_ids)
     window_starts = owner.find_window_starts(compute_window(repository)) if owner.spec.continuous_ms else {}
 

@@ -1,12 +1,15 @@
-"""Makes files and directories durable."""
+"""Makes files and directories durable. `AtomicFile` writes the files of nodes, of repositories and of users."""
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import os
 import shutil
 from pathlib import Path
 
-from quiesce.errors import FileUnusable, build_disk_error
+from quiesce.errors import FileExists, FileUnusable, build_disk_error
+from quiesce_core.base.file_locks import lock_file
 
 
 def fsync(path: Path) -> None:
@@ -42,42 +45,128 @@ def sync_tree(directory: Path) -> None:
     sync_path(directory)
 
 
+class AtomicFile:
+    """A file that appears under its name only when it is complete and durable. It replaces an existing file.
+
+    Write to `file`. Then call `publish`, and in any case `discard`. Raises OSError.
+    The caller chooses `temporary_name`, because the caller must recognise the file that a crash leaves.
+    """
+
+    def __init__(self, path: Path, temporary_name: str, mode: int = 0o666, buffer_bytes: int = -1) -> None:
+        self.path = path
+        self.temporary_path = path.with_name(temporary_name)
+        self.file = os.fdopen(self._open(mode), "wb", buffering=buffer_bytes)
+
+    def _open(self, mode: int) -> int:
+        # An existing file could have another mode or owner, or be a symbolic link.
+        self.temporary_path.unlink(missing_ok=True)
+        return os.open(self.temporary_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+
+    def publish_bytes(self, content: bytes) -> None:
+        """Write the whole content, and publish it. After an error, the file is discarded."""
+        try:
+            self.file.write(content)
+            self.publish()
+        finally:
+            self.discard()
+
+    def publish(self) -> None:
+        """Make the content durable and give the file its final name. Blocks on the disk."""
+        self.file.flush()
+        os.fsync(self.file.fileno())
+        self._rename()
+        self.file.close()
+        fsync(self.path.parent)
+
+    def _rename(self) -> None:
+        self.temporary_path.replace(self.path)
+
+    def _rename_by_link(self) -> None:
+        """Raise FileExistsError if the name is taken. rename(2) would replace a file that was created meanwhile."""
+        os.link(self.temporary_path, self.path)
+        self.temporary_path.unlink(missing_ok=True)
+
+    def discard(self) -> None:
+        """Remove the temporary file, unless it was published. Never raises."""
+        if not self.file.closed:
+            with contextlib.suppress(OSError), self.file:
+                self.temporary_path.unlink(missing_ok=True)
+
+
 def write_durably(path: Path, content: bytes) -> None:
-    """Replace a small file atomically. After a crash it has either the old or the new content."""
-    temp_path = path.with_name(path.name + ".part")
+    """Replace a small file of a node atomically. After a crash it has either the old or the new content."""
     try:
-        with temp_path.open("wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        temp_path.replace(path)
+        AtomicFile(path, f"{path.name}.part").publish_bytes(content)
     except OSError as error:
         raise build_disk_error("writing", path, error) from error
-    sync_directory(path.parent)
+
+
+def build_write_error(name: object, error: OSError) -> FileUnusable:
+    """Return the error for a user's file that cannot be written."""
+    disk_full_hint = "; the disk is full" if error.errno == errno.ENOSPC else ""
+    return FileUnusable(file=name, detail=f"{error.strerror or error}{disk_full_hint}")
 
 
 def write_user_file(path: Path, content: bytes, *, secret: bool = False, replace: bool = False) -> None:
-    """Write a file for the user of a command, atomically and durably. Only the owner can read a secret.
+    """Write a small file for the user of a command, atomically and durably. Only the owner can read a secret.
 
     Raises:
         FileUnusable: it cannot be written, or it exists and `replace` is false.
     """
-    temp_path = path.with_name(f".{path.name}.{os.getpid()}.part")
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         if not replace and path.exists():
             raise FileUnusable(file=path, detail="it already exists")
-        temp_path.unlink(missing_ok=True)
-        with os.fdopen(
-            os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if secret else 0o644), "wb"
-        ) as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        temp_path.replace(path)
-        fsync(path.parent)
+        AtomicFile(path, f".{path.name}.{os.getpid()}.part", 0o600 if secret else 0o644).publish_bytes(content)
     except OSError as error:
-        raise FileUnusable(file=path, detail=error.strerror or error) from error
+        raise build_write_error(path, error) from error
+
+
+class OutputFile(AtomicFile):
+    """A large file that a user has named. It is `<path>.tmp` until it is published. Only the owner can read a `secret`.
+
+    Raises FileExists if the file exists and `overwrite` is not set, and FileUnusable if the file cannot be written.
+    """
+
+    def __init__(self, path: Path, *, overwrite: bool, buffer_bytes: int = -1, secret: bool = False) -> None:
+        self._overwrite = overwrite
+        try:
+            if not overwrite and path.exists():
+                raise FileExists(file=path)
+            # Publishing replaces the existing file. This must not happen to a directory, or to /dev/null.
+            if path.exists() and not path.is_file():
+                raise FileUnusable(file=path, detail="it is not a regular file")
+            super().__init__(path, f"{path.name}.tmp", 0o600 if secret else 0o644, buffer_bytes)
+            self.file.truncate(0)
+            if secret:
+                # A reused file may have another mode. FAT has no modes, and refuses this.
+                with contextlib.suppress(PermissionError):
+                    os.fchmod(self.file.fileno(), 0o600)
+        except BlockingIOError:
+            raise FileUnusable(file=path, detail="another process is writing it") from None
+        except OSError as error:
+            raise build_write_error(path, error) from error
+
+    def _open(self, mode: int) -> int:
+        # Two writers of the same name must not mix. The file of a dead process is reused.
+        return lock_file(self.temporary_path, mode)
+
+    def publish(self) -> None:
+        """Make the content durable and give the file its final name. Blocks on the disk."""
+        try:
+            super().publish()
+        except OSError as error:
+            raise build_write_error(self.path, error) from error
+
+    def _rename(self) -> None:
+        if not self._overwrite:
+            # A link fails if the name is taken, or if the file system has no hard links.
+            with contextlib.suppress(OSError):
+                self._rename_by_link()
+                return
+            if os.path.lexists(self.path):
+                raise FileExists(file=self.path)
+        super()._rename()
 
 
 def remove_tree(directory: Path) -> None:

@@ -9,7 +9,7 @@ from typing import BinaryIO, Final, Protocol
 
 from isal import isal_zlib
 
-from quiesce_core.base.atomic_file import AtomicFile, build_write_error
+from quiesce_core.base.durable_files import OutputFile, build_write_error
 
 # Levels that isal compresses. At each of them, isal is faster than zlib's fastest level. zlib does the other levels.
 _ISAL_LEVELS: Final = (1, 2, 3)
@@ -136,7 +136,7 @@ class ExportFile(ExportStream):
             buffer_bytes: the size of the write buffer.
             overwrite: replace an existing file.
         """
-        self._output = AtomicFile(path, overwrite=overwrite, buffer_bytes=buffer_bytes)
+        self._output = OutputFile(path, overwrite=overwrite, buffer_bytes=buffer_bytes)
         super().__init__(self._output.file, path, level=level)
 
     def restart(self) -> bool:

@@ -3,6 +3,8 @@
 `open_repository` returns a Repository, which lists and publishes snapshots. `RecoveryPoint` reads one, and
 `verify_snapshot` checks one. Objects are never overwritten, and nothing is removed without the markers of `markers.py`,
 because other processes may use it.
+
+The folders, from the bottom up: storage/, keys/, archive/, snapshots/, upkeep/.
 """
 
 from quiesce_core.repository.repository import Repository, open_repository

@@ -23,7 +23,7 @@ from quiesce.errors import (
 from quiesce.text import clock_ms
 from quiesce_core.repository import markers
 from quiesce_core.repository.markers import Pin, StoredMarker
-from quiesce_core.repository.repository import Repository, list_snapshot_objects
+from quiesce_core.repository.repository import ObjectListing, Repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import Manifest, is_snapshot_id
 
@@ -288,22 +288,6 @@ def pin_while_reading(
             markers.open_pins(repository.objects).remove(name)
 
 
-def select_intact_snapshots(
-    repository: Repository, manifests: list[Manifest], damaged_names: Collection[str] | None = None
-) -> list[Manifest]:
-    """Return the snapshots whose objects all exist with the right lengths. `damaged_names` default to the notes."""
-    objects = repository.objects
-    if damaged_names is None:
-        damaged_names = markers.read_damaged_objects(objects)
-    infos = (info for folder in (storage.PACKS, storage.TABLES) for info in objects.list_objects(folder))
-    sizes = {info.name: info.size for info in infos if info.name not in damaged_names}
-    return [
-        manifest
-        for manifest in manifests
-        if all(sizes.get(name) == summary.size for name, summary in list_snapshot_objects(manifest).items())
-    ]
-
-
 def build_min_redundancy_check(
     repository: Repository, min_snapshots: int = 1, is_same_cluster: Callable[[Manifest], bool] | None = None
 ) -> Callable[[RemovalContext], None]:
@@ -325,7 +309,7 @@ def build_min_redundancy_check(
             and target.policy in ("", manifest.policy)
             and manifest.contains_databases_of(target)
         ]
-        intact_count = len(select_intact_snapshots(repository, replacements))
+        intact_count = sum(map(ObjectListing(repository).is_intact, replacements))
         if intact_count < min_snapshots:
             owner = f"policy {target.policy}" if target.policy else f"cluster {target.cluster_id}"
             raise LastSnapshot(snapshot_id=target.snapshot_id, owner=owner, left=intact_count, wanted=min_snapshots)

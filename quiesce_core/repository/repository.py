@@ -60,6 +60,7 @@ from quiesce_core.snapshot.containers import (
 from quiesce_core.snapshot.manifest import (
     Manifest,
     PackSummary,
+    SnapshotContent,
     TableSummary,
     UserTableSummary,
     decode_manifest,
@@ -382,7 +383,7 @@ class Repository:
         if self.locking is not None:
             self.locking.lock([self.objects.to_stored_name(name)], compute_lock_end_ms(clock_ms(), self.locking.days))
 
-    def read_table(self, manifest: Manifest) -> PageTable:
+    def read_table(self, manifest: SnapshotContent) -> PageTable:
         """Return the page table of a snapshot.
 
         Raises:
@@ -501,7 +502,7 @@ class Repository:
         return DamagedObject(object=self.objects.to_stored_name(name), repository=self.location, detail=detail)
 
 
-def list_snapshot_objects(manifest: Manifest) -> dict[str, TableSummary | UserTableSummary | PackSummary]:
+def list_snapshot_objects(manifest: SnapshotContent) -> dict[str, TableSummary | UserTableSummary | PackSummary]:
     """Return all objects that a snapshot needs, without its manifest, by their names."""
     return {
         **list_snapshot_tables(manifest),
@@ -509,7 +510,7 @@ def list_snapshot_objects(manifest: Manifest) -> dict[str, TableSummary | UserTa
     }
 
 
-def list_snapshot_tables(manifest: Manifest) -> dict[str, TableSummary | UserTableSummary]:
+def list_snapshot_tables(manifest: SnapshotContent) -> dict[str, TableSummary | UserTableSummary]:
     """Return the page table of a snapshot, and its user table if it has one, by the names of their objects."""
     tables: dict[str, TableSummary | UserTableSummary] = {
         storage.format_table_name(manifest.table.digest): manifest.table
@@ -556,28 +557,34 @@ def publish_snapshot(
         writers.remove(writer)
 
 
-def find_unusable_object(repository: Repository, manifest: Manifest) -> str | None:
+def find_unusable_object(repository: Repository, manifest: SnapshotContent) -> str | None:
     """Return an object of a snapshot that is missing, damaged or about to be removed; None if all objects stay."""
     # Read the sweeps first. If a sweep is already gone, the objects that it removed are found missing below.
     unusable_names = markers.find_unusable_objects(repository.objects)
-    for name in list_snapshot_objects(manifest):
-        if name in unusable_names:
-            return name
-    return find_missing_object(repository, manifest, repository.list_pack_sizes())
+    return min(ObjectListing(repository, unusable_names).find_missing(manifest), default=None)
 
 
-def find_missing_object(repository: Repository, manifest: Manifest, pack_sizes: dict[str, int]) -> str | None:
-    """Return an object of a snapshot that is missing or has a wrong length. `pack_sizes` covers all packs."""
-    for name, table in list_snapshot_tables(manifest).items():
-        try:
-            if repository.objects.get_size(name) != table.size:
-                return name
-        except FileNotFoundError:
-            return name
-    return next(
-        (storage.format_pack_name(pack.digest) for pack in manifest.packs if pack_sizes.get(pack.digest) != pack.size),
-        None,
-    )
+class ObjectListing:
+    """The packs and tables that a repository has now. This is the cheapest depth of a check: see upkeep/check.py.
+
+    Create it after reading the manifests. Otherwise the objects of a snapshot that is published meanwhile would seem
+    to be missing. `unusable_names` count as missing; the default is the objects with a damage note.
+    """
+
+    def __init__(self, repository: Repository, unusable_names: Collection[str] | None = None) -> None:
+        objects = repository.objects
+        self.unusable_names = markers.read_damaged_objects(objects) if unusable_names is None else unusable_names
+        infos = (info for folder in (storage.PACKS, storage.TABLES) for info in objects.list_objects(folder))
+        self.sizes = {info.name: info.size for info in infos}
+
+    def find_missing(self, snapshot: SnapshotContent) -> set[str]:
+        """Return the objects of a snapshot that are missing, are unusable, or have a wrong length."""
+        entries = list_snapshot_objects(snapshot).items()
+        return {name for name, entry in entries if self.sizes.get(name) != entry.size or name in self.unusable_names}
+
+    def is_intact(self, snapshot: SnapshotContent) -> bool:
+        """Return whether no object of a snapshot is missing."""
+        return not self.find_missing(snapshot)
 
 
 def compute_lock_end_ms(snapshot_ms: int, days: int) -> int:

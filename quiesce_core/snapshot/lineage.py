@@ -13,7 +13,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from quiesce.errors import SeveralClusters, UnknownSnapshot
-from quiesce_core.snapshot.manifest import MAX_ANCESTORS, Ancestor, Manifest
+from quiesce_core.snapshot.manifest import MAX_ANCESTORS, Ancestor, Manifest, SnapshotState
 
 if TYPE_CHECKING:
     from quiesce.v1.node_pb2 import MemberList
@@ -48,7 +48,7 @@ class Lineage:
     ancestors: tuple[Ancestor, ...] = ()
 
     @classmethod
-    def from_manifest(cls, manifest: Manifest) -> Lineage:
+    def from_manifest(cls, manifest: SnapshotState) -> Lineage:
         """Return the lineage of the cluster that made a snapshot."""
         return cls(manifest.cluster_id, manifest.cluster_name, tuple(manifest.ancestors))
 

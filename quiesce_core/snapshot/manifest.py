@@ -177,24 +177,70 @@ class ProtectionDocument(msgspec.Struct, frozen=True):
     protection: Annotated[str, msgspec.Meta(max_length=1 << 16)]
 
 
-class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """A snapshot. The worker creates the manifest, and the coordinator adds what only it knows before publishing."""
+class SnapshotContent(msgspec.Struct, frozen=True, kw_only=True):
+    """The first part of a manifest: the data of a snapshot, and its objects. Checks of objects need no more."""
 
     snapshot_id: str
-    cluster_id: Name
-    node_id: Count
-    log_position: ManifestPosition
     content_id: Digest
     # The digest of the counts and checksums of all record clusters. Empty: a row of the table has no checksum.
     records_checksum: Name = ""
-    # Not empty: the first pass did not match the rolling checksums in this way, so all records were read again.
-    reread_reason: str = msgspec.field(default="", name="reread_why")
     # True if the snapshot contains all databases of the cluster, not only selected ones.
     complete: bool
     databases: Annotated[list[DatabaseSummary], msgspec.Meta(max_length=DATABASES)]
     table: TableSummary
     packs: list[PackSummary]
+    # None: the snapshot has no users, for example because the repository is plain, or the backup selected databases.
+    user_table: UserTableSummary | None = None
     totals: Totals
+    format: int = FORMAT_VERSION
+
+    def contains_databases_of(self, other: SnapshotContent) -> bool:
+        """Return whether this snapshot contains all databases of the other one, and can therefore replace it."""
+        if self.complete or other.complete:
+            return self.complete
+        return {database.name for database in other.databases} <= {database.name for database in self.databases}
+
+
+class SnapshotState(SnapshotContent, frozen=True, kw_only=True):
+    """The content, and the state of the cluster that it comes from: its identity, its lineage and its settings."""
+
+    cluster_id: Name
+    cluster_name: Name
+    log_position: ManifestPosition
+    # The archive of the snapshot's own lineage has a checkpoint with this log time. 0: unknown.
+    checkpoint_log_time_ms: Count = 0
+    source: SourceState
+    # The nearest first.
+    ancestors: Annotated[list[Ancestor], msgspec.Meta(max_length=MAX_ANCESTORS)] = []
+    # What an operator has confirmed to be outside this lineage: ids of clusters that have the same name, and ids of
+    # snapshots that this cluster made before it was set back to an earlier state.
+    unrelated_clusters: list[Name] = []
+    abandoned_snapshots: list[Name] = []
+    # The timeline that began when an operator confirmed such a new lineage, and the timelines before it.
+    timeline: Name = ""
+    earlier_timelines: list[Name] = []
+    # The policies of the cluster. A restored cluster gets them, and they are paused there. None: they are unknown.
+    policies: Annotated[list[PolicyDocument], msgspec.Meta(max_length=_MAX_POLICIES)] | None = None
+    # What the cluster remembers about its repositories. A restored cluster remembers the same.
+    repositories: Annotated[list[ProtectionDocument], msgspec.Meta(max_length=MAX_KNOWN_REPOSITORIES)] = []
+    # The certificate authorities that the cluster trusted. A staging cluster must trust none of them.
+    authority_fingerprints: list[Digest] = []
+
+    @property
+    def timeline_id(self) -> str:
+        """The id of the archive that has the later changes. The first timeline of a cluster has the cluster's id."""
+        return self.timeline or self.cluster_id
+
+
+class Manifest(SnapshotState, frozen=True, kw_only=True):
+    """The content, the cluster's state, and the run of the backup. It is stored as one flat document.
+
+    The worker creates the manifest, and the coordinator adds what only it knows before publishing.
+    """
+
+    node_id: Count
+    # Not empty: the first pass did not match the rolling checksums in this way, so all records were read again.
+    reread_reason: str = msgspec.field(default="", name="reread_why")
     # The snapshot from which unchanged pages were reused. This snapshot does not depend on it.
     base: str | None
     # Unix milliseconds on the node's clock.
@@ -209,39 +255,6 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     policy: Name = ""
     # True if an operator started this run of the policy, and not its schedule.
     manual_run: bool = False
-    # The policies of the cluster. A restored cluster gets them, and they are paused there. None: they are unknown.
-    policies: Annotated[list[PolicyDocument], msgspec.Meta(max_length=_MAX_POLICIES)] | None = None
-    source: SourceState
-    cluster_name: Name
-    # The nearest first.
-    ancestors: Annotated[list[Ancestor], msgspec.Meta(max_length=MAX_ANCESTORS)] = []
-    # What an operator has confirmed to be outside this lineage: ids of clusters that have the same name, and ids of
-    # snapshots that this cluster made before it was set back to an earlier state.
-    unrelated_clusters: list[Name] = []
-    abandoned_snapshots: list[Name] = []
-    # The timeline that began when an operator confirmed such a new lineage, and the timelines before it.
-    timeline: Name = ""
-    earlier_timelines: list[Name] = []
-    # The archive of the snapshot's own lineage has a checkpoint with this log time. 0: unknown.
-    checkpoint_log_time_ms: Count = 0
-    # What the cluster remembers about its repositories. A restored cluster remembers the same.
-    repositories: Annotated[list[ProtectionDocument], msgspec.Meta(max_length=MAX_KNOWN_REPOSITORIES)] = []
-    # None: the snapshot has no users, for example because the repository is plain, or the backup selected databases.
-    user_table: UserTableSummary | None = None
-    # The certificate authorities that the cluster trusted. A staging cluster must trust none of them.
-    authority_fingerprints: list[Digest] = []
-    format: int = FORMAT_VERSION
-
-    @property
-    def timeline_id(self) -> str:
-        """The id of the archive that has the later changes. The first timeline of a cluster has the cluster's id."""
-        return self.timeline or self.cluster_id
-
-    def contains_databases_of(self, other: Manifest) -> bool:
-        """Return whether this snapshot contains all databases of the other one, and can therefore replace it."""
-        if self.complete or other.complete:
-            return self.complete
-        return {database.name for database in other.databases} <= {database.name for database in self.databases}
 
 
 def summarise_databases(table: PageTable) -> list[DatabaseSummary]:

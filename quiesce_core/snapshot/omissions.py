@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quiesce_core.snapshot.manifest import Manifest
+from quiesce_core.snapshot.manifest import SnapshotState
 
 # No snapshot has this state. The format page uses the same keys.
 NEVER_INCLUDED = {
@@ -15,7 +15,7 @@ NEVER_INCLUDED = {
 }
 
 
-def describe_omissions(manifest: Manifest) -> list[str]:
+def describe_omissions(manifest: SnapshotState) -> list[str]:
     """Return what this snapshot lacks in addition to NEVER_INCLUDED, as one text for each item."""
     source = manifest.source
     texts = []

@@ -17,8 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from quiesce.errors import FileExists, FileUnusable, RepositoryFull, RepositoryUnusable
-from quiesce_core.base.atomic_file import build_write_error
-from quiesce_core.base.durable_files import fsync, write_user_file
+from quiesce_core.base.durable_files import build_write_error, fsync, write_user_file
 from quiesce_core.base.paths import Bucket
 
 if TYPE_CHECKING:

@@ -25,11 +25,10 @@ from quiesce_core.repository.archive.archive import Archive, list_archived_timel
 from quiesce_core.repository.archive.archive_format import ArchiveSpan, ChangeFileHeader
 from quiesce_core.repository.archive.clocks import find_wrong_times, merge_intervals, subtract_intervals
 from quiesce_core.repository.archive.outline import ArchiveOutline, describe_archive
-from quiesce_core.repository.removal import select_intact_snapshots
-from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.repository import ObjectListing, Repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.lineage import Lineage, is_timeline_of
-from quiesce_core.snapshot.manifest import Manifest
+from quiesce_core.snapshot.manifest import Manifest, SnapshotState
 
 
 class Period(msgspec.Struct, frozen=True, order=True):
@@ -58,7 +57,7 @@ class RecoveryRange(NamedTuple):
         return get_snapshot_position(self.snapshot)
 
 
-def get_snapshot_position(manifest: Manifest) -> ChangePosition:
+def get_snapshot_position(manifest: SnapshotState) -> ChangePosition:
     """Return the position of a snapshot. It has the effects of all changes up to there."""
     return ChangePosition(manifest.log_position.index)
 
@@ -286,8 +285,8 @@ def compute_window(repository: Repository) -> RecoveryWindow:
     damages: list[DamagedObject] = []
     manifests = repository.list_snapshots(damages.append)
     damaged_names = markers.read_damaged_objects(repository.objects)
-    intact_ids = {manifest.snapshot_id for manifest in select_intact_snapshots(repository, manifests, damaged_names)}
-    damaged_ids = {manifest.snapshot_id for manifest in manifests} - intact_ids
+    listing = ObjectListing(repository, damaged_names)
+    damaged_ids = {manifest.snapshot_id for manifest in manifests if not listing.is_intact(manifest)}
     timeline_ids = sorted({*list_archived_timelines(repository), *(manifest.timeline_id for manifest in manifests)})
     timelines = {key: Timeline(Archive(repository, key), [], damaged_ids, damaged_names) for key in timeline_ids}
     for manifest in sorted(manifests, key=get_snapshot_position):

@@ -281,6 +281,29 @@ def record_key_test(objects: ObjectStore, slot: str, now_ms: int) -> None:
         objects.delete(test_record.name)
 
 
+class KeySummary(msgspec.Struct, frozen=True):
+    """A key of a repository, without its secrets. Times are Unix milliseconds."""
+
+    id: str
+    label: str
+    passphrase: bool
+    created_ms: int
+    tested_ms: int
+
+
+def summarise_keys(objects: ObjectStore) -> list[KeySummary]:
+    """Return all keys of a repository."""
+    return [
+        KeySummary(parse_key_id(name), key.label, key.passphrase, key.created_ms, read_last_key_test_ms(objects, name))
+        for name, key in read_key_slots(objects).items()
+    ]
+
+
+def parse_key_id(slot: str) -> str:
+    """Return the id that users see, given the name of a key's slot."""
+    return slot.removeprefix(f"{KEYS}/").removesuffix(".json")
+
+
 def read_last_key_test_ms(objects: ObjectStore, slot: str) -> int:
     """Return when a key was last tested, in Unix milliseconds, or 0."""
     timestamps = (

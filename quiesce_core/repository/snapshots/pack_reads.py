@@ -22,7 +22,7 @@ from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.request_pool import REQUEST_TIMEOUT_S, RequestPool
 from quiesce_core.snapshot.containers import MalformedObject, compress, unpack_segment
-from quiesce_core.snapshot.manifest import Manifest
+from quiesce_core.snapshot.manifest import SnapshotContent
 from quiesce_core.snapshot.pages import PageTable, SegmentRow, StoredFrame
 
 # Each window is twice as large as the one before, so that a query that ends early has not fetched much.
@@ -101,7 +101,7 @@ class PackFetcher:
     does not answer.
     """
 
-    def __init__(self, repository: Repository, manifest: Manifest, table: PageTable) -> None:
+    def __init__(self, repository: Repository, manifest: SnapshotContent, table: PageTable) -> None:
         self._repository = repository
         self._table = table
         self._pack_sizes = {bytes.fromhex(pack.digest): pack.size for pack in manifest.packs}

@@ -44,7 +44,7 @@ from quiesce_core.repository.snapshots.replay import ChangeReplay, ReplayedDatab
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.checksums import RecordTally, describe_differences, digest_tallies, tally_table
 from quiesce_core.snapshot.containers import MalformedObject, compress, compute_digest, unpack_segment
-from quiesce_core.snapshot.manifest import Manifest
+from quiesce_core.snapshot.manifest import Manifest, SnapshotContent
 from quiesce_core.snapshot.pages import (
     DATABASE_PAGE,
     MAX_PAGE_BYTES,
@@ -151,7 +151,7 @@ class RecoveryPoint:
     @property
     def has_changes(self) -> bool:
         """Whether the position is after the snapshot."""
-        return self.manifest is not self.snapshot
+        return self.position != ChangePosition(self.snapshot.log_position.index)
 
     def list_differing_databases(self, table: PageTable, own_rows: Callable[[str], list[SegmentRow]]) -> list[str]:
         """Return the names of the databases in a table that have other pages than `own_rows` returns for them.
@@ -563,7 +563,7 @@ class _SegmentCache:
         return row.raw_length + row.records * _CACHED_RECORD_BYTES
 
 
-def read_checked_table(repository: Repository, manifest: Manifest) -> PageTable:
+def read_checked_table(repository: Repository, manifest: SnapshotContent) -> PageTable:
     """Return the page table of a snapshot, after comparing it with the manifest.
 
     Raises:

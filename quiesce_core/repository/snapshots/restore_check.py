@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
 from quiesce.errors import DamagedObject, InvalidRequest
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.node_pb2 import RestoreExclusions
 from quiesce.v1.peer_pb2 import Account
-from quiesce_core.repository.repository import Repository, find_missing_object
+from quiesce_core.repository.repository import ObjectListing, Repository
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.users import read_changed_accounts
+from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import Manifest
 
 
@@ -32,10 +31,8 @@ def check_restorable(
     _, restored_manifest = read_restored_accounts(point, exclusions)
     rows = (row for row in table.rows if table.databases[row.database].name not in exclusions.databases)
     needed_digests = {table.packs[frame.pack].hex() for row in rows for frame in row.frames}
-    needed = replace(
-        manifest, packs=[pack for pack in manifest.packs if pack.digest in needed_digests], user_table=None
-    )
-    if name := find_missing_object(repository, needed, repository.list_pack_sizes()):
+    missing_names = ObjectListing(repository, unusable_names=()).find_missing(manifest)
+    if name := min(missing_names.intersection(map(storage.format_pack_name, needed_digests)), default=None):
         raise repository.build_damage_error(name, "it is missing, or has a wrong length")
     return restored_manifest
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from quiesce.errors import FileUnusable, QuiesceError, SnapshotFileLocked
 from quiesce.text import clock_ms
-from quiesce_core.base.atomic_file import AtomicFile
+from quiesce_core.base.durable_files import OutputFile
 from quiesce_core.repository.keys.encrypted import EncryptedStore, Keyring
 from quiesce_core.repository.keys.keys import add_key, generate_master_key, open_key_slots, read_key_slots
 from quiesce_core.repository.repository import Repository, list_snapshot_objects
@@ -89,7 +89,7 @@ def save_snapshot_file(
         DamagedObject: a segment is damaged.
     """
     databases = sorted(databases, key=lambda database: database.manifest.databases[0].name)
-    output = AtomicFile(path, overwrite=overwrite, secret=True)
+    output = OutputFile(path, overwrite=overwrite, secret=True)
     try:
         store = FileStore(output.temporary_path, str(path), output.file)
         repository = _create_repository(store, passphrase)

@@ -17,7 +17,7 @@ from quiesce.v1.peer_pb2 import Account, UserTable
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.containers import compute_digest
-from quiesce_core.snapshot.manifest import Manifest, UserTableSummary
+from quiesce_core.snapshot.manifest import Manifest, SnapshotContent, UserTableSummary
 from quiesce_core.snapshot.pages import MAX_TABLE_BYTES
 
 _MAGIC = b"QUT\x01"
@@ -54,7 +54,7 @@ def _count_tokens(accounts: Iterable[Account]) -> int:
     return sum(len(account.user.tokens) for account in accounts)
 
 
-def read_user_table(repository: Repository, manifest: Manifest) -> list[Account]:
+def read_user_table(repository: Repository, manifest: SnapshotContent) -> list[Account]:
     """Return the accounts of a snapshot, sorted by name. The list is empty if the snapshot has no user table.
 
     Raises:

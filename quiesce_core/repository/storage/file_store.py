@@ -25,7 +25,7 @@ from quiesce.errors import (
     RepositoryUnusable,
     SnapshotTooLarge,
 )
-from quiesce_core.base.atomic_file import build_write_error
+from quiesce_core.base.durable_files import build_write_error
 from quiesce_core.repository.storage.storage import ObjectInfo, is_object_name, read_range
 from quiesce_core.snapshot.containers import MAX_SEALED_BYTES, MalformedObject, seal_json, unseal_json_as
 

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from quiesce.errors import DamagedObject, QuiesceError, RepositoryFull, RepositoryUnusable
-from quiesce_core.base.durable_files import fsync
+from quiesce_core.base.durable_files import AtomicFile, fsync
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.snapshot.containers import MAX_SEALED_BYTES
 
@@ -180,7 +180,7 @@ class DirectoryStore:
             self._refill_ballast()
         while True:
             try:
-                return self._write_object(name, data, _move_if_absent)
+                return self._write_object(name, data, overwrite=False)
             except RepositoryFull:
                 # In small steps, because whatever has filled the disk may take all that is released.
                 if folder not in _PRUNING_FOLDERS or not self._release_ballast(len(data) + _NOTE_OVERHEAD_BYTES):
@@ -220,29 +220,25 @@ class DirectoryStore:
 
     def replace(self, name: str, data: bytes) -> None:
         """Write an object durably in the place of a damaged one."""
-        self._write_object(name, data, _move_replacing)
+        self._write_object(name, data, overwrite=True)
 
-    def _write_object(self, name: str, data: bytes, move: Callable[[Path, Path], bool]) -> bool:
-        path = self.root / name
-        temp_path = path.parent / f".{path.name}.{os.getpid()}-{os.urandom(4).hex()}{_TEMP_SUFFIX}"
+    def _write_object(self, name: str, data: bytes, *, overwrite: bool) -> bool:
         try:
-            self._make_directory(path.parent)
+            self._make_directory((self.root / name).parent)
+            output = _ObjectFile(self.root, name, overwrite=overwrite)
             with self._lock:
-                self._temp_files.add(temp_path)
+                self._temp_files.add(output.temporary_path)
             try:
-                _write_durably(temp_path, data, 0o600 | self._read_group_mode() & 0o060, self._has_waiting_clients)
-                hit_failpoint(f"repository.{name.partition('/')[0]}.written")
-                created = move(temp_path, path)
-                hit_failpoint(f"repository.{name.partition('/')[0]}.named")
+                os.fchmod(output.file.fileno(), 0o600 | self._read_group_mode() & 0o060)
+                output.write_in_parts(data, self._has_waiting_clients)
+                output.publish()
             finally:
-                temp_path.unlink(missing_ok=True)
+                output.discard()
                 with self._lock:
-                    self._temp_files.discard(temp_path)
-            # Sync the directory even if another writer was first: its object counts only once its name is on disk.
-            fsync(path.parent)
+                    self._temp_files.discard(output.temporary_path)
         except OSError as error:
             raise self._translate_os_error(error, f"writing {name}") from error
-        return created
+        return output.is_created
 
     def get(self, name: str, limit: int = MAX_SEALED_BYTES) -> bytes:
         """Return a whole object of at most `limit` bytes."""
@@ -447,51 +443,55 @@ def read_range(descriptor: int, offset: int, length: int) -> bytes:
     return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
 
-def _write_durably(path: Path, data: bytes, mode: int, has_waiting_clients: Callable[[], bool]) -> None:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    try:
-        os.fchmod(descriptor, mode)
+class _ObjectFile(AtomicFile):
+    """The file of an object. After `publish`, `is_created` is False if another writer was first."""
+
+    def __init__(self, root: Path, name: str, *, overwrite: bool) -> None:
+        path = root / name
+        super().__init__(path, f".{path.name}.{os.getpid()}-{os.urandom(4).hex()}{_TEMP_SUFFIX}", 0o600)
+        self._folder = name.partition("/")[0]
+        self._overwrite = overwrite
+        self.is_created = False
+
+    def write_in_parts(self, data: bytes, has_waiting_clients: Callable[[], bool]) -> None:
+        """Write the content, and sync each part but the last, which `publish` syncs."""
         view = memoryview(data)
         while view:
             started_s = time.perf_counter()
             chunk_bytes = _SYNC_CHUNK_BYTES if has_waiting_clients() else _IDLE_SYNC_CHUNK_BYTES
-            view = view[os.write(descriptor, view[:chunk_bytes]) :]
-            os.fsync(descriptor)
-            if view and has_waiting_clients():
-                time.sleep(min((time.perf_counter() - started_s) * _PAUSE_FACTOR, _MAX_PAUSE_S))
+            if view := view[os.write(self.file.fileno(), view[:chunk_bytes]) :]:
+                os.fsync(self.file.fileno())
+                if has_waiting_clients():
+                    time.sleep(min((time.perf_counter() - started_s) * _PAUSE_FACTOR, _MAX_PAUSE_S))
+
+    def _rename(self) -> None:
         if sys.platform == "linux":
             # This machine may serve clients, and needs its page cache for them.
-            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
-    finally:
-        os.close(descriptor)
+            os.posix_fadvise(self.file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        hit_failpoint(f"repository.{self._folder}.written")
+        try:
+            if self._overwrite:
+                super()._rename()
+            else:
+                self._rename_if_absent()
+            self.is_created = True
+        except FileExistsError:
+            # `publish` still syncs the directory: the other writer's object counts only once its name is on disk.
+            self.discard()
+        hit_failpoint(f"repository.{self._folder}.named")
 
-
-def _move_if_absent(temp_path: Path, path: Path) -> bool:
-    """Rename `temp_path` to `path` unless `path` exists. rename(2) alone would overwrite it."""
-    try:
-        os.link(temp_path, path)
-    except FileExistsError:
-        return False
-    except OSError as error:
-        if error.errno not in _NO_HARD_LINK_ERRNOS:
-            raise
-        return _rename_if_absent(temp_path, path)
-    return True
-
-
-def _move_replacing(temp_path: Path, path: Path) -> bool:
-    temp_path.replace(path)
-    return True
-
-
-def _rename_if_absent(temp_path: Path, path: Path) -> bool:
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.renameat2(_AT_FDCWD, os.fsencode(temp_path), _AT_FDCWD, os.fsencode(path), _RENAME_NOREPLACE) == 0:
-        return True
-    code = ctypes.get_errno()
-    if code == errno.EEXIST:
-        return False
-    raise OSError(code, f"{os.strerror(code)} (neither hard links nor renames that do not overwrite)")
+    def _rename_if_absent(self) -> None:
+        try:
+            self._rename_by_link()
+        except OSError as error:
+            if error.errno not in _NO_HARD_LINK_ERRNOS:
+                raise
+            libc = ctypes.CDLL(None, use_errno=True)
+            if libc.renameat2(_AT_FDCWD, bytes(self.temporary_path), _AT_FDCWD, bytes(self.path), _RENAME_NOREPLACE):
+                code = ctypes.get_errno()
+                detail = f"{os.strerror(code)} (neither hard links nor renames that do not overwrite)"
+                # For EEXIST, this is a FileExistsError.
+                raise OSError(code, detail) from error
 
 
 def _make_directories_durably(directory: Path) -> None:

@@ -80,16 +80,14 @@ def _has_other_file(source: Archive, target: Archive, number: int) -> bool:
         return False
 
 
-def measure_archives(repository: Repository) -> tuple[int, int]:
-    """Return the number of change files, and their bytes. Only the groups without a summary are listed."""
-    files = stored_bytes = 0
+def measure_archive_bytes(repository: Repository) -> int:
+    """Return the size of all change files. Only the groups without a summary are listed."""
+    total = 0
     for archive in (Archive(repository, timeline_id) for timeline_id in list_archived_timelines(repository)):
         summaries = read_summary_headers(archive)
         for group in archive.list_groups():
-            sizes = {} if group in summaries else archive.list_files(group)
-            files += archive_format.GROUP_FILES if group in summaries else len(sizes)
-            stored_bytes += summaries[group].group_bytes if group in summaries else sum(sizes.values())
-    return files, stored_bytes
+            total += summaries[group].group_bytes if group in summaries else sum(archive.list_files(group).values())
+    return total
 
 
 class ArchiveCopy(NamedTuple):

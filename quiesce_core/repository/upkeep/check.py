@@ -1,12 +1,16 @@
 """Checks a whole repository, and repairs it.
 
-A check looks at every snapshot and every object that it needs, but reads only a part of the data. It starts after the
-last pack of the previous check, in the order of their digests. So twenty checks of 5 % read all data once.
-`verify_snapshot` reads one snapshot completely. A check records which objects are damaged or missing. The
-coordinator reports them, new snapshots do not use them, and the next check reads them again. Of each change file, a
-check reads the header. Change files take their turn among the packs to be read completely.
+A check has these depths, the cheapest first:
 
-The coordinator scrubs instead: the recovery window shows what is missing, and `scrub_repository` reads the bytes.
+1. Listing: each object exists with the right length (`ObjectListing`). The recovery window, publications, copies,
+   retention and the dry run of a restore stop here.
+2. Metadata: the tables fit their manifests, and the headers of the change files form a chain.
+3. Data: the bytes of an object fit its digest. Each run reads only a part of the objects.
+4. Records: each page of one snapshot is decoded, and fits its checksum (`verify_snapshot`).
+
+`check_repository` is the command, with the depths 1 to 3. The coordinator has depth 1 from the recovery window, and
+adds depth 3 with `scrub_repository`. Both note which objects are damaged or missing. The coordinator reports these
+objects, new snapshots do not use them, and the next check reads them again.
 
 A repair replaces damaged and missing objects by equal ones. The name of a pack or a page table is the digest of its
 content. So the content may come from anywhere: from another repository, or from segments in other packs. Nothing is
@@ -18,9 +22,9 @@ from __future__ import annotations
 import contextlib
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain
 from typing import NamedTuple
 
@@ -43,7 +47,7 @@ from quiesce_core.repository.archive.clocks import subtract_intervals
 from quiesce_core.repository.archive.outline import describe_archive
 from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, compute_window
 from quiesce_core.repository.markers import MarkerStore
-from quiesce_core.repository.repository import Repository, list_snapshot_objects, list_snapshot_tables
+from quiesce_core.repository.repository import ObjectListing, Repository, list_snapshot_objects
 from quiesce_core.repository.snapshots.recovery_point import read_checked_table
 from quiesce_core.repository.snapshots.users import read_user_table
 from quiesce_core.repository.storage import storage
@@ -51,8 +55,8 @@ from quiesce_core.repository.storage.request_pool import run_ahead
 from quiesce_core.repository.upkeep import archive_upkeep
 from quiesce_core.repository.upkeep.copying import copy_snapshot
 from quiesce_core.repository.upkeep.pack_rebuild import rebuild_packs
-from quiesce_core.snapshot.containers import MAX_PACK_BYTES, compute_digest
-from quiesce_core.snapshot.pages import MAX_TABLE_BYTES
+from quiesce_core.snapshot.containers import MAX_PACK_BYTES, compute_digest, compute_pack_size
+from quiesce_core.snapshot.pages import MAX_TABLE_BYTES, PageTable
 
 _MIN_SCRUB_BYTES_PER_S = 4 << 20
 
@@ -77,19 +81,25 @@ class ObjectDamage:
 
 @dataclass(frozen=True, slots=True)
 class CheckReport:
-    """The result of a check. Sizes are in bytes."""
+    """The result of a check, and what the repository stores. Sizes are in bytes."""
 
     snapshots: int
-    packs: int
+    # Packs, tables, manifests and change files.
+    objects: int
     stored_bytes: int
-    # Packs that no snapshot needs. `quiesce snapshots collect` removes them after a grace period.
-    unused_bytes: int
-    # All records of all snapshots before compression, as if the snapshots shared nothing.
+    # The records of all snapshots, as if each was restored.
     raw_bytes: int
-    read_bytes: int
-    damages: list[ObjectDamage]
+    # The records without repetitions: before compression, and after it. Deltas count as compression.
+    unique_bytes: int
+    compressed_bytes: int
+    # What no snapshot needs: whole packs, and parts of packs.
+    unused_bytes: int
+    # Only the whole packs. Garbage collection removes them after a grace period.
+    garbage_bytes: int
     change_files: int
     change_bytes: int
+    read_bytes: int
+    damages: list[ObjectDamage]
 
 
 class _NeededObject(NamedTuple):
@@ -101,14 +111,6 @@ class _NeededObject(NamedTuple):
     read: Callable[[], object]
     # The timeline, if the object belongs to its archive.
     archive: str = ""
-
-
-def _find_damage(read: Callable[[], object]) -> DamagedObject | None:
-    try:
-        read()
-    except DamagedObject as damage:
-        return damage
-    return None
 
 
 def _list_needed_objects(window: RecoveryWindow) -> Iterator[_NeededObject]:
@@ -133,115 +135,165 @@ def _read_change_file(archive: Archive, number: int) -> None:
         archive.read_unpruned_file(number)
 
 
+class _Check:
+    """The steps of a check of one recovery window, and the damage that they have found."""
+
+    def __init__(self, window: RecoveryWindow) -> None:
+        self._window = window
+        self._repository = window.repository
+        # By the name of the object: its first error, and its timeline if it belongs to an archive.
+        self._errors: dict[str, tuple[DamagedObject, str]] = {}
+        # The raw and the stored length of each segment that a table names, by the name of its pack and its offset.
+        self._used_segments: defaultdict[str, dict[int, tuple[int, int]]] = defaultdict(dict)
+
+    @contextlib.contextmanager
+    def _collect_damage(self, name: str, archive: str = "") -> Iterator[None]:
+        try:
+            yield
+        except DamagedObject as error:
+            # The traceback would keep the bytes of the object in memory.
+            self._errors.setdefault(name, (error.with_traceback(None), archive))
+
+    @cached_property
+    def _snapshots_by_object(self) -> dict[str, list[str]]:
+        snapshot_ids: dict[str, list[str]] = {}
+        for manifest in self._window.manifests:
+            for name in list_snapshot_objects(manifest):
+                snapshot_ids.setdefault(name, []).append(manifest.snapshot_id)
+        return snapshot_ids
+
+    def read_metadata(self) -> None:
+        """Read all tables, and the headers of all change files. Find the packs that are archived and not thawed."""
+        repository = self._repository
+        for manifest in self._window.manifests:
+            with self._collect_damage(storage.format_table_name(manifest.table.digest)):
+                self._count_segments(read_checked_table(repository, manifest))
+            if manifest.user_table is not None:
+                with self._collect_damage(storage.format_user_table_name(manifest.user_table.digest)):
+                    read_user_table(repository, manifest)
+        for name in repository.objects.list_archived_objects(storage.PACKS).intersection(self._snapshots_by_object):
+            # The listing shows the packs that are missing.
+            with self._collect_damage(name), contextlib.suppress(FileNotFoundError):
+                repository.objects.get_range(name, 0, 1)
+        for timeline in self._window.timelines.values():
+            self._read_headers(timeline)
+
+    def _count_segments(self, table: PageTable) -> None:
+        segments = [self._used_segments[storage.format_pack_name(pack.hex())] for pack in table.packs]
+        for frame in (frame for row in table.rows for frame in row.frames):
+            segments[frame.pack][frame.offset] = frame.raw_length, frame.stored_length
+
+    def _read_headers(self, timeline: Timeline) -> None:
+        """Read the header of each change file, and the summaries. Of a row of missing files, name the first."""
+        archive = timeline.archive
+        timeline.outline = outline = describe_archive(archive, (), trust_summaries=False)
+        details = dict.fromkeys(outline.unchained_numbers, "it or the file before it was replaced")
+        for lost in outline.lost_numbers:
+            others = f", and so are the next {len(lost) - 1:,} files" if len(lost) > 1 else ""
+            details[lost.start] = f"it is missing{others}"
+            details |= {number: "its header or its length is wrong" for number, _ in archive.list_range(lost)}
+        for number, detail in details.items():
+            name = archive.format_name(number)
+            self._errors[name] = self._repository.build_damage_error(name, detail), timeline.id
+        for group in archive.list_summarized_groups(archive_format.get_group(outline.numbers.start)):
+            name = archive_format.format_summary_name(timeline.id, group)
+            with self._collect_damage(name, timeline.id):
+                archive.read_object(name, group, SummaryHeader)
+            if name in self._errors and group < archive.read_first_group():
+                del self._errors[name]  # retention has just deleted it
+
+    def read_data(self, entry: _NeededObject) -> _NeededObject:
+        """Read all bytes of an object, and return `entry`. Several threads may call this at the same time."""
+        with self._collect_damage(entry.name, entry.archive):
+            entry.read()
+        return entry
+
+    def note_damage(self, rechecked_names: set[str], now_ms: int) -> bool:
+        """Note the damage in the repository. Return whether the notes changed.
+
+        `rechecked_names` had a note before. Those that this check has not found damaged lose it.
+        """
+        # An archived object is intact, although a restore must thaw it first.
+        damaged = {name for name, (error, _) in self._errors.items() if not isinstance(error, ObjectArchived)}
+        if damaged or rechecked_names:
+            markers.update_damaged_objects(self._repository.objects, damaged, rechecked_names - damaged, now_ms)
+        return damaged != rechecked_names
+
+    def build_report(self, listing: ObjectListing, change_files: int, read_bytes: int) -> CheckReport:
+        """Return the sizes and the damage, after `read_metadata`."""
+        window = self._window
+        manifest_sizes = [info.size for info in self._repository.objects.list_objects(storage.SNAPSHOTS)]
+        pack_sizes = {name: size for name, size in listing.sizes.items() if storage.parse_pack_name(name)}
+        lengths = {name: segments.values() for name, segments in self._used_segments.items()}
+        used_bytes = {name: compute_pack_size([stored for _, stored in lengths[name]]) for name in lengths}
+        change_bytes = sum(timeline.outline.listed_bytes for timeline in window.timelines.values())
+        return CheckReport(
+            snapshots=len(window.manifests),
+            objects=len(listing.sizes) + len(manifest_sizes) + change_files,
+            stored_bytes=sum(listing.sizes.values()) + sum(manifest_sizes) + change_bytes,
+            raw_bytes=sum(manifest.totals.bytes_raw for manifest in window.manifests),
+            unique_bytes=sum(raw for raw, _ in chain(*lengths.values())),
+            compressed_bytes=sum(stored for _, stored in chain(*lengths.values())),
+            unused_bytes=sum(max(size - used_bytes.get(name, 0), 0) for name, size in pack_sizes.items()),
+            garbage_bytes=sum(size for name, size in pack_sizes.items() if name not in self._snapshots_by_object),
+            change_files=change_files,
+            change_bytes=change_bytes,
+            read_bytes=read_bytes,
+            damages=list(self._list_damages()),
+        )
+
+    def _list_damages(self) -> Iterator[ObjectDamage]:
+        # Manifests and keys need no notes, because each reader checks them.
+        errors = list(self._window.damaged_manifests.values())
+        if self._repository.encrypted:
+            # Imported here, because the library takes time to load.
+            from quiesce_core.repository.keys.keys import read_key_slots
+
+            read_key_slots(self._repository.encrypted.inner, errors.append)
+        yield from (ObjectDamage(error.fields["object"], error, []) for error in errors)
+        for name, (error, archive) in sorted(self._errors.items()):
+            yield ObjectDamage(name, error, self._snapshots_by_object.get(name, []), archive)
+
+
 def check_repository(
     repository: Repository,
     read_fraction: float,
     now_ms: int,
     progress: Callable[[int, int], None] = lambda _done, _total: None,
 ) -> CheckReport:
-    """Check all manifests and tables, the lengths of all packs, the chains of change files, and some of the data.
+    """Check the listing, all metadata, and some of the data.
 
     Args:
         repository: the repository.
-        read_fraction: how much of the data is read, from 0 to 1.
+        read_fraction: how much of the packs and change files is read, from 0 to 1. A check starts after the last object
+            of the previous check, in the order of their names. So twenty checks of 5 % read all data once.
         now_ms: Unix milliseconds.
         progress: gets the number of bytes that were read, and the number that will be read.
     """
     # Only these notes may be withdrawn. A later one may be about a snapshot that this check does not see.
     known_damaged = markers.read_damaged_objects(repository.objects)
-    window, errors = compute_window(repository), dict[str, DamagedObject]()
-    # After the manifests. Otherwise the packs of a snapshot that is published meanwhile would seem to be missing.
-    pack_sizes = {info.name: info.size for info in repository.list_packs().values()}
-    needed_by: defaultdict[str, list[str]] = defaultdict(list)
-    for manifest in window.manifests:
-        for name in list_snapshot_objects(manifest):
-            needed_by[name].append(manifest.snapshot_id)
-        for name, read in zip(list_snapshot_tables(manifest), (read_checked_table, read_user_table), strict=False):
-            if damage := _find_damage(partial(read, repository, manifest)):
-                errors[name] = damage
-    errors |= _find_archived_packs(repository, needed_by)
-    damages = [damage for timeline in window.timelines.values() for damage in _check_archive(timeline)]
-    objects = {
-        entry.name: entry
-        for entry in _list_needed_objects(window)
-        if not (entry.name in errors or entry.name.startswith(storage.TABLES))
-    }
-    suspect_names = known_damaged | {
-        name for name in needed_by.keys() & objects if pack_sizes.get(name) != objects[name].size
-    }
+    window = compute_window(repository)
+    listing = ObjectListing(repository, known_damaged)
+    check = _Check(window)
+    check.read_metadata()
+
+    # Read the objects that may be damaged, and then those whose turn it is. The tables have just been read.
+    objects = {entry.name: entry for entry in _list_needed_objects(window) if not entry.name.startswith(storage.TABLES)}
+    suspect_names = known_damaged.union(*map(listing.find_missing, window.manifests)) & objects.keys()
     cursors = MarkerStore(repository.objects, CheckCursor, storage.CHECKS)
     due = _select_next_objects(objects, cursors, read_fraction)
-    selected = [*(objects[name] for name in sorted((suspect_names & objects.keys()) - due.keys())), *due.values()]
+    selected = [*(objects[name] for name in sorted(suspect_names - due.keys())), *due.values()]
     read_bytes, selected_bytes = 0, sum(entry.size for entry in selected)
-    results = run_ahead(_find_damage, ((entry.read, entry.size) for entry in selected), repository.location)
-    for count, (entry, damage) in enumerate(zip(selected, results, strict=True), 1):
-        if damage is not None and all(entry.name != known.name for known in damages):
-            damages.append(ObjectDamage(entry.name, damage, needed_by[entry.name], entry.archive))
+    requests = ((entry, entry.size) for entry in selected)
+    for count, entry in enumerate(run_ahead(check.read_data, requests, repository.location), 1):
         progress(read_bytes := read_bytes + entry.size, selected_bytes)
+        # A cursor after each small change file would cost more than reading the file.
         if entry.name in due and (not entry.archive or (len(selected) - count) % archive_format.GROUP_FILES == 0):
             _save_cursor(cursors, CheckCursor(entry.name, now_ms))
-    damages[:0] = (ObjectDamage(name, error, needed_by[name]) for name, error in errors.items())
-    damaged_names = {
-        damage.name for damage in damages if damage.archive or not isinstance(damage.error, ObjectArchived)
-    }
+
     with contextlib.suppress(RepositoryUnusable, RepositoryFull):
-        markers.update_damaged_objects(repository.objects, damaged_names, known_damaged - damaged_names, now_ms)
-    damages[:0] = (ObjectDamage(error.fields["object"], error, []) for error in window.damaged_manifests.values())
-    return CheckReport(
-        snapshots=len(window.manifests),
-        packs=len(pack_sizes),
-        stored_bytes=sum(pack_sizes.values()),
-        unused_bytes=sum(size for name, size in pack_sizes.items() if name not in needed_by),
-        raw_bytes=sum(manifest.totals.bytes_raw for manifest in window.manifests),
-        read_bytes=read_bytes,
-        damages=damages + _check_key_slots(repository),
-        change_files=sum(bool(entry.archive) for entry in objects.values()),
-        change_bytes=sum(timeline.outline.listed_bytes for timeline in window.timelines.values()),
-    )
-
-
-def _check_archive(timeline: Timeline) -> Iterator[ObjectDamage]:
-    """Read the header of each change file, and the summaries. Of a row of missing files, name the first."""
-    archive = timeline.archive
-    timeline.outline = outline = describe_archive(archive, (), trust_summaries=False)
-    details = dict.fromkeys(outline.unchained_numbers, "it or the file before it was replaced")
-    for lost in outline.lost_numbers:
-        others = f", and so are the next {len(lost) - 1:,} files" if len(lost) > 1 else ""
-        details[lost.start] = f"it is missing{others}"
-        details |= {number: "its header or its length is wrong" for number, _ in archive.list_range(lost)}
-    for number, detail in sorted(details.items()):
-        name = archive.format_name(number)
-        yield ObjectDamage(name, archive.repository.build_damage_error(name, detail), [], timeline.id)
-    for group in archive.list_summarized_groups(archive_format.get_group(outline.numbers.start)):
-        name = archive_format.format_summary_name(timeline.id, group)
-        damage = _find_damage(partial(archive.read_object, name, group, SummaryHeader))
-        if damage is not None and group >= archive.read_first_group():
-            yield ObjectDamage(name, damage, [], timeline.id)
-
-
-def _check_key_slots(repository: Repository) -> list[ObjectDamage]:
-    damages: list[ObjectDamage] = []
-    if repository.encrypted:
-        # Imported here, because the library takes time to load.
-        from quiesce_core.repository.keys.keys import read_key_slots
-
-        read_key_slots(
-            repository.encrypted.inner, lambda error: damages.append(ObjectDamage(error.fields["object"], error, []))
-        )
-    return damages
-
-
-def _find_archived_packs(repository: Repository, names: Iterable[str]) -> dict[str, ObjectArchived]:
-    """Return those of the packs that are archived and not thawed, each with its error."""
-    errors = {}
-    for name in sorted(repository.objects.list_archived_objects(storage.PACKS).intersection(names)):
-        try:
-            repository.objects.get_range(name, 0, 1)
-        except ObjectArchived as error:
-            errors[name] = error
-        except (DamagedObject, FileNotFoundError):
-            continue  # the other steps of a check find this
-    return errors
+        check.note_damage(known_damaged, now_ms)
+    return check.build_report(listing, sum(bool(entry.archive) for entry in objects.values()), read_bytes)
 
 
 def _select_next_objects(
@@ -289,17 +341,13 @@ def scrub_repository(
         if is_due(entry.name):
             due.append(entry)
     # Twice the average rate lets a scrub catch up after a pause.
-    throttle, damaged = Throttle(max(2_000 * total_bytes // period_ms, _MIN_SCRUB_BYTES_PER_S)), set[str]()
+    throttle = Throttle(max(2_000 * total_bytes // period_ms, _MIN_SCRUB_BYTES_PER_S))
+    check = _Check(window)
     for done, entry in enumerate(due):
         progress(done, len(due))
         throttle.consume(entry.size)
-        # An archived object is intact, although a restore must thaw it first.
-        if (damage := _find_damage(entry.read)) and not isinstance(damage, ObjectArchived):
-            damaged.add(entry.name)
-    intact = known_damaged & ({entry.name for entry in due} - damaged)
-    if has_changed := bool(intact or damaged - known_damaged):
-        markers.update_damaged_objects(repository.objects, damaged, intact, until_ms)
-    return has_changed
+        check.read_data(entry)
+    return check.note_damage(known_damaged & {entry.name for entry in due}, until_ms)
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,8 +25,14 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import RecoveryWindow
-from quiesce_core.repository.removal import pin_while_reading, select_intact_snapshots
-from quiesce_core.repository.repository import Repository, list_snapshot_objects, list_snapshot_tables, open_repository
+from quiesce_core.repository.removal import pin_while_reading
+from quiesce_core.repository.repository import (
+    ObjectListing,
+    Repository,
+    list_snapshot_objects,
+    list_snapshot_tables,
+    open_repository,
+)
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import ANY_PROTECTION, Protection
 from quiesce_core.repository.upkeep.archive_upkeep import fill_holes
@@ -100,7 +106,7 @@ def copy_snapshot(
     manifest = target.adapt_manifest(manifest)
     try:
         if _is_same_snapshot(existing := target.read_manifest(snapshot_id), manifest):
-            if select_intact_snapshots(target, [existing]):
+            if ObjectListing(target).is_intact(existing):
                 _copy_drills(source, target, snapshot_id)
                 return False
             manifest, is_published = existing, True
@@ -175,8 +181,7 @@ def _copy_objects(
     *,
     is_repair: bool,
 ) -> None:
-    target_pack_sizes, total = target.list_pack_sizes(), len(manifest.packs) + 1
-    damaged_names = markers.read_damaged_objects(target.objects)
+    missing_names = ObjectListing(target).find_missing(manifest)
     archived_names = target.list_archived_objects()
 
     def copy_object(name: str, digest: str, size: int) -> None:
@@ -191,10 +196,10 @@ def _copy_objects(
     for done, pack in enumerate(manifest.packs, 1):
         writer_lease.renew_if_due()
         name = storage.format_pack_name(pack.digest)
-        if target_pack_sizes.get(pack.digest) != pack.size or name in damaged_names or name in archived_names:
+        if name in missing_names or name in archived_names:
             throttle.consume(pack.size)
             copy_object(name, pack.digest, pack.size)
-        progress(done + 1, total)
+        progress(done + 1, len(manifest.packs) + 1)
     markers.update_damaged_objects(target.objects, (), list_snapshot_objects(manifest), clock_ms())
 
 

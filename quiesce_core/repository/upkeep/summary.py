@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from datetime import UTC, datetime
 
 import msgspec
@@ -20,8 +19,8 @@ from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import Protection
-from quiesce_core.repository.upkeep.archive_upkeep import measure_archives
-from quiesce_core.snapshot.containers import MalformedObject, compute_pack_size, seal_json, unseal_json_as
+from quiesce_core.repository.upkeep.archive_upkeep import measure_archive_bytes
+from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json_as
 from quiesce_core.snapshot.manifest import Manifest, Time
 
 FORMAT_VERSION = 1
@@ -190,73 +189,8 @@ def summarise_all_snapshots(
     ]
 
 
-@dataclass(frozen=True, slots=True)
-class RepositoryStatistics:
-    """What a repository stores, and what its snapshots save by shared data and compression. Sizes are in bytes."""
-
-    snapshots: int
-    # Packs, page tables, manifests and change files.
-    objects: int
-    stored_bytes: int
-    # The records of all snapshots, as if each was restored.
-    raw_bytes: int
-    # The records without repetitions: before compression, and after it. Deltas count as compression.
-    unique_bytes: int
-    compressed_bytes: int
-    # What no snapshot needs: whole packs, and parts of packs.
-    unused_bytes: int
-    # These are included in `objects` and `stored_bytes`.
-    change_files: int
-    change_bytes: int
-
-
 def measure_stored_bytes(repository: Repository) -> int:
-    """Return `stored_bytes` of `read_statistics`. This lists objects, and reads only the headers of summaries."""
-    other_objects = (
-        info for prefix in (storage.TABLES, storage.SNAPSHOTS) for info in repository.objects.list_objects(prefix)
-    )
-    return (
-        sum(info.size for info in (*repository.list_packs().values(), *other_objects)) + measure_archives(repository)[1]
-    )
-
-
-def read_statistics(
-    repository: Repository, progress: Callable[[int, int], None] = lambda _done, _total: None
-) -> RepositoryStatistics:
-    """Read the page tables of all snapshots, but no records.
-
-    `progress` gets the number of snapshots done, and their total.
-
-    Raises:
-        DamagedObject: a manifest or a page table is damaged.
-    """
-    packs = repository.list_packs()
-    other_objects = [
-        info for prefix in (storage.TABLES, storage.SNAPSHOTS) for info in repository.objects.list_objects(prefix)
-    ]
-    manifests = repository.list_snapshots()
-    # The raw and the stored length of each segment, by pack and offset.
-    used_segments: defaultdict[str, dict[int, tuple[int, int]]] = defaultdict(dict)
-    for done, manifest in enumerate(manifests, 1):
-        table = repository.read_table(manifest)
-        segments = [used_segments[pack.hex()] for pack in table.packs]
-        for frame in (frame for row in table.rows for frame in row.frames):
-            segments[frame.pack][frame.offset] = frame.raw_length, frame.stored_length
-        progress(done, len(manifests))
-    lengths = [length for pack_segments in used_segments.values() for length in pack_segments.values()]
-    needed_bytes = {
-        pack: compute_pack_size([stored for _, stored in pack_segments.values()])
-        for pack, pack_segments in used_segments.items()
-    }
-    change_files, change_bytes = measure_archives(repository)
-    return RepositoryStatistics(
-        snapshots=len(manifests),
-        objects=len(packs) + len(other_objects) + change_files,
-        stored_bytes=sum(info.size for info in (*packs.values(), *other_objects)) + change_bytes,
-        raw_bytes=sum(manifest.totals.bytes_raw for manifest in manifests),
-        unique_bytes=sum(raw for raw, _ in lengths),
-        compressed_bytes=sum(stored for _, stored in lengths),
-        unused_bytes=sum(max(info.size - needed_bytes.get(pack, 0), 0) for pack, info in packs.items()),
-        change_files=change_files,
-        change_bytes=change_bytes,
-    )
+    """Return `stored_bytes` of a `CheckReport`. This lists objects, and reads only the headers of summaries."""
+    folders = storage.PACKS, storage.TABLES, storage.SNAPSHOTS
+    snapshot_bytes = sum(info.size for folder in folders for info in repository.objects.list_objects(folder))
+    return snapshot_bytes + measure_archive_bytes(repository)

@@ -287,7 +287,7 @@ def use_query_view(page: Page) -> None:
 
 
 def use_repositories_view(page: Page, site: Production) -> None:
-    stored_bytes = site.run_json("repository", "stats", site.repository)["stored_bytes"]
+    stored_bytes = site.run_json("repository", "check", site.repository)["stored_bytes"]
     open_view(page, "Repositories")
     default, offsite = (page.locator("tbody tr").nth(index).get_by_role("cell") for index in (0, 1))
     today, protection = re.compile("^today"), ["encrypted", "locked for 1 d"]

@@ -277,7 +277,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="a snapshot is published although one of its packs is about to be deleted",
         kill="pytest tests/integration/quiesce_core/repository/test_removal.py -k 'directory and race_of_long'",
         where="quiesce_core.repository.repository:find_unusable_object",
-        changes={"name in unusable_names": "False"},
+        changes={"ObjectListing(repository, unusable_names)": "ObjectListing(repository, ())"},
     ),
     Mutant(
         "pruner-looks-before-it-announces",

@@ -30,7 +30,11 @@ from quiesce_core.repository.removal import (
     remove_snapshot,
     unpin_snapshot,
 )
-from quiesce_core.repository.repository import find_missing_object, list_snapshot_objects, publish_snapshot
+from quiesce_core.repository.repository import (
+    ObjectListing,
+    list_snapshot_objects,
+    publish_snapshot,
+)
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.garbage import ABANDONED_MS, WRITER_TTL_MS, WriterLease, collect_garbage
 from quiesce_core.snapshot import ManifestPosition
@@ -245,9 +249,9 @@ class World:
             assert actor.error is None, f"{actor.name}: {actor.error}"
         self.actors = [(actor, started) for actor, started in self.actors if not actor.done]
         manifests = {manifest.snapshot_id: manifest for manifest in self.repository.list_snapshots()}
-        sizes = self.repository.list_pack_sizes()
+        listing = ObjectListing(self.repository, unusable_names=())
         for manifest in manifests.values():
-            assert find_missing_object(self.repository, manifest, sizes) is None, f"{manifest.snapshot_id} is not whole"
+            assert listing.is_intact(manifest), f"{manifest.snapshot_id} is not whole"
         self.seen |= set(manifests)
         self.seen_with_deltas |= {name for name, manifest in manifests.items() if manifest.totals.delta_pages}
         self.policies_with_snapshot |= {manifest.policy for manifest in manifests.values()} - {""}

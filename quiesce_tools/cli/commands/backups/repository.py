@@ -7,7 +7,6 @@ import os
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -35,7 +34,7 @@ from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.keys import keys as repository_keys
 from quiesce_core.repository.keys.encrypted import EncryptedStore
 from quiesce_core.repository.keys.key_files import KeyFile, list_spellings, read_configured_key_file, read_key_file
-from quiesce_core.repository.keys.keys import CLUSTER_LABEL, RECOVERY_LABEL, generate_key
+from quiesce_core.repository.keys.keys import CLUSTER_LABEL, RECOVERY_LABEL, generate_key, parse_key_id
 from quiesce_core.repository.keys.kit_file import RecoveryKit
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
@@ -49,7 +48,6 @@ from quiesce_core.repository.upkeep.recovery_kit import (
     has_current_master_keys,
     restore_key_objects,
 )
-from quiesce_core.repository.upkeep.summary import read_statistics
 from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
 from quiesce_core.snapshot.lineage import select_cluster_snapshots
 from quiesce_tools.cli.formatting import format_properties
@@ -65,9 +63,8 @@ from quiesce_tools.cli.options import (
     coordinator_option,
     find_credentials,
 )
-from quiesce_tools.cli.output import Output, pass_output
+from quiesce_tools.cli.output import Column, Output, pass_output
 from quiesce_tools.cli.window_report import describe_window
-from quiesce_tools.json_forms import protection_to_json
 
 _AFTER_REPAIR_HINT = (
     "If another repository has copies of these snapshots, name it with --from. Otherwise run `quiesce backup`: it "
@@ -86,6 +83,9 @@ def _parse_percentage(text: str) -> float:
 
 PERCENTAGE = ParsedValue("share", _parse_percentage)
 _repository_argument = click.argument("repository", type=REPOSITORY, metavar="ADDRESS")
+_read_data_option = click.option(
+    "--read-data", "read_fraction", type=PERCENTAGE, metavar="PERCENT", default="0%", help="Read this part of all data."
+)
 
 
 @click.group(name="repository")
@@ -152,28 +152,16 @@ def init_repository(
         lines.append(
             f"A snapshot cannot be deleted from the bucket for {format_amount(lock_days, 'days')} after its backup."
         )
-    json_form = {
-        "repository": repository,
-        "encrypted": bool(keys),
-        "lock_days": lock_days or 0,
-        "compression": compression,
-    }
-    output.print_result(json_form, "\n".join(lines))
+    settings = {"encrypted": bool(keys), "lock_days": lock_days or 0, "compression": compression}
+    output.print_result(settings, "\n".join(lines), repository=repository)
 
 
 @repository_group.command("check")
 @_repository_argument
-@click.option(
-    "--read-data",
-    "read_fraction",
-    type=PERCENTAGE,
-    metavar="PERCENT",
-    default="0%",
-    help="Also read this part of all data.",
-)
+@_read_data_option
 @pass_output
 def run_repository_check(output: Output, repository: str, read_fraction: float) -> None:
-    """Check that no object is missing, and show the size.
+    """Check that no object is missing, and show the size and the savings.
 
     $ quiesce repository check s3://backups/shop --read-data 5%
 
@@ -182,28 +170,22 @@ def run_repository_check(output: Output, repository: str, read_fraction: float) 
     opened_repository = open_repository(repository)
     with output.show_progress("Check", unit="bytes") as bar:
         report = check_repository(opened_repository, read_fraction, clock_ms(), bar.update)
-    json_form = {
-        "snapshots": report.snapshots,
-        "packs": report.packs,
-        "stored_bytes": report.stored_bytes,
-        "bytes_unused": report.unused_bytes,
-        "bytes_raw": report.raw_bytes,
-        "bytes_read": report.read_bytes,
-        "change_files": report.change_files,
-        "bytes_changes": report.change_bytes,
-        "damages": [{"error": damage.error.message(), "snapshots": damage.snapshots} for damage in report.damages],
-        **protection_to_json(opened_repository.protection.to_message()),
-    }
+    protection, compression = opened_repository.protection, opened_repository.compression
     lines = {
         "Snapshots": f"{report.snapshots:,}, {format_size(report.raw_bytes)} of records",
-        "Stored": f"{format_size(report.stored_bytes)} in {format_amount(report.packs, 'packs')}",
-        **_describe_change_files(report.change_files, report.change_bytes),
-        "Unused": f"{format_size(report.unused_bytes)}; `quiesce snapshots collect` removes it after a grace period",
+        "Deduplication": _format_savings(report.unique_bytes, report.raw_bytes),
+        "Compression": f"{_format_savings(report.compressed_bytes, report.unique_bytes)} ({compression} and deltas)",
+        "Archive": f"{format_size(report.change_bytes)} in {format_amount(report.change_files, 'change files')}",
+        "Stored": f"{format_size(report.stored_bytes)} in {format_amount(report.objects, 'objects')}",
+        "Unused": f"{format_size(report.unused_bytes)}; `quiesce snapshots collect` removes "
+        f"{format_size(report.garbage_bytes)} after a grace period",
         "Read": format_size(report.read_bytes),
         "Damaged": _format_object_count(len(report.damages)),
-        "Protection": format_protection(opened_repository.protection.encrypted, opened_repository.protection.lock_days),
+        "Protection": format_protection(protection.encrypted, protection.lock_days),
     }
-    output.print_result(json_form, format_properties(lines))
+    if not report.change_files:
+        del lines["Archive"]
+    output.print_result(report, format_properties(lines), compression=compression, protection=protection.to_message())
     if opened_repository.encrypted and opened_repository.encrypted.keyring.read_only:
         output.print_message(
             "Only the recovery kit opens this repository, so backups fail. "
@@ -214,52 +196,8 @@ def run_repository_check(output: Output, repository: str, read_fraction: float) 
     _report_and_raise_damages(output, report.damages, f"Next step: {next_step}")
 
 
-@repository_group.command("stats")
-@_repository_argument
-@pass_output
-def show_repository_stats(output: Output, repository: str) -> None:
-    """Show what the repository stores, and what it saves.
-
-    $ quiesce repository stats s3://backups/shop
-
-    It saves space because snapshots share data, and by compression.
-    """
-    opened_repository = open_repository(repository)
-    with output.show_progress("Read", unit="snapshots") as bar:
-        statistics = read_statistics(opened_repository, bar.update)
-    json_form = {
-        "snapshots": statistics.snapshots,
-        "objects": statistics.objects,
-        "stored_bytes": statistics.stored_bytes,
-        "bytes_raw": statistics.raw_bytes,
-        "bytes_unique": statistics.unique_bytes,
-        "bytes_compressed": statistics.compressed_bytes,
-        "bytes_unused": statistics.unused_bytes,
-        "change_files": statistics.change_files,
-        "bytes_changes": statistics.change_bytes,
-        "compression": opened_repository.compression,
-        **protection_to_json(opened_repository.protection.to_message()),
-    }
-    lines = {
-        "Snapshots": f"{statistics.snapshots:,}, {format_size(statistics.raw_bytes)} of records",
-        "Deduplication": f"{_format_savings(statistics.unique_bytes, statistics.raw_bytes)}, "
-        f"{format_size(statistics.unique_bytes)} left",
-        "Compression": f"{_format_savings(statistics.compressed_bytes, statistics.unique_bytes)}, "
-        f"{format_size(statistics.compressed_bytes)} left ({opened_repository.compression} and deltas)",
-        **_describe_change_files(statistics.change_files, statistics.change_bytes),
-        "Stored": f"{format_size(statistics.stored_bytes)} in {format_amount(statistics.objects, 'objects')}",
-        "Unused": format_size(statistics.unused_bytes),
-        "Protection": format_protection(opened_repository.protection.encrypted, opened_repository.protection.lock_days),
-    }
-    output.print_result(json_form, format_properties(lines))
-
-
-def _describe_change_files(count: int, stored_bytes: int) -> dict[str, str]:
-    return {"Archive": f"{format_size(stored_bytes)} in {format_amount(count, 'change files')}"} if count else {}
-
-
 def _format_savings(bytes_after: int, bytes_before: int) -> str:
-    return f"saves {1 - bytes_after / bytes_before if bytes_before else 0:.1%}"
+    return f"saves {1 - bytes_after / bytes_before if bytes_before else 0:.1%}, {format_size(bytes_after)} left"
 
 
 def _format_object_count(count: int) -> str:
@@ -279,14 +217,7 @@ def _report_and_raise_damages(output: Output, damages: list[ObjectDamage], next_
 @repository_group.command("repair")
 @_repository_argument
 @click.option("--from", "source", type=REPOSITORY, metavar="ADDRESS", help="A repository with copies of the snapshots.")
-@click.option(
-    "--read-data",
-    "read_fraction",
-    type=PERCENTAGE,
-    metavar="PERCENT",
-    default="0%",
-    help="Also search this part of all data.",
-)
+@_read_data_option
 @pass_output
 def run_repository_repair(output: Output, repository: str, source: str | None, read_fraction: float) -> None:
     """Replace damaged and missing objects. Nothing is deleted.
@@ -303,19 +234,12 @@ def run_repository_repair(output: Output, repository: str, source: str | None, r
     opened_repository, source_repository = open_repository(repository), open_repository(source) if source else None
     with output.show_progress("Check", unit="bytes") as bar:
         report = repair_repository(opened_repository, source_repository, read_fraction, clock_ms(), bar.update)
-    snapshots = sorted({snapshot for damage in report.remaining_damages for snapshot in damage.snapshots})
-    json_form = {
-        "repaired": sorted([*key_objects, *map(opened_repository.objects.to_stored_name, report.repaired)]),
-        "damages": [
-            {"error": damage.error.message(), "snapshots": damage.snapshots} for damage in report.remaining_damages
-        ],
-        "damaged_snapshots": snapshots,
-    }
+    repaired = sorted([*key_objects, *map(opened_repository.objects.to_stored_name, report.repaired)])
     lines = {
-        "Repaired": _format_object_count(len(key_objects) + len(report.repaired)),
+        "Repaired": _format_object_count(len(repaired)),
         "Still damaged": _format_object_count(len(report.remaining_damages)),
     }
-    output.print_result(json_form, format_properties(lines))
+    output.print_result(report, format_properties(lines), repaired=repaired)
     _report_and_raise_damages(output, report.remaining_damages, _AFTER_REPAIR_HINT)
 
 
@@ -403,7 +327,7 @@ def copy_repository_snapshots(
     protection = destination.protection
     text += f"\nProtection of the copy: {format_protection(protection.encrypted, protection.lock_days)}."
     json_form = {"copied": copied, "snapshots": len(manifests), "change_files": change_files}
-    output.print_result({**json_form, **protection_to_json(protection.to_message())}, text)
+    output.print_result(json_form, text, protection=protection.to_message())
 
 
 @contextlib.contextmanager
@@ -437,8 +361,7 @@ def accept_repository(output: Output, repository: str, coordinator: str) -> None
             lambda: f"This accepts repository {status.address}, which is {actual}. It was {expected}."
         )
         snapshots.accept_repository(repository, status.actual)
-    json_form = {"repository": status.address, "id": actual.id, **protection_to_json(status.actual)}
-    output.print_result(json_form, f"Repository {status.address} accepted: {actual}.")
+    output.print_result(status.actual, f"Repository {status.address} accepted: {actual}.", repository=status.address)
 
 
 @repository_group.group("keys")
@@ -457,27 +380,14 @@ def list_keys(output: Output, repository: str) -> None:
 
     $ quiesce repository keys list s3://backups/shop
     """
-    objects = _open_encrypted_repository(repository)[1].inner
-    entries: list[dict[str, Any]] = [
-        {
-            "id": _extract_key_id(name),
-            "label": slot.label,
-            "passphrase": slot.passphrase,
-            "created_ms": slot.created_ms,
-            "tested_ms": repository_keys.read_last_key_test_ms(objects, name),
-        }
-        for name, slot in repository_keys.read_key_slots(objects).items()
+    keys = repository_keys.summarise_keys(_open_encrypted_repository(repository)[1].inner)
+    columns: list[Column[repository_keys.KeySummary]] = [
+        Column("id"),
+        Column("created", "created_ms", output.format_past_time),
+        Column("tested", "tested_ms", output.format_past_time),
+        Column("label"),
     ]
-    rows = [
-        (
-            entry["id"],
-            output.format_past_time(entry["created_ms"]),
-            output.format_past_time(entry["tested_ms"]),
-            entry["label"],
-        )
-        for entry in entries
-    ]
-    output.print_table(("ID", "CREATED", "TESTED", "LABEL"), rows, {"keys": entries})
+    output.print_rows(keys, columns, {"keys": keys})
 
 
 @keys_group.command("add")
@@ -493,7 +403,7 @@ def add_repository_key(output: Output, repository: str, key_file: Path, label: s
     repository_id, objects = _open_for_key_change(repository)
     key = _resolve_key(objects, repository_id, key_file, label)
     slot = repository_keys.add_key(objects.inner, repository_id, objects.keyring.master_keys, key, label, clock_ms())
-    output.print_result({"id": _extract_key_id(slot), "label": label}, f"Key {_extract_key_id(slot)} ({label}) added.")
+    output.print_result({"id": parse_key_id(slot), "label": label}, f"Key {parse_key_id(slot)} ({label}) added.")
 
 
 @keys_group.command("remove")
@@ -545,7 +455,7 @@ def rotate_master_key(output: Output, repository: str, recovery_key_file: Path) 
     slots = repository_keys.read_key_slots(objects.inner)
     keyrings = (repository_keys.open_key_slots(objects.inner, repository_id, slots, [key]) for key in keys.values())
     removed_slots = sorted(slots.keys() - {keyring.slot for keyring in keyrings if keyring})
-    removed_keys = ", ".join(f"{_extract_key_id(name)} ({slots[name].label})" for name in removed_slots) or "none"
+    removed_keys = ", ".join(f"{parse_key_id(name)} ({slots[name].label})" for name in removed_slots) or "none"
     output.confirm_change(lambda: f"This removes all other keys of repository {repository}: {removed_keys}.")
     repository_keys.rotate_keys(objects, repository_id, keys, clock_ms())
     cluster_key_file = os.environ[KEY_FILE_VARIABLE]
@@ -564,7 +474,7 @@ def rotate_master_key(output: Output, repository: str, recovery_key_file: Path) 
         "repository": repository,
         "rotated": True,
         "valid_keys": {CLUSTER_LABEL: cluster_key_file, RECOVERY_LABEL: str(recovery_key_file)},
-        "removed_keys": list(map(_extract_key_id, removed_slots)),
+        "removed_keys": list(map(parse_key_id, removed_slots)),
     }
     output.print_result(json_form, "\n".join(lines))
 
@@ -593,7 +503,7 @@ def verify_key_file(output: Output, repository: str, key_file: Path) -> None:
     except (RepositoryUnusable, RepositoryFull):
         is_recorded = False
         lines.append("The time of this test is not recorded, because this command cannot write to the repository.")
-    json_form = {"id": _extract_key_id(objects.keyring.slot), "works": True, "recorded": is_recorded}
+    json_form = {"id": parse_key_id(objects.keyring.slot), "works": True, "recorded": is_recorded}
     output.print_result(json_form, "\n".join(lines))
 
 
@@ -610,10 +520,6 @@ def _open_encrypted_repository(repository: str, key: str | KeyFile = "") -> tupl
     if opened.encrypted is None:
         raise RepositoryUnusable(repository=repository, detail="it is not encrypted, so it has no keys")
     return opened.id, opened.encrypted
-
-
-def _extract_key_id(slot: str) -> str:
-    return slot.removeprefix(f"{KEYS}/").removesuffix(".json")
 
 
 def _read_or_create_key_file(path: Path) -> KeyFile:

@@ -17,7 +17,8 @@ from quiesce.v1.node_pb2 import NodeStatus, RestoreExclusions
 from quiesce.v1.snapshot_pb2 import RestoreSnapshotRequest
 from quiesce_core.repository import Repository, open_repository, verify_snapshot
 from quiesce_core.repository.keys.keys import generate_key, rotate_keys
-from quiesce_core.repository.removal import remove_snapshot, select_intact_snapshots
+from quiesce_core.repository.removal import remove_snapshot
+from quiesce_core.repository.repository import ObjectListing
 from quiesce_core.repository.snapshots.users import put_user_table, read_user_table
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.check import check_repository, repair_repository
@@ -176,7 +177,7 @@ def test_a_damaged_user_table_is_found_and_repaired(
     data = path.read_bytes()
     path.unlink()
     if is_missing:
-        assert not select_intact_snapshots(encrypted, [manifest])
+        assert not ObjectListing(encrypted).is_intact(manifest)
     else:
         path.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
 

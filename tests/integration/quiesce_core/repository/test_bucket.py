@@ -190,7 +190,7 @@ def test_backups_restores_and_garbage_collection_survive_faults(address: str, pr
     assert set(kept) <= set(there)
     assert all(read_snapshot_records(repository, snapshot_id) == right[snapshot_id] for snapshot_id in there)
     report = check_repository(repository, 1, now_ms)
-    assert (report.unused_bytes, report.damages) == (0, [])
+    assert (report.garbage_bytes, report.damages) == (0, [])
     # Nothing of the failed attempts is left for ever.
     collect_garbage(repository, now_ms + 40 * DAY_MS)
     left = (storage.WRITERS, storage.CLAIMS, storage.DELETE_INTENTS, storage.SWEEPS, storage.TOMBSTONES, storage.PINS)

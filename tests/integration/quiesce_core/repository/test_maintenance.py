@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,7 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.check import check_repository
 from quiesce_core.repository.upkeep.copying import copy_snapshot
 from quiesce_core.repository.upkeep.garbage import collect_garbage
-from quiesce_core.repository.upkeep.summary import read_statistics
+from quiesce_core.repository.upkeep.summary import measure_stored_bytes
 from quiesce_tools.cli.main import run
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import list_object_names, overwrite_object
@@ -47,34 +48,34 @@ def repository(address: str) -> Repository:
 
 
 def test_intact_repository_is_checked_incrementally(repository: Repository, monkeypatch: pytest.MonkeyPatch) -> None:
-    packs = len(repository.list_packs())
+    packs, pack_bytes = len(repository.list_packs()), sum(repository.list_pack_sizes().values())
     read = [check_repository(repository, 0.0001, now_ms) for now_ms in range(1, packs + 1)]
     assert not any(report.damages for report in read)
     assert read[0].snapshots == 5
     assert read[0].unused_bytes == 0
     # Each run has read another pack.
-    assert sum(report.read_bytes for report in read) == read[0].stored_bytes
-    assert check_repository(repository, 1, 99).read_bytes == read[0].stored_bytes
+    assert sum(report.read_bytes for report in read) == pack_bytes
+    assert check_repository(repository, 1, 99).read_bytes == pack_bytes
     assert check_repository(repository, 0, 99).read_bytes == 0
 
     def refuse(*_: object) -> None:
         raise RepositoryUnusable(repository=repository.location, detail="it is read-only")
 
     monkeypatch.setattr(repository.objects, "put_if_absent", refuse)
-    assert check_repository(repository, 1, 99).read_bytes == read[0].stored_bytes
+    assert check_repository(repository, 1, 99).read_bytes == pack_bytes
 
 
 def test_statistics_report_saved_and_unused_bytes(repository: Repository) -> None:
-    before = read_statistics(repository)
+    before = check_repository(repository, 0, 1)
     assert (before.snapshots, before.unused_bytes) == (5, 0)
     assert before.raw_bytes > 2 * before.unique_bytes > 4 * before.compressed_bytes
-    assert before.compressed_bytes < before.stored_bytes
+    assert before.compressed_bytes < before.stored_bytes == measure_stored_bytes(repository)
     assert before.objects == len(list_object_names(repository))
     # The first snapshot has nothing of its own: its changed page is the base of deltas.
     remove_snapshot(repository, "s0", lambda _: None, now_ms=1)
-    assert read_statistics(repository).unused_bytes == 0
+    assert check_repository(repository, 0, 1).unused_bytes == 0
     remove_snapshot(repository, "s1", lambda _: None, now_ms=1)
-    after = read_statistics(repository)
+    after = check_repository(repository, 0, 1)
     lost = before.compressed_bytes - after.compressed_bytes
     assert 0 < lost < after.unused_bytes < lost + 1_000
 
@@ -172,12 +173,14 @@ def test_maintenance_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]
     one, other = str(tmp_path / "one"), str(tmp_path / "other")
     take_snapshot(build_sample_store(pages=1), open_repository(one, create=True), "s1")
     assert run(["repository", "copy", one, other]) == 0
-    assert run(["repository", "stats", other]) == 0
     assert run(["repository", "check", other, "--read-data", "100%"]) == 0
     assert "Damaged:" in capsys.readouterr().out
     next((tmp_path / "other").glob("packs/*/*")).unlink()
     assert run(["repository", "check", other]) == DamagedObject.exit_code
     assert "Needed by s1" in "".join(capsys.readouterr())
+    for command in ("check", "repair", "window"):
+        assert run(["repository", command, other, "--output", "json"]) != 0
+        assert re.search(r'"snapshots": ?\["s1"\]|objects of snapshot s1', capsys.readouterr().out)
     assert run(["repository", "check", other, "--read-data", "500%"]) == 2
 
 

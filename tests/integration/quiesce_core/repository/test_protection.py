@@ -55,7 +55,6 @@ def run_remedy(message: str) -> None:
         "restore latest --repository ./plain --data restored",
         "export world out.json --snapshot latest --repository ./plain",
         "repository check plain",
-        "repository stats plain",
         "repository repair sealed --from plain",
         "repository copy plain sealed",
         "repository copy sealed plain",
@@ -128,7 +127,6 @@ def test_plain_objects_in_an_encrypted_repository_are_not_used(site: Path) -> No
         "snapshots list --repository ./sealed",
         "snapshots show latest --repository ./sealed",
         "repository check sealed",
-        "repository stats sealed",
         "repository copy sealed sealed",
     ],
 )

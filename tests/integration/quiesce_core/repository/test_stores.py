@@ -96,7 +96,7 @@ def test_only_the_owner_and_a_group_that_is_allowed_can_read(tmp_path: Path) -> 
     assert modes == {"private": ["0o700"] * 3 + ["0o600"], "shared": ["0o2770"] * 3 + ["0o660"]}
 
 
-SYNC_DIRECTORY = f"{storage.__name__}.fsync"
+SYNC_DIRECTORY = "quiesce_core.base.durable_files.fsync"
 
 
 @pytest.mark.parametrize("step", ["os.write", "os.fsync", "os.link", SYNC_DIRECTORY])

@@ -15,7 +15,6 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.check import check_repository, repair_repository
 from quiesce_core.repository.upkeep.copying import copy_snapshot
 from quiesce_core.repository.upkeep.garbage import collect_garbage
-from quiesce_core.repository.upkeep.summary import read_statistics
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.contents import Bodies, overwrite_object, read_live_records, read_snapshot_records
 from tests.support.sampling import EXHAUSTIVE
@@ -66,6 +65,6 @@ def test_each_snapshot_that_remains_restores_on_both_sites(tmp_path: Path, seed:
         for manifest in manifests:
             assert read_snapshot_records(site, manifest.snapshot_id) == right[manifest.snapshot_id]
         report = check_repository(site, 1, now_ms)
-        assert (report.unused_bytes, report.damages) == (0, [])
+        assert (report.garbage_bytes, report.damages) == (0, [])
         # Parts of packs that are in use: docs/guide/retention.md, "Free space in the repository".
-        assert read_statistics(site).unused_bytes < 0.75 * report.stored_bytes
+        assert report.unused_bytes < 0.75 * sum(site.list_pack_sizes().values())

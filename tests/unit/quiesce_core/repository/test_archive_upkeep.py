@@ -317,10 +317,9 @@ def test_the_commands_cover_change_files(tmp_path: Path, capsys: pytest.CaptureF
     change_bytes = sum(path.stat().st_size for path in tmp_path.rglob("*.changes"))
     assert run(["repository", "copy", source, target]) == 0
     assert "15 change files copied" in capsys.readouterr().out
-    for command in ("check", "stats"):
-        assert run(["repository", command, target, "--output", "json"]) == 0
-        result = json.loads(capsys.readouterr().out.splitlines()[-1])
-        assert (result["change_files"], result["bytes_changes"]) == (15, change_bytes)
+    assert run(["repository", "check", target, "--output", "json"]) == 0
+    result = json.loads(capsys.readouterr().out.splitlines()[-1])
+    assert (result["change_files"], result["change_bytes"]) == (15, change_bytes)
     repository.objects.delete(archive.format_name(5))
     assert run(["repository", "check", source]) == 8
     assert f"Needed by the archive of cluster {CLUSTER}" in capsys.readouterr().err
