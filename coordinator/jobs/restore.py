@@ -6,8 +6,8 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 
-from quiesce.client import AsyncAdmin
-from quiesce.errors import InvalidRequest, NotAwaitingRestore, QuiesceError, StagingSharesAuthority, Unavailable
+from quiesce import reasons
+from quiesce.errors import InvalidRequest, QuiesceError, Unavailable
 from quiesce.v1.node_pb2 import (
     SERVING_STATE_AWAITING_RESTORE,
     Member,
@@ -18,6 +18,7 @@ from quiesce.v1.node_pb2 import (
     RestoreProgress,
 )
 from quiesce.v1.snapshot_pb2 import RestoreSnapshotRequest
+from quiesce_core.server.daemon_client import DaemonAdmin
 from quiesce_core.snapshot.manifest import Manifest
 
 STATUS_TIMEOUT_S = 5.0
@@ -42,7 +43,7 @@ def check_members(members: Sequence[Member]) -> None:
             raise InvalidRequest(detail=f"each member needs a different {field_name}, not {values}")
 
 
-async def check_awaiting_restore(nodes: AsyncAdmin, members: Sequence[Member]) -> list[NodeStatus]:
+async def check_awaiting_restore(nodes: DaemonAdmin, members: Sequence[Member]) -> list[NodeStatus]:
     """Check that every member waits for a restore, before any of them is changed. Return their statuses.
 
     Raises:
@@ -54,7 +55,7 @@ async def check_awaiting_restore(nodes: AsyncAdmin, members: Sequence[Member]) -
     async def check_member(member: Member) -> NodeStatus:
         status = await nodes.status(member.address, timeout_s=STATUS_TIMEOUT_S)
         if status.serving != SERVING_STATE_AWAITING_RESTORE:
-            raise NotAwaitingRestore(node_id=status.node_id, address=member.address)
+            raise reasons.not_awaiting_restore(node_id=status.node_id, address=member.address)
         if status.node_id != member.node_id:
             detail = f"the node at {member.address} has the id {status.node_id}, not {member.node_id}"
             raise InvalidRequest(detail=detail)
@@ -76,7 +77,7 @@ def plan_restore(request: RestoreSnapshotRequest, manifest: Manifest, statuses: 
     staging = request.staging or any(status.staging for status in statuses)
     for status in statuses:
         if staging and not set(status.authority_fingerprints).isdisjoint(manifest.authority_fingerprints):
-            raise StagingSharesAuthority(node_id=status.node_id, cluster=manifest.cluster_name)
+            raise reasons.staging_shares_authority(node_id=status.node_id, cluster=manifest.cluster_name)
     with_users = manifest.user_table is not None and not (staging or request.exclusions.users)
     return RestorePlan(with_users=with_users, staging=staging)
 
@@ -93,7 +94,7 @@ def build_node_exclusions(request: RestoreSnapshotRequest, plan: RestorePlan) ->
 
 
 async def restore_cluster(
-    nodes: AsyncAdmin, request: RestoreNodeRequest, *, idle_s: float
+    nodes: DaemonAdmin, request: RestoreNodeRequest, *, idle_s: float
 ) -> AsyncIterator[RestoreProgress]:
     """Load the snapshot into all members, and yield the progress of each. The last item of each member is `done`.
 
@@ -133,7 +134,7 @@ async def restore_cluster(
 
 
 async def _restore_node(
-    nodes: AsyncAdmin, member: Member, request: RestoreNodeRequest, idle_s: float
+    nodes: DaemonAdmin, member: Member, request: RestoreNodeRequest, idle_s: float
 ) -> AsyncGenerator[RestoreProgress, None]:
     """Load the snapshot into one member, and yield its progress. The last item is `done`."""
     progress = RestoreProgress()
@@ -156,7 +157,7 @@ async def _restore_node(
         raise QuiesceError(detail=f"node {member.node_id} ended before the restore was complete")
 
 
-async def _fetch_restored_status(nodes: AsyncAdmin, member: Member, cluster_id: str) -> NodeStatus | None:
+async def _fetch_restored_status(nodes: DaemonAdmin, member: Member, cluster_id: str) -> NodeStatus | None:
     """Return the status of a node that runs in the new cluster. Return None if it does not, or does not answer.
 
     Only this restore has the cluster's random id, and a node stores the id after all data.

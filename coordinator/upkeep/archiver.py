@@ -20,8 +20,8 @@ from typing import NoReturn, TypeVar
 
 from coordinator.state.change_log import fetch_log_end, has_diverged
 from coordinator.upkeep.archive_state import ArchiveProgress, ArchiverReport, ArchiverTask
-from quiesce.client import AsyncClient
-from quiesce.errors import ArchiveDiverged, ArchiverFailed, NoLeader, QuiesceError, RepositoryStalled
+from quiesce import reasons
+from quiesce.errors import ArchiveDiverged, NoLeader, QuiesceError, RepositoryStalled
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms
 from quiesce.v1.change_pb2 import Change, ChangeLogStatus, WatchResponse
@@ -32,7 +32,7 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive.archive_format import FILE_BYTES, IDLE_FILE_INTERVAL_S, ChangeFileHeader, get_group
 from quiesce_core.repository.archive.outline import summarize_full_groups
-from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from quiesce_core.server.daemon_client import DaemonClient
 
 Result = TypeVar("Result")
 REPORT_INTERVAL_S = 5.0
@@ -74,7 +74,7 @@ class _Batch:
 class Archiver:
     """Archives the changes of one cluster in one repository. `report` must not block for long."""
 
-    def __init__(self, task: ArchiverTask, client: AsyncClient, report: Callable[[ArchiverReport], None]) -> None:
+    def __init__(self, task: ArchiverTask, client: DaemonClient, report: Callable[[ArchiverReport], None]) -> None:
         self._task = task
         self._client = client
         self._report = report
@@ -276,11 +276,10 @@ def _describe_failure(error: Exception) -> str:
     """Return the cause for the status. For a bug it has the place, because the log ends with the process."""
     if isinstance(error, QuiesceError):
         return error.message()
-    return ArchiverFailed(detail=ChildCrash.from_exception(error)).message()
+    return reasons.archiver_failed(detail=ChildCrash.from_exception(error)).message()
 
 
 async def run_archiver(task: ArchiverTask, parent: Parent[ArchiverReport]) -> None:
     """The function of the child. It returns if its node has stopped, which is no fault."""
-    credentials = get_daemon_credentials()
-    async with AsyncClient(task.cluster, name="archiver", timeout_s=_CALL_TIMEOUT_S, **credentials) as client:
+    async with DaemonClient(task.cluster, name="archiver", timeout_s=_CALL_TIMEOUT_S) as client:
         await Archiver(task, client, parent.report).run()

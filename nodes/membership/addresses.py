@@ -17,15 +17,13 @@ import structlog
 
 from nodes.data_directory import NodeIdentity, write_identity
 from nodes.raft import Consensus
-from nodes.serving.calls import CLUSTER_ID_KEY
 from nodes.serving.proposals import Proposer
 from nodes.state import ReplicatedState
+from quiesce import reasons
 from quiesce.addresses import format_members
-from quiesce.client.connections import call_unary as call_node
-from quiesce.errors import DeadlineExceeded, InvalidConfiguration, NodeRemoved, OutcomeUnknown, QuiesceError
-from quiesce.rpc import open_channel
-from quiesce.v1.node_pb2 import ChangeNodeAddressRequest
-from quiesce.v1.node_pb2_grpc import NodeStub
+from quiesce.client.connections import ConnectionPool
+from quiesce.errors import DeadlineExceeded, InvalidConfiguration, OutcomeUnknown, QuiesceError
+from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1.peer_pb2 import Membership
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 
@@ -84,7 +82,7 @@ class AddressReconciler:
             )
         return advertise
 
-    def record_removal(self) -> NodeRemoved:
+    def record_removal(self) -> QuiesceError:
         """Record durably that this node was removed, for all later starts. Return the error to stop with.
 
         Raises:
@@ -92,7 +90,7 @@ class AddressReconciler:
         """
         self._identity = replace(self._identity, removed=True)
         write_identity(self._directory, self._identity)
-        return NodeRemoved(node_id=self._identity.node_id, cluster_id=self._identity.cluster_id)
+        return reasons.node_removed(node_id=self._identity.node_id, cluster_id=self._identity.cluster_id)
 
     async def run(self, consensus: Consensus, proposals: Proposer) -> None:
         """Replicate the initial members and new addresses, until cancelled.
@@ -146,18 +144,10 @@ class AddressReconciler:
 
     async def _request_address_changes(self, leader_address: str) -> None:
         """Ask the leader to change addresses: only the configuration of this node may have the new ones."""
-        credentials = get_daemon_credentials()
-        async with open_channel(leader_address, credentials) as channel:
+        async with ConnectionPool(get_daemon_credentials(), cluster_id=self._identity.cluster_id) as connections:
             for node, address in self.new_addresses.items():
-                await call_node(
-                    NodeStub(channel).ChangeNodeAddress,
-                    ChangeNodeAddressRequest(node_id=node, address=address),
-                    address=leader_address,
-                    operation="changing an address",
-                    timeout_s=_PROPOSAL_TIMEOUT_S,
-                    credentials=credentials,
-                    metadata=((CLUSTER_ID_KEY, self._identity.cluster_id),),
-                )
+                call = rpc.Node.ChangeNodeAddress(node_id=node, address=address)
+                await connections.call(leader_address, call, _PROPOSAL_TIMEOUT_S)
 
     def _persist_configured_members(self, members: Addresses) -> None:
         if self._configured and members != self._identity.configured:

@@ -16,20 +16,14 @@ from nodes.data_directory import DataDirectory, NodeIdentity, write_identity
 from nodes.levels import check_level_supported
 from nodes.raft import initialise_log
 from nodes.state import ReplicatedState, membership
+from quiesce import reasons
 from quiesce.addresses import format_members, parse_node_address, to_client_address
-from quiesce.client import AsyncClient
-from quiesce.client.connections import Connection, ConnectionPool
-from quiesce.client.connections import call_unary as call_node
-from quiesce.errors import (
-    InvalidConfiguration,
-    NodeIdTaken,
-    NodeRemoved,
-    PeersUnreachable,
-    QuiesceError,
-    WrongCluster,
-)
+from quiesce.client.connections import ConnectionPool
+from quiesce.errors import InvalidConfiguration, QuiesceError, WrongCluster
+from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1 import node_pb2
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
 
 _REQUEST_TIMEOUT_S = 2.0
@@ -70,7 +64,7 @@ def build_identity_if_added(config: NodeConfig, member_list: node_pb2.MemberList
     if config.cluster_name not in ("", lineage.name, lineage.cluster_id):
         raise WrongCluster(actual=lineage.name, expected=config.cluster_name)
     if config.node_id in member_list.removed_node_ids:
-        raise NodeRemoved(node_id=config.node_id, cluster_id=member_list.cluster_id)
+        raise reasons.node_removed(node_id=config.node_id, cluster_id=member_list.cluster_id)
     check_level_supported(member_list.level)
     members = {member.node_id: member for member in member_list.members}
     own_member = members.get(config.node_id)
@@ -78,7 +72,7 @@ def build_identity_if_added(config: NodeConfig, member_list: node_pb2.MemberList
         return None
     if not own_member.learner or own_member.match_index:
         # The node has lost entries that it acknowledged, and the leader relies on them.
-        raise NodeIdTaken(
+        raise reasons.node_id_taken(
             node_id=config.node_id,
             detail=f"the node at {own_member.address} was already part of the cluster, "
             f"but {config.data} has no data of it. "
@@ -131,13 +125,12 @@ async def join_cluster(config: NodeConfig, data: DataDirectory, stop: asyncio.Ev
 
 
 async def _wait_until_added(config: NodeConfig, monotonic: Callable[[], float]) -> NodeIdentity:
-    connections = ConnectionPool(Connection, get_daemon_credentials())
     started_at = warned_at = monotonic()
     own_address = to_client_address(config.advertise)
     addresses = [address for address in config.join if address != own_address]
     had_leader = False
     _log.info("joining", asking=", ".join(addresses), node=f"{config.node_id}={config.advertise}")
-    try:
+    async with ConnectionPool(get_daemon_credentials()) as connections:
         while True:
             responses, errors = await _fetch_member_lists(connections, addresses)
             cluster_ids = {response.cluster_id for response in responses}
@@ -156,28 +149,21 @@ async def _wait_until_added(config: NodeConfig, monotonic: Callable[[], float]) 
             ]
             now = monotonic()
             if config.require_leader_within and not had_leader and now - started_at >= config.require_leader_within:
-                raise PeersUnreachable(members=", ".join(config.join), seconds=f"{config.require_leader_within:g}")
+                raise reasons.peers_unreachable(
+                    members=", ".join(config.join), seconds=f"{config.require_leader_within:g}"
+                )
             if now - warned_at >= _WARNING_INTERVAL_S:
                 warned_at = now
                 _log.warning("still waiting to join", **_describe_wait_reason(config, responses, errors))
             await asyncio.sleep(_RETRY_INTERVAL_S)
-    finally:
-        await connections.close()
 
 
 async def _fetch_member_lists(
-    connections: ConnectionPool[Connection], addresses: Iterable[str]
+    connections: ConnectionPool, addresses: Iterable[str]
 ) -> tuple[list[node_pb2.MemberList], list[QuiesceError]]:
     async def fetch_member_list(address: str) -> node_pb2.MemberList | QuiesceError:
         try:
-            return await call_node(
-                connections.get_connection(address).node.ListMembers,
-                node_pb2.ListMembersRequest(),
-                address=address,
-                operation="asking for the members",
-                credentials=connections.credentials,
-                timeout_s=_REQUEST_TIMEOUT_S,
-            )
+            return await connections.call(address, rpc.Node.ListMembers(), _REQUEST_TIMEOUT_S)
         except QuiesceError as error:
             return error
 
@@ -189,7 +175,7 @@ async def _fetch_member_lists(
 async def become_voter(node_id: int, state: ReplicatedState, addresses: Iterable[str]) -> None:
     """Ask the leader for a vote until this node has one."""
     warned_at = time.monotonic()
-    async with AsyncClient(list(addresses), **get_daemon_credentials()) as client:
+    async with DaemonClient(list(addresses)) as client:
         while not is_voter(node_id, state):
             try:
                 await client.admin.promote_node(node_id)

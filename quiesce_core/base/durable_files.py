@@ -8,7 +8,8 @@ import os
 import shutil
 from pathlib import Path
 
-from quiesce.errors import FileExists, FileUnusable, build_disk_error
+from quiesce import reasons
+from quiesce.errors import FileUnusable
 from quiesce_core.base.file_locks import lock_file
 
 
@@ -30,7 +31,7 @@ def sync_path(path: Path) -> None:
     try:
         fsync(path)
     except OSError as error:
-        raise build_disk_error("fsync", path, error) from error
+        raise reasons.build_disk_error("fsync", path, error) from error
 
 
 def sync_directory(directory: Path) -> None:
@@ -98,7 +99,7 @@ def write_durably(path: Path, content: bytes) -> None:
     try:
         AtomicFile(path, f"{path.name}.part").publish_bytes(content)
     except OSError as error:
-        raise build_disk_error("writing", path, error) from error
+        raise reasons.build_disk_error("writing", path, error) from error
 
 
 def build_write_error(name: object, error: OSError) -> FileUnusable:
@@ -132,7 +133,7 @@ class OutputFile(AtomicFile):
         self._overwrite = overwrite
         try:
             if not overwrite and path.exists():
-                raise FileExists(file=path)
+                raise reasons.file_exists(file=path)
             # Publishing replaces the existing file. This must not happen to a directory, or to /dev/null.
             if path.exists() and not path.is_file():
                 raise FileUnusable(file=path, detail="it is not a regular file")
@@ -165,7 +166,7 @@ class OutputFile(AtomicFile):
                 self._rename_by_link()
                 return
             if os.path.lexists(self.path):
-                raise FileExists(file=self.path)
+                raise reasons.file_exists(file=self.path)
         super()._rename()
 
 
@@ -176,4 +177,4 @@ def remove_tree(directory: Path) -> None:
     except FileNotFoundError:
         return
     except OSError as error:
-        raise build_disk_error("removing", directory, error) from error
+        raise reasons.build_disk_error("removing", directory, error) from error

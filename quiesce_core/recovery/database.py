@@ -12,16 +12,8 @@ import asyncio
 import secrets
 from collections.abc import Iterator, Sequence
 
-from quiesce.client import AsyncClient
-from quiesce.errors import (
-    BatchTooLarge,
-    DatabaseExists,
-    DatabaseImporting,
-    DatabaseIncomplete,
-    InvalidDocument,
-    RecoveryTargetExists,
-    UnknownDatabase,
-)
+from quiesce import reasons
+from quiesce.errors import BatchTooLarge, DatabaseExists, InvalidDocument, UnknownDatabase
 from quiesce.unicode import to_upper_case
 from quiesce.v1.database_pb2 import (
     Database,
@@ -55,6 +47,7 @@ from quiesce_core.recovery.hidden import (
 )
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.schema.changes import check_database_name
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.pages import STORED_HEADER, KeyOwner, replace_versions
@@ -64,7 +57,7 @@ _NEW_VERSIONS = range(1 << 28, 1 << 29)
 
 
 async def recover_database(
-    client: AsyncClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
+    client: DaemonClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
 ) -> RecoveryReport:
     """Write a database of a recovery point into the cluster, or in a dry run only check that this is possible.
 
@@ -79,9 +72,9 @@ async def recover_database(
     members = await client.admin.members()
     existing = await _find_database(client, target)
     if existing is not None and existing.state == DatabaseState.DATABASE_STATE_IMPORTING:
-        raise DatabaseImporting(database=target)
+        raise reasons.database_importing(database=target)
     if existing is not None and not request.replace:
-        raise RecoveryTargetExists(database=target)
+        raise reasons.recovery_target_exists(database=target)
     copy = await asyncio.to_thread(_DatabaseCopy, client, point, request, attempt)
     if not request.dry_run:
         await copy.fill_hidden_database()
@@ -95,7 +88,7 @@ async def recover_database(
     return report
 
 
-async def _find_database(client: AsyncClient, name: str) -> Database | None:
+async def _find_database(client: DaemonClient, name: str) -> Database | None:
     try:
         return await client.database(name)
     except UnknownDatabase:
@@ -106,7 +99,7 @@ class _DatabaseCopy:
     """Copies one database from a recovery point into the cluster."""
 
     def __init__(
-        self, client: AsyncClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
+        self, client: DaemonClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
     ) -> None:
         self._client = client
         self._point = point
@@ -115,7 +108,7 @@ class _DatabaseCopy:
         self._source = point.open_database(request.database)
         self._definition = self._source.definition
         if self._definition.state == DatabaseState.DATABASE_STATE_IMPORTING:
-            raise DatabaseIncomplete(database=request.database, snapshot_id=point.manifest.snapshot_id)
+            raise reasons.database_incomplete(database=request.database, snapshot_id=point.manifest.snapshot_id)
         self._hidden_name = format_hidden_name(attempt.job_id, attempt.number)
         # The record clusters of an unfinished merge were never visible.
         self._clusters = [cluster for cluster in self._definition.clusters if not cluster.importing]
@@ -168,7 +161,7 @@ class _DatabaseCopy:
         try:
             await self._client.admin.publish_recovered(request)
         except DatabaseExists as error:
-            raise RecoveryTargetExists(**error.fields) from None
+            raise reasons.recovery_target_exists(**error.fields) from None
         hit_failpoint("recovery.published")
 
     def _build_schema_changes(self) -> list[list[SchemaChange]]:

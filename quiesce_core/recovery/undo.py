@@ -14,8 +14,9 @@ from collections.abc import Iterator
 from itertools import groupby
 from shlex import quote
 
+from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.errors import DatabaseReplacedSince, SchemaChangeNotUndone, UnknownDatabase
+from quiesce.errors import NotApplied, UnknownDatabase
 from quiesce.limits import UNDO_OTHER_RECORDS
 from quiesce.records import RID, Record
 from quiesce.records.changes import ChangePosition, format_statement_id
@@ -41,7 +42,7 @@ from quiesce_core.recovery.writer import LiveDatabase
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.history import read_record_changes, scan_changes
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
 
 
@@ -60,13 +61,13 @@ async def undo_statement(
     if undo.total.changes_schema:
         raise await asyncio.to_thread(tracer.explain_schema_change)
     source = await asyncio.to_thread(point.open_database, request.database)
-    old = DatabaseSchema(build_visible_definition(source))
+    old = CompiledSchema(build_visible_definition(source))
     try:
-        schema = DatabaseSchema(await client.database(request.database))
+        schema = CompiledSchema(await client.database(request.database))
     except UnknownDatabase:
         schema = None
     if schema is None or schema.id != old.id:
-        raise DatabaseReplacedSince(database=request.database, statement=format_statement_id(undo.total.id))
+        raise reasons.database_replaced_since(database=request.database, statement=format_statement_id(undo.total.id))
     live = LiveDatabase(client, schema, derive_undo_id(undo.ids, attempt.job_id))
     with open_worksheet() as sheet:
         recovery = PartRecovery(request, attempt, old, live, sheet, version_jump=1)
@@ -110,7 +111,7 @@ class _StatementTracer:
         is_same = change.statement_id in self._ids and is_of_user(self._undo, change.user)
         return is_same and ChangePosition.from_message(change.position) <= self._last
 
-    def explain_schema_change(self) -> SchemaChangeNotUndone:
+    def explain_schema_change(self) -> NotApplied:
         """Return the error with the command that brings back what the statement has removed."""
         name, statement_id = self._total.database, format_statement_id(self._total.id)
         changes = [
@@ -126,7 +127,7 @@ class _StatementTracer:
         elif any(change.published for change in changes):
             remedy = f"To bring the replaced database back: `{recover} --replace`"
         else:
-            owners = DatabaseSchema(build_visible_definition(self._point.open_database(name))).owners
+            owners = CompiledSchema(build_visible_definition(self._point.open_database(name))).owners
             dropped_ids = {cluster_id for change in changes for cluster_id in change.dropped_clusters}
             classes = sorted({owners[cluster_id].name for cluster_id in dropped_ids & owners.keys()})
             remedy = f"To get the old database beside the present one: `{recover} --as {quote(name[:100] + '_before')}`"
@@ -134,7 +135,7 @@ class _StatementTracer:
                 remedy = f"To bring the dropped records back: `{recover}{options}`"
         if len(self._ids) > len(self._undo.resolved.schema_ids):
             remedy += ". `--on-conflict skip` undoes the other statements"
-        return SchemaChangeNotUndone(statement=statement_id, database=name, remedy=remedy)
+        return reasons.schema_change_not_undone(statement=statement_id, database=name, remedy=remedy)
 
     def list_written_ids(self, database_id: int) -> dict[RID, bool]:
         """Return the records that the statements have written, and for each whether it was missing before that."""
@@ -161,7 +162,7 @@ class _StatementTracer:
                 sheet.store_traces(list(self._add_versions(change, ids, sheet, graph)))
                 if change.schema.HasField("definition"):
                     # An edge class may have come and gone since. Its bags must not be reverted like plain fields.
-                    graph.add_schema(DatabaseSchema(change.schema.definition))
+                    graph.add_schema(CompiledSchema(change.schema.definition))
                 if change.schema.dropped_clusters:
                     self.drops.update(dict.fromkeys(change.schema.dropped_clusters, _explain_drop(change)))
 

@@ -13,22 +13,21 @@ import random
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from itertools import chain
 
+from quiesce import reasons
 from quiesce.client import AsyncClient, WatchEvent
 from quiesce.errors import (
-    AtomicWriteContended,
     BatchTooLarge,
-    ChangeLogOff,
     ChangesTrimmed,
     ConstraintViolated,
-    DatabaseReplaced,
     DuplicateKey,
     InvalidDocument,
+    QuiesceError,
     ReadTooLarge,
-    RecoveryContended,
     StaleVersion,
     UnknownClass,
     UnknownRecord,
-    UnknownRecordCluster,
+    is_error,
+    suppress_errors,
 )
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, RECOVERY_STEP_RECORDS
 from quiesce.records import RID, Record, RecordKind, delete, expect
@@ -39,7 +38,7 @@ from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.planning import PartTask, PlanRules, WritePlan, list_ids_to_read, plan_write
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, measure_task_bytes
-from quiesce_core.schema.database_schema import DatabaseSchema
+from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.write_budget import WriteBudget
 
 # The tasks of one group share a write.
@@ -63,7 +62,7 @@ class LiveDatabase:
     All writes have the id `statement_id`. So the history shows them as one statement, which can be undone.
     """
 
-    def __init__(self, client: AsyncClient, schema: DatabaseSchema, statement_id: int) -> None:
+    def __init__(self, client: AsyncClient, schema: CompiledSchema, statement_id: int) -> None:
         self.client = client
         self.schema = schema
         self.statement_id = statement_id
@@ -72,9 +71,9 @@ class LiveDatabase:
 
     async def refresh_schema(self) -> None:
         """Read the definition again. Raises DatabaseReplaced if another database has the name now."""
-        schema = DatabaseSchema(await self.client.database(self.schema.name))
+        schema = CompiledSchema(await self.client.database(self.schema.name))
         if schema.id != self.schema.id:
-            raise DatabaseReplaced(database=schema.name)
+            raise reasons.database_replaced(database=schema.name)
         self.schema = schema
 
     async def read_records(self, ids: Iterable[RID]) -> AsyncGenerator[dict[RID, Record]]:
@@ -101,7 +100,7 @@ class LiveDatabase:
 
     async def read_events(self, after_index: int) -> AsyncGenerator[WatchEvent]:
         """Yield the transactions from a log index up to now, as far as the change log has them."""
-        with contextlib.suppress(ChangeLogOff, ChangesTrimmed):
+        with suppress_errors(reasons.change_log_off, ChangesTrimmed):
             async with contextlib.aclosing(self.client.watch(self.schema.name, progress=True)) as events:
                 end = (await anext(events)).token
             after = end._replace(position=ChangePosition(after_index))
@@ -155,7 +154,7 @@ class PartWriter:
         await self._draft_tasks(tasks[: len(tasks) // 2])
         await self._draft_tasks(tasks[len(tasks) // 2 :])
 
-    async def fits_one_write(self, schema: DatabaseSchema) -> bool:
+    async def fits_one_write(self, schema: CompiledSchema) -> bool:
         """Return whether one write can hold all changes of the draft. `schema` has the classes that they need."""
         if self._sheet.count_needed() > MAX_ATOMIC_TASKS:
             return False
@@ -198,7 +197,9 @@ class PartWriter:
                 except (StaleVersion, UnknownRecord) as error:
                     if len(step) == 1 and (failures := failures + 1) == max_attempts:
                         detail = f"{error.fields['rid']} changed during the last of {failures} attempts"
-                        raise (AtomicWriteContended if atomic else RecoveryContended)(detail=detail) from None
+                        raise (reasons.atomic_write_contended if atomic else reasons.recovery_contended)(
+                            detail=detail
+                        ) from None
                     # Other clients hit a smaller write less often.
                     max_groups = max(len(step) // 2, 1)
                     await asyncio.sleep(random.uniform(0, min(0.01 * failures, _MAX_PAUSE_S)))  # noqa: S311
@@ -244,7 +245,11 @@ class PartWriter:
             await live.client.write(
                 live.schema.name, operations, database_id=live.schema.id, statement_id=live.statement_id
             )
-        except (DuplicateKey, ConstraintViolated, InvalidDocument, UnknownClass, UnknownRecordCluster):
+        except QuiesceError as error:
+            if not is_error(
+                error, DuplicateKey, ConstraintViolated, InvalidDocument, UnknownClass, reasons.unknown_record_cluster
+            ):
+                raise
             raise DraftOutdatedError from None
         hit_failpoint("recovery.part.write.after")
 
@@ -284,7 +289,7 @@ class PartWriter:
                     yield record
 
 
-def _check_budget(plan: WritePlan, schema: DatabaseSchema) -> None:
+def _check_budget(plan: WritePlan, schema: CompiledSchema) -> None:
     """Pay for a write as the nodes do, or a little more.
 
     Raises:

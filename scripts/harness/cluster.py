@@ -17,9 +17,11 @@ from typing import Self
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from quiesce import Backups, Client, Snapshots
+from quiesce import Client, reasons
 from quiesce.addresses import INTERNAL_PORT_OFFSET
-from quiesce.errors import MembershipChangeRefused, QuiesceError
+from quiesce.client import Coordinator
+from quiesce.client.blocking import Backups, Snapshots
+from quiesce.errors import ErrorKind, QuiesceError, suppress_errors
 from quiesce.rpc import tls
 from quiesce.rpc.credentials import Credentials
 from quiesce.v1 import node_pb2
@@ -150,11 +152,15 @@ class RunningCluster:
     def client(self, *, timeout_s: float = 30.0) -> Client:
         return Client(self.addresses, timeout_s=timeout_s, **self.credentials)
 
-    def backups(self, *, timeout_s: float = 30.0) -> Backups:
-        return Backups(self.coordinator_address, timeout_s=timeout_s, **self.credentials)
+    @contextlib.contextmanager
+    def backups(self, *, timeout_s: float = 30.0) -> Iterator[Backups]:
+        with Coordinator(self.coordinator_address, timeout_s=timeout_s, **self.credentials) as coordinator:
+            yield coordinator.backups
 
-    def snapshots(self) -> Snapshots:
-        return Snapshots(self.coordinator_address, **self.credentials)
+    @contextlib.contextmanager
+    def snapshots(self) -> Iterator[Snapshots]:
+        with Coordinator(self.coordinator_address, **self.credentials) as coordinator:
+            yield coordinator.snapshots
 
     def status(self, node: int, client: Client) -> node_pb2.NodeStatus | None:
         """Return what a node says of itself; None where it does not answer."""
@@ -317,14 +323,14 @@ class Cluster(RunningCluster):
 
         def promoted() -> bool:
             self.check_alive()
-            with contextlib.suppress(MembershipChangeRefused):
+            with suppress_errors(reasons.membership_change_refused):
                 client.admin.promote_node(node)
                 return True
             return False
 
         until(promoted, timeout_s, f"node {node} has caught up")
 
-    def shrink(self, node: int, client: Client) -> type[QuiesceError] | None:
+    def shrink(self, node: int, client: Client) -> ErrorKind | None:
         """Remove a node that runs, and return the error with which it ended."""
         client.admin.remove_node(node)
         daemon = self.nodes.pop(node)

@@ -12,18 +12,8 @@ from statistics import median_low
 import structlog
 
 from coordinator.jobs.backup.replicas import ClusterSurvey, CurrentLease, ReplicaContentId, ReplicaStatus
-from quiesce.client import AsyncAdmin
-from quiesce.errors import (
-    ChecksumMismatch,
-    DamagedStore,
-    NoCheckpoint,
-    NodeCannotWrite,
-    NodeRefusesRepository,
-    NoLeader,
-    QuiesceError,
-    Scope,
-    Unavailable,
-)
+from quiesce import reasons
+from quiesce.errors import DamagedStore, NoLeader, QuiesceError, Scope, Unavailable, is_error
 from quiesce.v1.node_pb2 import (
     NODE_ROLE_LEADER,
     SERVING_STATE_CATCHING_UP,
@@ -36,6 +26,7 @@ from quiesce.v1.node_pb2 import (
 )
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_core.base.log_time import compute_lease_end_ms
+from quiesce_core.server.daemon_client import DaemonAdmin
 
 log = structlog.get_logger()
 
@@ -46,7 +37,7 @@ _FIRST_POLL_S = 0.005
 UNREACHABLE_GRACE_S = 3.0
 
 
-async def survey_cluster(nodes: AsyncAdmin) -> ClusterSurvey:
+async def survey_cluster(nodes: DaemonAdmin) -> ClusterSurvey:
     """Return the state of all voters, the leader and the lease.
 
     Raises:
@@ -62,7 +53,7 @@ async def survey_cluster(nodes: AsyncAdmin) -> ClusterSurvey:
     return ClusterSurvey(leader.cluster_id, leader.node_id, replicas, get_active_lease(leader))
 
 
-async def read_majority_clock_ms(nodes: AsyncAdmin) -> int:
+async def read_majority_clock_ms(nodes: DaemonAdmin) -> int:
     """Return the Unix milliseconds that the clocks of most nodes that answer have reached; 0: unknown.
 
     Raises:
@@ -73,8 +64,8 @@ async def read_majority_clock_ms(nodes: AsyncAdmin) -> int:
 
 
 async def find_nodes_without_access(
-    nodes: AsyncAdmin, repository: str, protection: RepositoryProtection, node_id: int
-) -> list[tuple[int, NodeCannotWrite]]:
+    nodes: DaemonAdmin, repository: str, protection: RepositoryProtection, node_id: int
+) -> list[tuple[int, QuiesceError]]:
     """Return the nodes that cannot write to a repository, each with its error.
 
     `node_id` is the only node to ask; 0: all that may upload. A node counts only if it says so.
@@ -85,12 +76,12 @@ async def find_nodes_without_access(
         NodeRefusesRepository: a node finds the repository unprotected. Another node must not write there instead.
     """
 
-    async def check_node_access(node: int) -> NodeCannotWrite | None:
+    async def check_node_access(node: int) -> QuiesceError | None:
         try:
             await nodes.check_repository(node, repository, protection=protection)
-        except NodeCannotWrite as error:
-            return error
         except QuiesceError as error:
+            if is_error(error, reasons.node_cannot_write, reasons.node_refuses_repository):
+                return error
             log.info("it is unknown whether a node can write to the repository", node=node, error=error.message())
         return None
 
@@ -106,7 +97,7 @@ async def find_nodes_without_access(
     errors = await asyncio.gather(*map(check_node_access, node_ids))
     refused = [(node, error) for node, error in zip(node_ids, errors, strict=True) if error is not None]
     for _, error in refused:
-        if isinstance(error, NodeRefusesRepository):
+        if is_error(error, reasons.node_refuses_repository):
             raise error
     if refused and len(refused) == len(node_ids):
         raise refused[0][1]
@@ -133,7 +124,7 @@ def _build_replica_status(
     healthy = serving = transient = False
     if not isinstance(response, NodeStatus):
         detail = (
-            f"does not answer ({response.fields.get('detail', response.reason())})" if response else "is not known yet"
+            f"does not answer ({response.fields.get('detail', response.reason)})" if response else "is not known yet"
         )
     elif not is_leader and member.HasField("active") and not member.active:
         detail, transient = "answers, but the leader does not hear of it", True
@@ -177,12 +168,12 @@ def get_active_lease(status: NodeStatus) -> CurrentLease | None:
     )
 
 
-async def fetch_active_lease(nodes: AsyncAdmin) -> CurrentLease | None:
+async def fetch_active_lease(nodes: DaemonAdmin) -> CurrentLease | None:
     """Return the lease in the leader's status, or None."""
     return get_active_lease(find_leader(await nodes.statuses()))
 
 
-async def await_drained(nodes: AsyncAdmin, node_id: int, epoch: int, is_given_up: Callable[[], bool]) -> NodeStatus:
+async def await_drained(nodes: DaemonAdmin, node_id: int, epoch: int, is_given_up: Callable[[], bool]) -> NodeStatus:
     """Wait until a node is drained under the lease of `epoch`, or until the drain is given up."""
 
     def is_drained(status: NodeStatus) -> bool:
@@ -192,7 +183,7 @@ async def await_drained(nodes: AsyncAdmin, node_id: int, epoch: int, is_given_up
 
 
 async def await_checkpoint(
-    nodes: AsyncAdmin, node_id: int, epoch: int, index: int, on_progress: Callable[[], None]
+    nodes: DaemonAdmin, node_id: int, epoch: int, index: int, on_progress: Callable[[], None]
 ) -> NodeStatus:
     """Wait until a node has the checkpoint of `epoch`, which it takes at log index `index`.
 
@@ -209,7 +200,7 @@ async def await_checkpoint(
         if epoch in status.checkpoints:
             return True
         if status.applied_index >= index:
-            raise NoCheckpoint(node_id=node_id, epoch=epoch)
+            raise reasons.no_checkpoint(node_id=node_id, epoch=epoch)
         if status.applied_index > applied_index:
             applied_index = status.applied_index
             on_progress()
@@ -218,12 +209,12 @@ async def await_checkpoint(
     return await _await_status(nodes, node_id, has_checkpoint)
 
 
-async def await_serving(nodes: AsyncAdmin, node_id: int) -> NodeStatus:
+async def await_serving(nodes: DaemonAdmin, node_id: int) -> NodeStatus:
     """Wait until a node serves clients again."""
     return await _await_status(nodes, node_id, lambda status: status.serving == SERVING_STATE_SERVING)
 
 
-async def _await_status(nodes: AsyncAdmin, node_id: int, predicate: Callable[[NodeStatus], bool]) -> NodeStatus:
+async def _await_status(nodes: DaemonAdmin, node_id: int, predicate: Callable[[NodeStatus], bool]) -> NodeStatus:
     loop = asyncio.get_running_loop()
     responded_at, pause_s = loop.time(), _FIRST_POLL_S
     # There is no deadline here: the caller cancels the wait. The caller also renews the lease, so it notices when the
@@ -266,7 +257,7 @@ class ReplicaVerification:
 
     def __init__(
         self,
-        nodes: AsyncAdmin,
+        nodes: DaemonAdmin,
         node_ids: Sequence[int],
         request: ComputeContentIdRequest,
         *,
@@ -335,9 +326,9 @@ class ReplicaVerification:
                 return await self._read_content_id_stream(node_id)
             except DamagedStore as error:
                 return ReplicaContentId(node_id, reason=error.message(), damaged=True)
-            except ChecksumMismatch as error:
-                return ReplicaContentId(node_id, reason=error.message(), mismatched=True)
             except QuiesceError as error:
+                if is_error(error, reasons.checksum_mismatch):
+                    return ReplicaContentId(node_id, reason=error.message(), mismatched=True)
                 if not error.retryable or loop.time() >= deadline:
                     log.warning("verification of a replica failed", node=node_id, error=error.message())
                     return ReplicaContentId(node_id, reason=error.message())

@@ -9,16 +9,17 @@ from coordinator.jobs.backup.cluster import ReplicaVerification
 from coordinator.jobs.backup.replicas import ReplicaContentId, compare_replicas
 from coordinator.jobs.runner import JobRunner
 from coordinator.repositories.access import RepositoryHandle, decode_draft
-from quiesce.client import AsyncAdmin
-from quiesce.errors import QuiesceError, ReplicaDiverged, SnapshotWorkerFailed
+from quiesce import reasons
+from quiesce.errors import QuiesceError
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.text import format_node_ids, format_size
 from quiesce.v1.node_pb2 import SnapshotProgress, TakeSnapshotRequest
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, RecordVerificationRequest
+from quiesce_core.server.daemon_client import DaemonAdmin
 
 
 async def upload_pages(
-    runner: JobRunner, nodes: AsyncAdmin, repository: RepositoryHandle, stall_s: float
+    runner: JobRunner, nodes: DaemonAdmin, repository: RepositoryHandle, stall_s: float
 ) -> tuple[bytes, ReplicaContentId]:
     """Have the replica upload its checkpoint. Return the draft of the manifest, and the digests of its content."""
     backup = runner.job.backup
@@ -43,7 +44,7 @@ async def upload_pages(
             progress.ClearField("manifest_draft")
             runner.publish_progress(snapshot=progress)
     if not draft:
-        raise SnapshotWorkerFailed(node_id=backup.node_id, detail="it ended without a result")
+        raise reasons.snapshot_worker_failed(node_id=backup.node_id, detail="it ended without a result")
     manifest = decode_draft(draft)
     backup.data_bytes, backup.uploaded_bytes = manifest.totals.bytes_raw, manifest.totals.bytes_uploaded
     backup.reread_reason = manifest.reread_reason
@@ -67,14 +68,14 @@ async def upload_pages(
 
 async def confirm_with_replicas(
     runner: JobRunner,
-    nodes: AsyncAdmin,
+    nodes: DaemonAdmin,
     snapshot: ReplicaContentId,
     voters: Sequence[int],
     *,
     index: int,
     stall_s: float,
     upload_s: float,
-) -> tuple[ReplicaDiverged | None, dict[int, str]]:
+) -> tuple[QuiesceError | None, dict[int, str]]:
     """Compare a snapshot with the other voters. Return why it must not be published, and the content ids by node."""
     backup = runner.job.backup
     verification = ReplicaVerification(
@@ -103,7 +104,7 @@ async def confirm_with_replicas(
     return comparison.refusal, dict(content_ids)
 
 
-async def _record_verification(nodes: AsyncAdmin, index: int, diverged: list[int], cleared: list[int]) -> list[str]:
+async def _record_verification(nodes: DaemonAdmin, index: int, diverged: list[int], cleared: list[int]) -> list[str]:
     """Take newly diverged replicas out of service, and return those that agree again. Return notes for the job."""
     try:
         await nodes.record_verification(

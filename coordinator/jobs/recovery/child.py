@@ -12,15 +12,8 @@ from pathlib import Path
 from coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from coordinator.jobs.results import build_failure
 from coordinator.state.jobs import decode_job, is_running
-from quiesce.client import AsyncClient
-from quiesce.errors import (
-    InvalidDocument,
-    JobTakenOver,
-    QuiesceError,
-    RecoveryCancelled,
-    RecoveryTooLarge,
-    UnknownSnapshot,
-)
+from quiesce import reasons
+from quiesce.errors import InvalidDocument, JobTakenOver, QuiesceError, UnknownSnapshot
 from quiesce.limits import RECOVERY_MEMORY_BYTES
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition
@@ -40,7 +33,7 @@ from quiesce_core.repository.snapshots.snapshot_file import open_snapshot_file
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.schema.bodies import validate_and_read_class
 from quiesce_core.schema.system import SYSTEM
-from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.manifest import LATEST
 
 _POLL_S = 0.05
@@ -51,7 +44,7 @@ _CALL_TIMEOUT_S = 30.0
 class _SupervisedAttempt(RecoveryAttempt):
     """Reports to the coordinator, and asks the job's document whether it still is the current attempt."""
 
-    def __init__(self, job: Job, task: RecoveryTask, client: AsyncClient, parent: Parent[JobProgress]) -> None:
+    def __init__(self, job: Job, task: RecoveryTask, client: DaemonClient, parent: Parent[JobProgress]) -> None:
         super().__init__(job.id, job.attempts, job.recovery.version_floor, job.recovery.start_index)
         self._document = task.document
         self._client = client
@@ -89,7 +82,7 @@ class _SupervisedAttempt(RecoveryAttempt):
         if job is None or not is_running(job) or job.attempts != self.number:
             raise JobTakenOver(job_id=self.job_id)
         if job.cancelling:
-            raise RecoveryCancelled(job_id=self.job_id)
+            raise reasons.recovery_cancelled(job_id=self.job_id)
         return job.recovery
 
 
@@ -125,9 +118,7 @@ def _validate_documents(point: RecoveryPoint, name: str, attempt: RecoveryAttemp
 
 async def _run_engine(task: RecoveryTask, job: Job, parent: Parent[JobProgress]) -> RecoveryReport:
     request = job.recovery.request
-    async with AsyncClient(
-        task.cluster, name="recovery", timeout_s=_CALL_TIMEOUT_S, **get_daemon_credentials()
-    ) as client:
+    async with DaemonClient(task.cluster, name="recovery", timeout_s=_CALL_TIMEOUT_S) as client:
         attempt = _SupervisedAttempt(job, task, client, parent)
         attempt.report_progress("open")
         point = await asyncio.to_thread(_open_point, task.source, request, attempt)
@@ -145,7 +136,7 @@ async def run_recovery(task: RecoveryTask, parent: Parent[JobProgress]) -> None:
     try:
         result = Job(state=JOB_STATE_SUCCEEDED, recovery=Recovery(report=await _run_engine(task, job, parent)))
     except MemoryError:
-        error = RecoveryTooLarge(limit=f"{format_size(RECOVERY_MEMORY_BYTES)} of memory")
+        error = reasons.recovery_too_large(limit=f"{format_size(RECOVERY_MEMORY_BYTES)} of memory")
         result = build_failure(error)
     except QuiesceError as error:
         # Any error of a condition may quote the condition, or a value that it has met.

@@ -30,13 +30,14 @@ from typing import NamedTuple
 
 import msgspec
 
+from quiesce import reasons
 from quiesce.errors import (
-    ChangesNotArchived,
     DamagedObject,
     ObjectArchived,
     RepositoryFull,
     RepositoryUnusable,
     UnknownSnapshot,
+    suppress_errors,
 )
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import markers
@@ -131,7 +132,7 @@ def _list_needed_objects(window: RecoveryWindow) -> Iterator[_NeededObject]:
 
 def _read_change_file(archive: Archive, number: int) -> None:
     # Retention may just have deleted it.
-    with contextlib.suppress(ChangesNotArchived):
+    with suppress_errors(reasons.changes_not_archived):
         archive.read_unpruned_file(number)
 
 
@@ -289,7 +290,9 @@ def check_repository(
         progress(read_bytes := read_bytes + entry.size, selected_bytes)
         # A cursor after each small change file would cost more than reading the file.
         if entry.name in due and (not entry.archive or (len(selected) - count) % archive_format.GROUP_FILES == 0):
-            _save_cursor(cursors, CheckCursor(entry.name, now_ms))
+            # A copy that can only be read can be checked, too. Then each check begins at the same place.
+            with contextlib.suppress(RepositoryUnusable, RepositoryFull):
+                cursors.replace("check", CheckCursor(entry.name, now_ms))
 
     with contextlib.suppress(RepositoryUnusable, RepositoryFull):
         check.note_damage(known_damaged, now_ms)
@@ -308,15 +311,6 @@ def _select_next_objects(
         selected[name] = objects[name]
         min_bytes -= objects[name].size
     return selected
-
-
-def _save_cursor(cursors: MarkerStore[CheckCursor], cursor: CheckCursor) -> None:
-    # A copy that can only be read can be checked, too. Then each check begins at the same place.
-    with contextlib.suppress(RepositoryUnusable, RepositoryFull):
-        old_names = cursors.list_names()
-        cursors.add("check", cursor)
-        for name, _ in old_names:
-            cursors.remove(name)
 
 
 def scrub_repository(

@@ -225,11 +225,7 @@ def _write_receipt(kit: RecoveryKit, repository: KitRepository, address: str, fi
         authorities=_list_authorities(kit.authority.certificates.encode()) if kit.authority else [],
     )
     # Several clusters may use one repository. The digest makes any name of a cluster a valid name of an object.
-    receipts, subject = _open_receipts(opened_repository), compute_digest(kit.cluster_name.encode()).hex()[:16]
-    old_names = receipts.list_names(subject)
-    receipts.add(subject, receipt)
-    for name, _ in old_names:
-        receipts.remove(name)
+    _open_receipts(opened_repository).replace(compute_digest(kit.cluster_name.encode()).hex()[:16], receipt)
 
 
 def _open_receipts(repository: Repository) -> MarkerStore[KitReceipt]:

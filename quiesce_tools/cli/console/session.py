@@ -10,11 +10,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
 
+from quiesce import reasons
 from quiesce.client import Client
-from quiesce.errors import NoDatabaseChosen, SnapshotReadOnly, StatementNotSupported
+from quiesce.errors import StatementNotSupported
 from quiesce.records.changes import ChangePosition
 from quiesce.records.point_database import PointDatabase
-from quiesce.sql.catalog import Catalog
+from quiesce.records.schema import Schema
 from quiesce.sql.parsing.console_statements import Connect, CreateDatabase, DropDatabase, UtilityStatement
 from quiesce.sql.parsing.parser import Statement
 from quiesce.sql.point_queries import PointScriptSession, PointView, check_read_only
@@ -87,7 +88,7 @@ class ConsoleSession:
             NoDatabaseChosen: no database is open.
         """
         if self.database is None:
-            raise NoDatabaseChosen
+            raise reasons.no_database_chosen()
         return self.database
 
     @property
@@ -134,9 +135,9 @@ class ConsoleSession:
             self._script.close()
         self.client.close()
 
-    def fetch_catalog(self) -> Catalog:
+    def fetch_schema(self) -> Schema:
         """Read the definition of the open database."""
-        return Catalog(self.client.database(self.database_name))
+        return Schema(self.client.database(self.database_name))
 
 
 class SnapshotSession(ConsoleSession):
@@ -158,7 +159,7 @@ class SnapshotSession(ConsoleSession):
 
     def _get_point_database(self) -> PointDatabase:
         if self.database is None:
-            raise NoDatabaseChosen
+            raise reasons.no_database_chosen()
         return self.snapshot.database
 
     @property
@@ -173,7 +174,7 @@ class SnapshotSession(ConsoleSession):
         check_read_only(statement, name)
         match statement:
             case CreateDatabase() | DropDatabase() | UtilityStatement(verb="IMPORT" | "RESTORE"):
-                raise SnapshotReadOnly(database=name)
+                raise reasons.snapshot_read_only(database=name)
             case UtilityStatement(subject=subject) if subject != "RECORD":
                 raise _build_needs_cluster_error()
             case Connect(address) if address.cluster:
@@ -199,9 +200,9 @@ class SnapshotSession(ConsoleSession):
         """Close the snapshot."""
         self._cleanup.close()
 
-    def fetch_catalog(self) -> Catalog:
+    def fetch_schema(self) -> Schema:
         """Return the definition of the open database."""
-        return PointView(self._get_point_database()).catalog
+        return PointView(self._get_point_database()).schema
 
 
 def _build_needs_cluster_error() -> StatementNotSupported:

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import Drills
-from quiesce.errors import DamagedObject, Unavailable, UnknownPolicy, UnknownSnapshot
+from quiesce import reasons
+from quiesce.client import Coordinator
+from quiesce.errors import DamagedObject, Unavailable, UnknownSnapshot
 from quiesce.records import RID, create
 from quiesce_core.base import failpoints
 from scripts.harness.cli import Answer, quiesce
@@ -55,8 +56,8 @@ def backup(cluster: Cluster, repository: str = "") -> str:
 
 def in_restore(cluster: Cluster, snapshot_id: str) -> str:
     """Begin a drill, and return its id as soon as it restores."""
-    with Drills(cluster.coordinator_address) as client:
-        return next(answer.job.id for answer in client.run(snapshot_id) if answer.job.step == "restore")
+    with Coordinator(cluster.coordinator_address) as client:
+        return next(answer.job.id for answer in client.drills.run(snapshot_id) if answer.job.step == "restore")
 
 
 def left_on_disk(cluster: Cluster) -> list[str]:
@@ -113,7 +114,7 @@ def test_good_snapshot_is_verified_and_drill_cleans_up(cluster: Cluster) -> None
     assert json.loads(alone.output)["verified_ms"] == verified_ms(cluster, snapshot_id)
     assert json.loads(drills(cluster, "list", "--output", "json").output)["drills"][0]["id"] == found["id"]
     assert drills(cluster, "run", "nobody").failure is UnknownSnapshot
-    assert drills(cluster, "run", "--policy", "nobody").failure is UnknownPolicy
+    assert drills(cluster, "run", "--policy", "nobody").failure is reasons.unknown_policy
 
 
 @pytest.mark.promise("P8", fault="a pack is damaged")

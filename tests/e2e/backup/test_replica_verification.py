@@ -12,8 +12,8 @@ import pytest
 from nodes.store.engine import RECORDS, Engine
 from nodes.store.keys import RECORD, get_database_range
 from nodes.store.store import StoreFileSystem, find_current_directory
-from quiesce import RID, Client
-from quiesce.errors import DamagedStore, LeaseLost, NoCheckpoint, NodesDiverged, NotServing
+from quiesce import RID, Client, reasons
+from quiesce.errors import DamagedStore, LeaseLost
 from quiesce.records import update
 from quiesce.v1 import node_pb2, verify_pb2
 from quiesce.v1.record_pb2 import READ_CONSISTENCY_STALE, GetRequest
@@ -22,11 +22,13 @@ from quiesce_core.repository import open_repository
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.waiting import until
+from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.backup import wait_until_drainable
 from tests.support.e2e.metrics import value
 from tests.support.e2e.people import DATABASE, contents, make_database, person, write_people
 from tests.support.e2e.raw import blocking_channel
 from tests.support.e2e.replicas import ask_coordinator, backup, flip_silently, reconnect_coordinator
+from tests.support.errors import raises_error
 
 PEOPLE = 3_000
 
@@ -65,30 +67,30 @@ def touch(cluster: Cluster, rid: RID, seen: int) -> None:
 def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster, people: Client) -> None:
     write_people(people, 200)
     open_repository(str(cluster.repository), create=True)
-    admin, out = people.admin, cluster.followers()[0]
+    admin, daemon, out = people.admin, connect_daemon_calls(people), cluster.followers()[0]
     lease = admin.acquire_lease(out, "test", "a test", 600_000)
 
     def epochs() -> list[list[int] | None]:
         found = [cluster.status(node, people) for node in cluster.members]
         return [None if status is None else list(status.checkpoints) for status in found]
 
-    admin.checkpoint(lease.epoch, verify=True)
+    daemon.checkpoint(lease.epoch, verify=True)
     until(lambda: epochs() == [[lease.epoch]] * 3, 10, "a checkpoint on every node")
     request = verify_pb2.ComputeContentIdRequest(epoch=lease.epoch)
-    held = {node: list(admin.compute_content_id(node, request))[-1].content_id for node in cluster.members}
+    held = {node: list(daemon.compute_content_id(node, request))[-1].content_id for node in cluster.members}
     assert len(set(held.values())) == 1
     assert len(held[out]) == 64
 
-    admin.delete_checkpoint(out, lease.epoch)
-    with pytest.raises(NoCheckpoint):
-        list(admin.compute_content_id(out, request))
+    daemon.delete_checkpoint(out, lease.epoch)
+    with raises_error(reasons.no_checkpoint):
+        list(daemon.compute_content_id(out, request))
     cluster.nodes[out].kill()
     cluster.nodes[out].start()
 
     # It would take hours: the end of the lease ends it.
     leader = cluster.leader()
     slow = verify_pb2.ComputeContentIdRequest(epoch=lease.epoch, rate_limit=10)
-    answers = admin.compute_content_id(leader, slow)
+    answers = daemon.compute_content_id(leader, slow)
     next(answers)
     admin.release_lease(lease.epoch)
     with pytest.raises(LeaseLost):
@@ -96,7 +98,7 @@ def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster,
     until(lambda: epochs() == [[]] * 3, 20, "no checkpoint any more")
     log_position = node_pb2.CheckpointPosition()
     with pytest.raises(LeaseLost):
-        log_position = admin.checkpoint(lease.epoch, verify=True)
+        log_position = daemon.checkpoint(lease.epoch, verify=True)
     assert not log_position.index
 
 
@@ -123,7 +125,7 @@ def back_up_diverged_replica(cluster: Cluster) -> tuple[int, list[RID]]:
     preview = ask_coordinator(cluster, "--output", "json", "backup", "--dry-run")
     assert json.loads(preview.output)["node_id"] == chosen
     answer, second = backup(cluster)
-    assert answer.failure is NodesDiverged, answer.error
+    assert answer.failure is reasons.nodes_diverged, answer.error
     assert f"node {chosen} had different data" in answer.error
     assert second["backup"]["diverged_nodes"] == [chosen]
     assert second["backup"]["node_id"] not in (0, chosen)
@@ -159,12 +161,12 @@ def test_diverged_replica_stays_out_of_service_until_it_agrees(cluster: Cluster,
     # Each backup reports it again, and drains no further replica.
     reconnect_coordinator(cluster)
     answer, third = backup(cluster)
-    assert answer.failure is NodesDiverged
+    assert answer.failure is reasons.nodes_diverged
     assert (third["backup"]["diverged_nodes"], third["backup"]["drained"]) == ([chosen], False)
     listed = ask_coordinator(cluster, "jobs", "list")
     assert f"diverged: node {chosen}" in listed.output
     until(lambda: shown_as_diverged(cluster, chosen) == 1, 30, "the metric that names it")
-    until(lambda: health(cluster) == NotServing.exit_code, 30, "the health that says so")
+    until(lambda: health(cluster) == reasons.not_serving.exit_code, 30, "the health that says so")
 
     # If no other node may be used, there is no snapshot.
     before = len(repository.list_snapshots())

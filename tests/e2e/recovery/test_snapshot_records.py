@@ -11,17 +11,15 @@ from random import Random
 
 import pytest
 
-from quiesce import RID, Client, SnapshotRecords
+from quiesce import RID, Client, reasons
+from quiesce.client import Coordinator
 from quiesce.errors import (
+    ErrorKind,
     InvalidStatement,
     NotAllowed,
     NotAuthenticated,
-    PassphraseRequired,
-    QuiesceError,
-    SnapshotDeleted,
     StatementNotSupported,
     UnfitValue,
-    UnknownRepository,
 )
 from quiesce.sql.point_queries import query_point_database
 from quiesce.sql.rows import Row
@@ -37,6 +35,7 @@ from tests.compat.interop.sql_pair import create_engine_records
 from tests.compat.interop.sql_rows import format_row
 from tests.support.e2e.people import write_people
 from tests.support.e2e.production import Production
+from tests.support.errors import raises_error
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 QUERY_COUNT = int(os.environ.get("QUERIES") or 500)
@@ -54,11 +53,11 @@ def fill_generated_database(client: Client, seed: int) -> list[RID]:
     )
 
 
-def run_or_refuse(query: Callable[[str], Iterable[Row]], text: str) -> list[str] | type[QuiesceError]:
+def run_or_refuse(query: Callable[[str], Iterable[Row]], text: str) -> list[str] | ErrorKind:
     try:
         return list(map(format_row, query(text)))
     except (InvalidStatement, StatementNotSupported, UnfitValue) as error:
-        return type(error)
+        return error.kind
 
 
 def test_generated_queries_give_the_rows_of_a_restored_cluster(tmp_path: Path) -> None:
@@ -80,11 +79,11 @@ def test_generated_queries_give_the_rows_of_a_restored_cluster(tmp_path: Path) -
             point, verdicts = RecoveryPoint(repository, find_snapshot(repository, "latest")), Counter[str]()
             with (
                 new.client() as restored,
-                SnapshotRecords(old.coordinator_address, **get_daemon_credentials()) as records,
+                Coordinator(old.coordinator_address, **get_daemon_credentials()) as coordinator,
             ):
                 for seed in SEEDS:
                     name, generator = f"generated{seed}", SqlGenerator(Random(seed), rids[seed])
-                    served, direct = records.open("latest", name), point.open_database(name)
+                    served, direct = coordinator.snapshot_records.open("latest", name), point.open_database(name)
                     for text in (generator.query() for _ in range(QUERY_COUNT // len(SEEDS))):
                         rows = run_or_refuse(served.query, text)
                         assert rows == run_or_refuse(partial(query_point_database, direct), text), text
@@ -130,7 +129,7 @@ def test_users_read_only_their_databases_and_are_audited(production: Production)
     assert site.try_run("diff", "latest", "--database", "orders", **analyst).code == 0
 
     save = ("snapshots", "save", first_id, "orders.snapshot")
-    refused(site.try_run(*save, **analyst), PassphraseRequired, "--plain")
+    refused(site.try_run(*save, **analyst), reasons.passphrase_required, "--plain")
     refused(site.try_run(*save, "--plain", "--database", "people", **analyst), NotAllowed, "people")
     refused(site.try_run(*save, "--plain", QUIESCE_TOKEN=tokens["night"]), NotAllowed, "read")
     assert "Databases: orders. 20,000 records" in site.run(*save, "--plain", **analyst)
@@ -140,11 +139,11 @@ def test_users_read_only_their_databases_and_are_audited(production: Production)
     original = site.run_json("snapshots", "show", first_id)["manifest"]
     assert (restored["content_id"], restored["users"], restored["policies"]) == (original["content_id"], None, [])
 
-    with SnapshotRecords(addresses, ca=site.application_ca, token=tokens["analyst"]) as records:
-        assert [list(snapshot.databases) for snapshot in records.list()] == [["orders"]] * 2
-        with pytest.raises(UnknownRepository):
-            records.open("latest", "orders", repository=site.s3.address("foreign"))
-        orders = records.open(first_id, "orders")
+    with Coordinator(addresses, ca=site.application_ca, token=tokens["analyst"]) as coordinator:
+        assert [list(snapshot.databases) for snapshot in coordinator.snapshot_records.list()] == [["orders"]] * 2
+        with raises_error(reasons.unknown_repository):
+            coordinator.snapshot_records.open("latest", "orders", repository=site.s3.address("foreign"))
+        orders = coordinator.snapshot_records.open(first_id, "orders")
         for position in range(30):
             list(orders.query(f"SELECT FROM #6:{position}"))
 
@@ -168,9 +167,9 @@ def test_users_read_only_their_databases_and_are_audited(production: Production)
         site.wait_for_coordinator()
 
         site.run("snapshots", "delete", first_id, "--yes")
-        with pytest.raises(SnapshotDeleted):
+        with raises_error(reasons.snapshot_deleted):
             list(orders.query("SELECT FROM #6:30"))
-        orders = records.open("latest", "orders")
+        orders = coordinator.snapshot_records.open("latest", "orders")
         site.run("users", "revoke", "analyst")
 
         def is_refused() -> bool:

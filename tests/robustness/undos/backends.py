@@ -17,8 +17,9 @@ from typing import Any
 
 import pytest
 
-from quiesce import Client, SnapshotRecords
-from quiesce.errors import QuiesceError, RecoveryUnfinished, build_error_from_reason
+from quiesce import Client, reasons
+from quiesce.client import Coordinator
+from quiesce.errors import QuiesceError
 from quiesce.records import RID, Record
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.sql.parsing.parser import parse_script
@@ -127,7 +128,7 @@ class InProcess:
         return list(self._site.read_all().values())
 
     def has_class(self, name: str) -> bool:
-        return any(definition.name == name for definition in self._site.catalog.database.classes)
+        return any(definition.name == name for definition in self._site.schema.definition.classes)
 
     def read_times(self) -> dict[int, tuple[int, int]]:
         return {line.id: (line.first_ms, line.last_ms) for line in self._site.history(limit=1_000).statements}
@@ -145,7 +146,7 @@ class InProcess:
         try:
             return self._run_engine(command, dry_run=False)
         except Killed:
-            return Outcome(RecoveryUnfinished(job_id="1", detail="it was killed"))
+            return Outcome(reasons.recovery_unfinished(job_id="1", detail="it was killed"))
 
     def _run_engine(self, command: Undo | Recover, *, dry_run: bool) -> Outcome:
         site, result, error = self._site, {}, None
@@ -234,8 +235,8 @@ class RealProcesses:
         return any(definition.name == name for definition in self._clients[OPERATOR].database(self._database).classes)
 
     def read_times(self) -> dict[int, tuple[int, int]]:
-        with SnapshotRecords(self._cluster.coordinator_address) as records:
-            lines = records.get_history(self._database, limit=1_000).statements
+        with Coordinator(self._cluster.coordinator_address) as coordinator:
+            lines = coordinator.snapshot_records.get_history(self._database, limit=1_000).statements
         return {line.id: (line.first_ms, line.last_ms) for line in lines}
 
     def check_database(self) -> None:
@@ -287,7 +288,7 @@ class RealProcesses:
         if not answer.code:
             return Outcome.from_json(json.loads(answer.output.splitlines()[-1]), changes, None)
         assert answer.failure, answer
-        return Outcome.from_json({}, changes, build_error_from_reason(lines[-1]["reason"], lines[-1]["fields"]))
+        return Outcome.from_json({}, changes, reasons.build_error_from_reason(lines[-1]["reason"], lines[-1]["fields"]))
 
 
 Backend = InProcess | RealProcesses

@@ -8,12 +8,13 @@ from typing import Any
 
 import click
 
+from quiesce import reasons
 from quiesce.audit import hash_entry
 from quiesce.client import Client
-from quiesce.errors import AuditLogChanged
 from quiesce.text import clock_ms, format_amount, format_time, parse_duration_ms
 from quiesce.v1.audit_pb2 import AuditEntry
-from quiesce_tools.cli.options import LONG_TIMEOUT_S, ParsedValue, cluster_option, find_credentials
+from quiesce_tools.cli.clients import connect_cluster
+from quiesce_tools.cli.options import LONG_TIMEOUT_S, ParsedValue, cluster_option
 from quiesce_tools.cli.output import Column, Output, pass_output
 from quiesce_tools.json_forms import to_json
 
@@ -62,15 +63,15 @@ def show_audit_log(
     node could write the whole log again. To find this, keep the printed hash on another machine, and give it to
     --contains later.
     """
-    with Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
-        if verify or contains:
-            _verify_audit_log(output, client, contains)
-            return
-        entries = [
-            entry
-            for entry in client.audit.list_entries(since_ms=since)
-            if user in ("", entry.user) and call.lower() in entry.call.lower() and _is_about(entry, about)
-        ]
+    client = connect_cluster(cluster, LONG_TIMEOUT_S)
+    if verify or contains:
+        _verify_audit_log(output, client, contains)
+        return
+    entries = [
+        entry
+        for entry in client.audit.list_entries(since_ms=since)
+        if user in ("", entry.user) and call.lower() in entry.call.lower() and _is_about(entry, about)
+    ]
     columns: list[Column[AuditEntry]] = [
         Column("time", "time_ms", format_time),
         Column("user"),
@@ -94,7 +95,9 @@ def _add_hash(entry: AuditEntry) -> dict[str, Any]:
 def _verify_audit_log(output: Output, client: Client, expected_hash: str) -> None:
     entries, unverified_nodes = client.audit.verify()
     if expected_hash and expected_hash.lower() not in {hash_entry(entry).hex() for entry in entries}:
-        raise AuditLogChanged(detail=f"no entry has the hash {expected_hash}, unless the entry was too old and deleted")
+        raise reasons.audit_log_changed(
+            detail=f"no entry has the hash {expected_hash}, unless the entry was too old and deleted"
+        )
     newest = {entry.chain: entry for entry in entries}
     chain_heads = list(map(_add_hash, newest.values()))
     lines = [f"{format_amount(len(entries), 'entries')} verified. Nothing is missing or changed."]

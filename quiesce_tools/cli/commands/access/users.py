@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-import contextlib
 from typing import TextIO, cast
 
 import click
 import msgspec
 
+from quiesce import reasons
 from quiesce.client import Client
 from quiesce.contexts import ClusterContext, find_context_by_address, read_contexts, write_contexts
-from quiesce.errors import NotAuthenticated, UnknownToken, UnknownUser
+from quiesce.errors import NotAuthenticated, suppress_errors
 from quiesce.text import format_time
 from quiesce.v1.access_pb2 import Role, TokenInfo, User
+from quiesce_tools.cli.clients import connect_cluster
 from quiesce_tools.cli.options import (
     DURATION,
     TIMEOUT_S,
@@ -69,8 +70,7 @@ def list_users(output: Output, cluster: str) -> None:
 
     $ quiesce users list
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        users = client.users.list()
+    users = connect_cluster(cluster).users.list()
     columns: list[Column[User]] = [
         Column("name"),
         Column("roles", lambda user: ", ".join(to_json(user)["roles"])),
@@ -127,8 +127,8 @@ def create_user(
     $ quiesce users create ada --role writer --database shop
     """
     password = "" if no_password else read_password(password_file, f"Password of {name}", confirm=True)
-    with Client(cluster, timeout_s=_PASSWORD_TIMEOUT_S, **find_credentials(cluster)) as client:
-        user = client.users.create(name, password=password, roles=_parse_roles(roles), databases=databases)
+    client = connect_cluster(cluster, _PASSWORD_TIMEOUT_S)
+    user = client.users.create(name, password=password, roles=_parse_roles(roles), databases=databases)
     hint = "" if roles else f" The user has no rights yet. To let it read: quiesce users update {name} --role reader"
     output.print_result(user, f"User `{name}` created.{hint}")
 
@@ -159,13 +159,12 @@ def update_user(
         raise click.UsageError("--database and --all-databases contradict each other.")
     if not roles and not databases and not all_databases and locked is None:
         raise click.UsageError("Nothing to change. See --help for the options.")
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        user = client.users.update(
-            name,
-            roles=_parse_roles(roles) if roles else None,
-            databases=databases if databases or all_databases else None,
-            locked=locked,
-        )
+    user = connect_cluster(cluster).users.update(
+        name,
+        roles=_parse_roles(roles) if roles else None,
+        databases=databases if databases or all_databases else None,
+        locked=locked,
+    )
     output.print_result(user, f"User `{name}` changed.")
 
 
@@ -186,8 +185,7 @@ def change_password(output: Output, name: str, own: bool, password_file: TextIO 
     """
     old_password = read_password(password_file, "Present password") if own else ""
     new_password = read_password(password_file, f"New password of {name}", confirm=True)
-    with Client(cluster, timeout_s=_PASSWORD_TIMEOUT_S, **find_credentials(cluster)) as client:
-        client.users.set_password(name, new_password, old_password=old_password)
+    connect_cluster(cluster, _PASSWORD_TIMEOUT_S).users.set_password(name, new_password, old_password=old_password)
     output.print_result({"name": name}, f"Password of `{name}` changed.")
 
 
@@ -202,8 +200,7 @@ def delete_user(output: Output, name: str, cluster: str) -> None:
     $ quiesce users delete ada
     """
     output.confirm_change(lambda: f"This deletes user `{name}`. Programs with its tokens lose access.")
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        client.users.delete(name)
+    connect_cluster(cluster).users.delete(name)
     output.print_result({"name": name}, f"User `{name}` deleted.")
 
 
@@ -223,8 +220,7 @@ def create_token(output: Output, name: str, description: str, ttl_ms: int, clust
     The program presents it in the environment variable QUIESCE_TOKEN, and trusts the certificate in QUIESCE_CA.
     `quiesce tokens` lists and revokes tokens.
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        created = client.users.create_token(name, description=description, ttl_ms=ttl_ms)
+    created = connect_cluster(cluster).users.create_token(name, description=description, ttl_ms=ttl_ms)
     output.print_result(created, created.token)
 
 
@@ -239,8 +235,7 @@ def revoke_tokens(output: Output, name: str, cluster: str) -> None:
 
     `quiesce tokens` lists them, and `quiesce tokens revoke` ends a single one.
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        client.users.revoke_tokens(name)
+    connect_cluster(cluster).users.revoke_tokens(name)
     output.print_result({"name": name}, f"All tokens of `{name}` revoked.")
 
 
@@ -258,8 +253,7 @@ def login(output: Output, user: str | None, password_file: TextIO | None, cluste
     """
     user = user or output.prompt_user_name()
     name, _ = _find_tls_context(cluster)
-    with Client(cluster, timeout_s=_PASSWORD_TIMEOUT_S, **find_credentials(cluster)) as client:
-        token = client.users.log_in(user, read_password(password_file))
+    token = connect_cluster(cluster, _PASSWORD_TIMEOUT_S).users.log_in(user, read_password(password_file))
     with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster) | {"token": token.token}) as client:
         _store_token(name, token.token, client.admin.members().cluster_id)
     output.print_result(
@@ -281,7 +275,7 @@ def logout(output: Output, cluster: str) -> None:
         # The token may have expired, or may be revoked. The token of `quiesce init` has no user.
         with (
             Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster) | {"token": context.token}) as client,
-            contextlib.suppress(NotAuthenticated, UnknownToken, UnknownUser),
+            suppress_errors(NotAuthenticated, reasons.unknown_token, reasons.unknown_user),
         ):
             client.users.revoke_tokens()
         _store_token(name, "")

@@ -7,12 +7,14 @@ from contextlib import ExitStack
 
 import click
 
-from quiesce.client import Backups, Recoveries, Snapshots
-from quiesce.client.recoveries import RECOVERY_ID_PREFIX
-from quiesce.errors import NodesDiverged, Unavailable
+from quiesce import reasons
+from quiesce.client.blocking import Backups
+from quiesce.client.coordinator.recoveries import RECOVERY_ID_PREFIX
+from quiesce.errors import Unavailable
 from quiesce.text import format_size
 from quiesce.v1.backup_pb2 import BackupCandidate, Drain
 from quiesce.v1.job_pb2 import Job, JobProgress, JobState
+from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.commands.backups.recover import (
     follow_recovery,
     format_recovery,
@@ -37,7 +39,6 @@ from quiesce_tools.cli.options import (
     TIMEOUT_S,
     MutatingCommand,
     coordinator_option,
-    find_credentials,
 )
 from quiesce_tools.cli.output import Column, Output, StagedProgress, pass_output
 from quiesce_tools.json_forms import format_enum
@@ -107,25 +108,25 @@ def run_backup(
     after Ctrl-C. `quiesce jobs` shows it. To see its steps, add `--output wide`.
     """
     drain_mode = Drain.Value(f"DRAIN_{drain.upper()}")
-    with Backups(coordinator, **find_credentials(coordinator)) as backups:
-        if dry_run:
-            preview_backup(output, backups, databases, node_id or 0, drain_mode)
-            return
-        responses = backups.create(
-            repository=repository or "",
-            databases=databases,
-            node_id=node_id or 0,
-            lease_ms=lease_ms or 0,
-            rate_limit=rate_limit or 0,
-            drain=drain_mode,
-            create_repository=create_repository,
-            full=full,
-        )
-        if detach:
-            job = next(responses).job
-            output.print_result(job, f"Backup {job.id} is running. Follow it with: quiesce jobs show --watch {job.id}")
-            return
-        follow_backup(output, coordinator, responses)
+    backups = connect_coordinator(coordinator).backups
+    if dry_run:
+        preview_backup(output, backups, databases, node_id or 0, drain_mode)
+        return
+    responses = backups.create(
+        repository=repository or "",
+        databases=databases,
+        node_id=node_id or 0,
+        lease_ms=lease_ms or 0,
+        rate_limit=rate_limit or 0,
+        drain=drain_mode,
+        create_repository=create_repository,
+        full=full,
+    )
+    if detach:
+        job = next(responses).job
+        output.print_result(job, f"Backup {job.id} is running. Follow it with: quiesce jobs show --watch {job.id}")
+        return
+    follow_backup(output, coordinator, responses)
 
 
 def preview_backup(
@@ -159,14 +160,13 @@ def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgr
             f"Warning: the base or a page stamp was wrong, so all records were read again: {job.backup.reread_reason}. "
             "This snapshot is right. See docs/guide/verification.md."
         )
-    with Snapshots(coordinator, **find_credentials(coordinator)) as snapshots:
-        details = snapshots.get(job.snapshot_id, repository=job.repository)
+    details = connect_coordinator(coordinator).snapshots.get(job.snapshot_id, repository=job.repository)
     properties = build_snapshot_properties(details.summary)
     if not detailed:
         properties = {name: properties[name] for name in _BRIEF_PROPERTIES}
     output.print_result(job, format_properties(properties), snapshot=details.summary)
     if job.backup.diverged_nodes:
-        raise NodesDiverged(snapshot_id=job.snapshot_id, nodes=format_diverged_nodes(job))
+        raise reasons.nodes_diverged(snapshot_id=job.snapshot_id, nodes=format_diverged_nodes(job))
     return job.snapshot_id
 
 
@@ -223,10 +223,8 @@ def list_jobs(output: Output, limit: int, coordinator: str) -> None:
 
     $ quiesce jobs list --limit 5
     """
-    with Backups(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as backups:
-        jobs = backups.list(limit=limit)
-    with _connect_to_recoveries(coordinator) as client:
-        recoveries = client.list(limit=limit)
+    client = connect_coordinator(coordinator, TIMEOUT_S)
+    jobs = [*client.backups.list(limit=limit), *client.recoveries.list(limit=limit)]
     columns: list[Column[Job]] = [
         Column("id"),
         Column("state", _describe_state),
@@ -235,12 +233,8 @@ def list_jobs(output: Output, limit: int, coordinator: str) -> None:
         Column("node", lambda job: job.backup.node_id or None, str, wide=True),
         Column("error", format_job_problems),
     ]
-    jobs = sorted([*jobs, *recoveries], key=lambda job: job.started_ms, reverse=True)
+    jobs.sort(key=lambda job: job.started_ms, reverse=True)
     output.print_rows(jobs, columns, {"jobs": jobs})
-
-
-def _connect_to_recoveries(coordinator: str) -> Recoveries:
-    return Recoveries(coordinator, **find_credentials(coordinator))
 
 
 def _is_recovery_id(job_id: str) -> bool:
@@ -271,19 +265,19 @@ def show_job(output: Output, job_id: str, watch: bool, coordinator: str) -> None
     $ quiesce jobs show job-20261218T183000Z-3fa9c1
     """
     if _is_recovery_id(job_id):
-        with _connect_to_recoveries(coordinator) as recoveries:
-            if watch:
-                follow_recovery(output, recoveries.watch(job_id))
-                return
-            recovery = recoveries.get(job_id)
+        recoveries = connect_coordinator(coordinator).recoveries
+        if watch:
+            follow_recovery(output, recoveries.watch(job_id))
+            return
+        recovery = recoveries.get(job_id)
         output.print_result(recovery, format_recovery(recovery))
         return
-    with Backups(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as backups:
-        job_id = _resolve_job_id(backups, job_id)
-        if watch:
-            follow_backup(output, coordinator, backups.watch(job_id), detailed=True)
-            return
-        job = backups.get(job_id)
+    backups = connect_coordinator(coordinator, TIMEOUT_S).backups
+    job_id = _resolve_job_id(backups, job_id)
+    if watch:
+        follow_backup(output, coordinator, backups.watch(job_id), detailed=True)
+        return
+    job = backups.get(job_id)
     output.print_result(job, format_job(job))
 
 
@@ -297,11 +291,9 @@ def cancel_job(output: Output, job_id: str, coordinator: str) -> None:
     $ quiesce jobs cancel job-20261218T183000Z-3fa9c1
     """
     if _is_recovery_id(job_id):
-        with _connect_to_recoveries(coordinator) as recoveries:
-            recovery = recoveries.cancel(job_id)
+        recovery = connect_coordinator(coordinator).recoveries.cancel(job_id)
         text = recovery.error.message or f"Recovery {recovery.id} had succeeded already."
         output.print_result(recovery, text)
         return
-    with Backups(coordinator, **find_credentials(coordinator)) as backups:
-        job = backups.cancel(job_id)
+    job = connect_coordinator(coordinator).backups.cancel(job_id)
     output.print_result(job, f"Backup {job.id}: {format_enum(job, 'state')}.")

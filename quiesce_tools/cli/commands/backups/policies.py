@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 import time
 from collections.abc import Callable, Sequence
@@ -13,8 +12,9 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import click
 
-from quiesce.client import Backups, Policies
-from quiesce.errors import QuiesceError, UnknownJob
+from quiesce import reasons
+from quiesce.client.blocking import Backups, Policies
+from quiesce.errors import QuiesceError, suppress_errors
 from quiesce.text import (
     escape_to_single_line,
     format_age,
@@ -28,6 +28,7 @@ from quiesce.v1.drill_pb2 import Assertion
 from quiesce.v1.policy_pb2 import Policy, RetentionRules
 from quiesce.v1.retention_pb2 import RetentionDecision
 from quiesce_core.base.advanced_option import AdvancedOption
+from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.commands.backups.backup import follow_backup
 from quiesce_tools.cli.completion import complete_databases, complete_policies
 from quiesce_tools.cli.formatting import format_properties
@@ -46,7 +47,6 @@ from quiesce_tools.cli.options import (
     ParsedValue,
     add_yes_option,
     coordinator_option,
-    find_credentials,
 )
 from quiesce_tools.cli.output import Column, Output, pass_output
 from quiesce_tools.json_forms import fields_to_json, parse_enum_value
@@ -242,8 +242,7 @@ def create_policy(output: Output, /, name: str, coordinator: str, **option_value
         raise click.UsageError("A policy needs a schedule, for example --every 1d or --cron '30 2 * * *'.")
     check_retention_rules(spec.retention)
     spec.name = name
-    with Policies(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as policies:
-        policy = policies.create(spec)
+    policy = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies.create(spec)
     _print_changed_policy(output, policy, "created", spec)
 
 
@@ -303,13 +302,13 @@ def update_policy(
     if paths and pause is not None:
         # They are two calls, so a failure could leave the command half done.
         raise click.UsageError("Give --pause or --resume in a command of its own, without other changes.")
-    with Policies(coordinator, timeout_s=LONG_TIMEOUT_S, **find_credentials(coordinator)) as policies:
-        if paths:
-            _print_changed_policy(output, policies.update(name, spec, paths), "changed", spec)
-        elif pause:
-            _print_changed_policy(output, policies.pause(name), "paused", spec)
-        else:
-            _print_changed_policy(output, policies.resume(name), "resumed", spec)
+    policies = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies
+    if paths:
+        _print_changed_policy(output, policies.update(name, spec, paths), "changed", spec)
+    elif pause:
+        _print_changed_policy(output, policies.pause(name), "paused", spec)
+    else:
+        _print_changed_policy(output, policies.resume(name), "resumed", spec)
 
 
 @policies_group.command(name="list")
@@ -320,8 +319,7 @@ def list_policies(output: Output, coordinator: str) -> None:
 
     $ quiesce policies list
     """
-    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
-        policy_list = policies.list()
+    policy_list = connect_coordinator(coordinator, TIMEOUT_S).policies.list()
     columns: list[Column[Policy]] = [
         Column("name", "spec.name"),
         Column("when", "spec.schedule", partial(format_schedule, with_zone=False)),
@@ -344,9 +342,9 @@ def show_policy(output: Output, name: str, coordinator: str) -> None:
 
     $ quiesce policies show nightly
     """
-    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
-        policy = policies.get(name)
-        next_runs = policies.list_next_runs(name, count=_SHOWN_RUNS)
+    policies = connect_coordinator(coordinator, TIMEOUT_S).policies
+    policy = policies.get(name)
+    next_runs = policies.list_next_runs(name, count=_SHOWN_RUNS)
     output.print_result(policy, _format_policy(policy, next_runs), next_runs=next_runs)
 
 
@@ -387,15 +385,15 @@ def run_policy(output: Output, name: str, wait: bool, coordinator: str) -> None:
 
     For the retention rules, its snapshot never replaces a scheduled one.
     """
-    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
-        if wait:
-            previous_job_id = policies.get(name).job_id
-            policies.run(name)
-            with Backups(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as backups:
-                job_id = _wait_for_next_job(output, policies, backups, name, previous_job_id)
-                follow_backup(output, coordinator, backups.watch(job_id))
-            return
-        policy = policies.run(name)
+    policies = connect_coordinator(coordinator, TIMEOUT_S).policies
+    if wait:
+        previous_job_id = policies.get(name).job_id
+        policies.run(name)
+        backups = connect_coordinator(coordinator, TIMEOUT_S).backups
+        job_id = _wait_for_next_job(output, policies, backups, name, previous_job_id)
+        follow_backup(output, coordinator, backups.watch(job_id))
+        return
+    policy = policies.run(name)
     output.print_result(
         policy, f'Policy "{name}" started. Follow the backup with: quiesce jobs show --watch {policy.job_id}'
     )
@@ -410,11 +408,11 @@ def _wait_for_next_job(output: Output, policies: Policies, backups: Backups, nam
     while True:
         policy = policies.get(name)
         if policy.job_id != previous_job_id:
-            with contextlib.suppress(UnknownJob):
+            with suppress_errors(reasons.unknown_job):
                 return backups.get(policy.job_id).id
         if not policy.running:
             output.print_message(f"The backup has not started: {escape_to_single_line(policy.last_error)}")
-            raise UnknownJob(job_id=policy.job_id)
+            raise reasons.unknown_job(job_id=policy.job_id)
         time.sleep(_POLL_INTERVAL_S)
 
 
@@ -428,9 +426,9 @@ def delete_policy(output: Output, name: str, coordinator: str) -> None:
 
     $ quiesce policies delete nightly
     """
-    with Policies(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as policies:
-        output.confirm_change(lambda: _describe_policy_loss(policies.get(name)))
-        policies.delete(name)
+    policies = connect_coordinator(coordinator, TIMEOUT_S).policies
+    output.confirm_change(lambda: _describe_policy_loss(policies.get(name)))
+    policies.delete(name)
     output.print_result({"name": name, "deleted": True}, f'Policy "{name}" deleted.')
 
 

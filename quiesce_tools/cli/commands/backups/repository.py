@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from quiesce.client import Snapshots
+from quiesce import reasons
 from quiesce.errors import (
     ArchiveDiverged,
     DamagedObject,
@@ -22,7 +22,6 @@ from quiesce.errors import (
     RepositoryFull,
     RepositoryUnusable,
     UnknownSnapshot,
-    build_error_from_reason,
 )
 from quiesce.text import clock_ms, format_amount, format_protection, format_size
 from quiesce_core.base.durable_files import write_user_file
@@ -50,6 +49,7 @@ from quiesce_core.repository.upkeep.recovery_kit import (
 )
 from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
 from quiesce_core.snapshot.lineage import select_cluster_snapshots
+from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.formatting import format_properties
 from quiesce_tools.cli.options import (
     NAMED_REPOSITORY,
@@ -61,7 +61,6 @@ from quiesce_tools.cli.options import (
     add_source_cluster_option,
     add_yes_option,
     coordinator_option,
-    find_credentials,
 )
 from quiesce_tools.cli.output import Column, Output, pass_output
 from quiesce_tools.cli.window_report import describe_window
@@ -352,15 +351,13 @@ def accept_repository(output: Output, repository: str, coordinator: str) -> None
     The cluster remembers each repository of its coordinators, and refuses another one at the same address. This command
     also lets policies copy snapshots to a repository with shorter locks. It needs the role `admin`.
     """
-    with Snapshots(coordinator, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as snapshots:
-        status = snapshots.list_repositories(repository)[0]
-        if not status.HasField("actual"):
-            raise build_error_from_reason(status.error_reason, dict(status.error_fields))
-        expected, actual = Protection.from_message(status.expected), Protection.from_message(status.actual)
-        output.confirm_change(
-            lambda: f"This accepts repository {status.address}, which is {actual}. It was {expected}."
-        )
-        snapshots.accept_repository(repository, status.actual)
+    snapshots = connect_coordinator(coordinator, TIMEOUT_S).snapshots
+    status = snapshots.list_repositories(repository)[0]
+    if not status.HasField("actual"):
+        raise reasons.build_error_from_reason(status.error_reason, dict(status.error_fields))
+    expected, actual = Protection.from_message(status.expected), Protection.from_message(status.actual)
+    output.confirm_change(lambda: f"This accepts repository {status.address}, which is {actual}. It was {expected}.")
+    snapshots.accept_repository(repository, status.actual)
     output.print_result(status.actual, f"Repository {status.address} accepted: {actual}.", repository=status.address)
 
 

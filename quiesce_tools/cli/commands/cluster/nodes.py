@@ -11,11 +11,13 @@ import click
 
 from coordinator.health.state import get_cluster_levels
 from nodes.levels import describe_level, explain_blocked_level
+from quiesce import reasons
 from quiesce.addresses import parse_node_address
 from quiesce.client import Client
-from quiesce.errors import InvalidConfiguration, InvalidRequest, MembershipChangeRefused, QuiesceError, UnknownNode
+from quiesce.errors import InvalidConfiguration, InvalidRequest, QuiesceError, is_error
 from quiesce.text import escape_to_single_line, format_amount, format_exact_duration, format_rfc3339, format_size
 from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ReplicaLease
+from quiesce_tools.cli.clients import connect_cluster
 from quiesce_tools.cli.completion import complete_nodes
 from quiesce_tools.cli.formatting import get_os_user_name
 from quiesce_tools.cli.options import (
@@ -25,7 +27,6 @@ from quiesce_tools.cli.options import (
     ParsedValue,
     add_yes_option,
     cluster_option,
-    find_credentials,
 )
 from quiesce_tools.cli.output import Column, Output, pass_output
 from quiesce_tools.node_report import NodeReport, build_node_reports
@@ -56,8 +57,8 @@ def list_nodes(output: Output, cluster: str) -> None:
     LAG is the number of log entries that a node has not applied yet. SCRUBBED is when the node last checked its whole
     store and found no damage.
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        statuses, member_list = client.admin.statuses(), client.admin.members()
+    client = connect_cluster(cluster)
+    statuses, member_list = client.admin.statuses(), client.admin.members()
     nodes = build_node_reports(statuses)
     columns: list[Column[NodeReport]] = [
         Column("id", "node_id", str),
@@ -112,10 +113,10 @@ def show_or_hold_level(output: Output, hold: bool | None, cluster: str) -> None:
     The level rises by itself after all nodes were upgraded. Then the nodes cannot return to the previous version. To
     keep this possible, hold the level before the upgrade.
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        if hold is not None:
-            client.admin.hold_level(hold)
-        statuses = client.admin.statuses()
+    client = connect_cluster(cluster)
+    if hold is not None:
+        client.admin.hold_level(hold)
+    statuses = client.admin.statuses()
     level, supported = get_cluster_levels(statuses)
     text = describe_level(level, supported, [member.node_id for member, _ in statuses])
     output.print_result(level, text, supported=supported)
@@ -139,8 +140,7 @@ def drain_node(output: Output, node_id: int, ttl_ms: int, reason: str, cluster: 
     $ quiesce nodes drain 2 --for 10m --reason "new disk"
     """
     owner = f"{get_os_user_name()}@{socket.gethostname()}"
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        lease = client.admin.acquire_lease(node_id, owner, reason, ttl_ms)
+    lease = connect_cluster(cluster).admin.acquire_lease(node_id, owner, reason, ttl_ms)
     output.print_result(
         lease,
         f"Node {node_id} is drained for at most {format_exact_duration(ttl_ms)} (epoch {lease.epoch}).\n"
@@ -157,10 +157,10 @@ def undrain_node(output: Output, node_id: int, cluster: str) -> None:
 
     $ quiesce nodes undrain 2
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        lease = _find_drain_lease(client, node_id)
-        if lease is not None:
-            client.admin.release_lease(lease.epoch)
+    client = connect_cluster(cluster)
+    lease = _find_drain_lease(client, node_id)
+    if lease is not None:
+        client.admin.release_lease(lease.epoch)
     if lease is None:
         output.print_result({"node_id": node_id, "epoch": None}, f"Node {node_id} is not drained.")
     else:
@@ -189,8 +189,7 @@ def release_space(output: Output, node_id: int, cluster: str) -> None:
 
     Their scans, queries, exports and backups move to another node, or fail.
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        response = client.admin.release_space(node_id)
+    response = connect_cluster(cluster).admin.release_space(node_id)
     views, checkpoints = response.views, response.checkpoints
     output.print_result(
         response,
@@ -209,8 +208,7 @@ def transfer_leader(output: Output, node_id: int, cluster: str) -> None:
 
     $ quiesce nodes transfer-leader 3
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        leader = client.admin.transfer_leadership(node_id)
+    leader = connect_cluster(cluster).admin.transfer_leadership(node_id)
     output.print_result({"leader_id": leader}, f"Node {leader} is the leader.")
 
 
@@ -252,20 +250,18 @@ def add_node(output: Output, node: tuple[int, str], promote: bool, wait_ms: int,
     waits, the node remains added.
     """
     node_id, address = node
-    with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S, **find_credentials(cluster)) as client:
-        member_list = client.admin.add_node(node_id, address)
-        start_command = _build_node_start_command(node_id, address, member_list)
-        json_form = {"node_id": node_id, "address": address, "start": start_command}
-        added_text = (
-            f"Node {node_id} added at {address}. Start it there with an empty data directory:\n  {start_command}"
+    client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
+    member_list = client.admin.add_node(node_id, address)
+    start_command = _build_node_start_command(node_id, address, member_list)
+    json_form = {"node_id": node_id, "address": address, "start": start_command}
+    added_text = f"Node {node_id} added at {address}. Start it there with an empty data directory:\n  {start_command}"
+    if not promote:
+        output.print_result(
+            {**json_form, "learner": True}, f"{added_text}\nTo make it a voter: quiesce nodes promote {node_id}"
         )
-        if not promote:
-            output.print_result(
-                {**json_form, "learner": True}, f"{added_text}\nTo make it a voter: quiesce nodes promote {node_id}"
-            )
-            return
-        output.print_message(added_text, **json_form)
-        _promote_when_caught_up(output, client, node_id, time.monotonic() + wait_ms / 1000)
+        return
+    output.print_message(added_text, **json_form)
+    _promote_when_caught_up(output, client, node_id, time.monotonic() + wait_ms / 1000)
     output.print_result({**json_form, "learner": False}, f"Node {node_id} has caught up, and is now a voter.")
 
 
@@ -282,7 +278,9 @@ def _promote_when_caught_up(output: Output, client: Client, node_id: int, deadli
         while True:
             try:
                 client.admin.promote_node(node_id)
-            except MembershipChangeRefused as error:
+            except QuiesceError as error:
+                if not is_error(error, reasons.membership_change_refused):
+                    raise
                 # The error contains the node's progress only if waiting helps.
                 if "match_index" not in error.fields or time.monotonic() >= deadline_s:
                     raise
@@ -308,8 +306,7 @@ def promote_node(output: Output, node_id: int, cluster: str) -> None:
 
     $ quiesce nodes promote 4
     """
-    with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S, **find_credentials(cluster)) as client:
-        client.admin.promote_node(node_id)
+    connect_cluster(cluster, _CHANGE_TIMEOUT_S).admin.promote_node(node_id)
     output.print_result({"node_id": node_id, "learner": False}, f"Node {node_id} is now a voter.")
 
 
@@ -327,9 +324,9 @@ def remove_node(output: Output, node_id: int, force: bool, cluster: str) -> None
     If the node is the leader, another node becomes the leader first. The command is refused if the remaining nodes that
     answer would be no majority. To remove a running node, they must be one more than a majority, or you need --force.
     """
-    with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S, **find_credentials(cluster)) as client:
-        output.confirm_change(lambda: _describe_node_removal(node_id, client.admin.members()))
-        member_list = client.admin.remove_node(node_id, force=force)
+    client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
+    output.confirm_change(lambda: _describe_node_removal(node_id, client.admin.members()))
+    member_list = client.admin.remove_node(node_id, force=force)
     remaining_ids = sorted(member.node_id for member in member_list.members)
     output.print_result(
         member_list,
@@ -348,7 +345,7 @@ def _describe_node_removal(node_id: int, member_list: MemberList) -> str:
         return ""
     addresses = {member.node_id: member.address for member in member_list.members}
     if node_id not in addresses:
-        raise UnknownNode(node_id=node_id, known=", ".join(map(str, addresses)))
+        raise reasons.unknown_node(node_id=node_id, known=", ".join(map(str, addresses)))
     voters = [member.node_id for member in member_list.members if not member.learner and member.node_id != node_id]
     tolerated_failures = (len(voters) - 1) // 2 or "None"
     return (
@@ -368,10 +365,10 @@ def change_node_address(output: Output, node: tuple[int, str], force: bool, clus
     $ quiesce nodes address 2=10.0.0.9:7101
     """
     node_id, new_address = node
-    with Client(cluster, timeout_s=_CHANGE_TIMEOUT_S, **find_credentials(cluster)) as client:
-        if not force:
-            _check_node_at_address(client, node_id, new_address)
-        client.admin.change_node_address(node_id, new_address)
+    client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
+    if not force:
+        _check_node_at_address(client, node_id, new_address)
+    client.admin.change_node_address(node_id, new_address)
     output.print_result(
         {"node_id": node_id, "address": new_address}, f"Node {node_id} now has the address {new_address}."
     )
@@ -394,4 +391,4 @@ def _check_node_at_address(client: Client, node_id: int, address: str) -> None:
         if (status.node_id, status.cluster_id) == (node_id, client.cluster_id):
             return
         detail = f"{address} is the address of node {status.node_id} of cluster {status.cluster_id}"
-    raise MembershipChangeRefused(detail=f"{detail}. Start node {node_id} there first, or pass --force")
+    raise reasons.membership_change_refused(detail=f"{detail}. Start node {node_id} there first, or pass --force")

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import click
 
+from quiesce import reasons
 from quiesce.client import Client
-from quiesce.errors import DatabaseNotImporting
 from quiesce.text import format_amount
 from quiesce.v1.database_pb2 import Database, DatabaseState, SchemaChange
+from quiesce_tools.cli.clients import connect_cluster
 from quiesce_tools.cli.completion import complete_databases
 from quiesce_tools.cli.formatting import format_index_status
-from quiesce_tools.cli.options import TIMEOUT_S, MutatingCommand, add_yes_option, cluster_option, find_credentials
+from quiesce_tools.cli.options import MutatingCommand, add_yes_option, cluster_option
 from quiesce_tools.cli.output import Column, Output, pass_output
 from quiesce_tools.json_forms import format_enum
 
@@ -36,8 +37,7 @@ def list_databases(output: Output, everything: bool, cluster: str) -> None:
 
     $ quiesce databases list --all
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        databases = client.list_databases(all=everything)
+    databases = connect_cluster(cluster).list_databases(all=everything)
     columns: list[Column[Database]] = [
         Column("name"),
         Column("state", lambda database: format_enum(database, "state")),
@@ -67,8 +67,7 @@ def create_database(output: Output, name: str, cluster: str) -> None:
 
     $ quiesce databases create shop
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        database = client.create_database(name)
+    database = connect_cluster(cluster).create_database(name)
     output.print_result(database, f"Database `{name}` created.")
 
 
@@ -83,12 +82,12 @@ def drop_database(output: Output, name: str, unfinished: bool, cluster: str) -> 
 
     $ quiesce databases drop shop
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        if unfinished:
-            _discard_import(output, client, name)
-            return
-        output.confirm_change(lambda: describe_database_loss(client.database(name)))
-        client.drop_database(name)
+    client = connect_cluster(cluster)
+    if unfinished:
+        _discard_import(output, client, name)
+        return
+    output.confirm_change(lambda: describe_database_loss(client.database(name)))
+    client.drop_database(name)
     output.print_result({"name": name}, f"Database `{name}` dropped.")
 
 
@@ -105,7 +104,7 @@ def _discard_import(output: Output, client: Client, name: str) -> None:
     is_whole = database.state == DatabaseState.DATABASE_STATE_IMPORTING
     unfinished = [cluster for cluster in database.clusters if is_whole or cluster.importing]
     if not is_whole and not unfinished:
-        raise DatabaseNotImporting(database=name)
+        raise reasons.database_not_importing(database=name)
     records = format_amount(sum(cluster.records for cluster in unfinished), "records")
     output.confirm_change(lambda: f"This deletes {records} of an unfinished import into `{name}`.")
     if is_whole:
@@ -124,8 +123,7 @@ def show_database(output: Output, name: str, cluster: str) -> None:
 
     $ quiesce databases show shop
     """
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster)) as client:
-        database = client.database(name)
+    database = connect_cluster(cluster).database(name)
     output.print_result(database, _format_database(database))
 
 

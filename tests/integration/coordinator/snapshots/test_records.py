@@ -18,19 +18,10 @@ from coordinator.api import snapshot_records as records
 from coordinator.api.snapshot_records import SnapshotRecordsService
 from coordinator.repositories.access import Repositories
 from coordinator.repositories.statements import StatementSearch
-from quiesce.client import AsyncSnapshotRecords, ServedDatabase, SnapshotRecords
-from quiesce.errors import (
-    DamagedObject,
-    DatabaseNotInSnapshot,
-    InvalidRequest,
-    NotAllowed,
-    QuiesceError,
-    ServerOverloaded,
-    SnapshotDeleted,
-    SnapshotReadTimeout,
-    TooManyChanges,
-    UnknownRepository,
-)
+from quiesce import reasons
+from quiesce.client import AsyncCoordinator, Coordinator
+from quiesce.client.coordinator.snapshot_records import ServedDatabase
+from quiesce.errors import DamagedObject, InvalidRequest, NotAllowed, QuiesceError, ServerOverloaded
 from quiesce.limits import OPEN_SNAPSHOT_DATABASES, SNAPSHOT_READS
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import snapshot_records_pb2 as messages
@@ -50,6 +41,7 @@ from quiesce_core.snapshot.manifest import PolicyDocument
 from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import make_pruner, make_snapshots_service
+from tests.support.errors import raises_error
 from tests.support.nodes.entries import alter, create, new_class, new_database, write
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot, take_snapshot_with_delta
 from tests.support.repository.archived import ArchivedReplica
@@ -75,8 +67,8 @@ class Site:
         """Call `action` with database `world`, as the blocking client gives it."""
 
         def open_and_call() -> Result:
-            with SnapshotRecords(self.address, insecure=True) as client:
-                return action(client.open(snapshot_id, "world"))
+            with Coordinator(self.address, insecure=True) as client:
+                return action(client.snapshot_records.open(snapshot_id, "world"))
 
         return await asyncio.to_thread(open_and_call)
 
@@ -149,12 +141,12 @@ async def test_served_database_equals_that_in_the_repository(
 
 
 async def test_latest_is_resolved_once(site: Site) -> None:
-    async with AsyncSnapshotRecords(site.address, insecure=True) as client:
-        world = await client.open("latest", "world")
+    async with AsyncCoordinator(site.address, insecure=True) as client:
+        world = await client.snapshot_records.open("latest", "world")
         site.store.put(1, 3, 0, b'{"n":-1}')
         take_snapshot(site.store, site.repository, "s2")
         assert [row["n"] async for row in world.query("SELECT n FROM #3:0 WHERE n < ?", 1)] == [0]
-        newer = await client.open("latest", "world")
+        newer = await client.snapshot_records.open("latest", "world")
         assert [row["n"] async for row in newer.query("SELECT n FROM #3:0")] == [-1]
     with pytest.raises(InvalidRequest, match="latest"):
         await site.get("latest")
@@ -175,7 +167,7 @@ async def test_deletion_under_a_reader_is_named_and_is_no_damage(site: Site, pac
             site.repository.objects.delete(pack.name)
         list(served.read_pages(pages))
 
-    with pytest.raises(SnapshotDeleted, match="s1"):
+    with raises_error(reasons.snapshot_deleted, match="s1"):
         await site.read(delete_and_read)
 
 
@@ -188,11 +180,11 @@ async def test_missing_pack_is_damage(site: Site) -> None:
 
 async def test_caller_names_only_configured_repositories_and_existing_databases(site: Site, tmp_path: Path) -> None:
     take_snapshot(site.store, tmp_path / "secret", "s1")
-    with pytest.raises(UnknownRepository):
+    with raises_error(reasons.unknown_repository):
         await site.get("s1", str(tmp_path / "secret"))
-    async with AsyncSnapshotRecords(site.address, insecure=True) as client:
-        with pytest.raises(DatabaseNotInSnapshot, match="s1"):
-            await client.open("latest", "system")
+    async with AsyncCoordinator(site.address, insecure=True) as client:
+        with raises_error(reasons.database_not_in_snapshot, match="s1"):
+            await client.snapshot_records.open("latest", "system")
 
 
 @pytest.mark.parametrize(
@@ -242,7 +234,7 @@ async def test_hanging_repository_keeps_its_slots_and_delays_no_other(
             # The rest is for other callers.
             share = SNAPSHOT_READS - 1
             for _ in range(share):
-                with pytest.raises(SnapshotReadTimeout):
+                with raises_error(reasons.snapshot_read_timeout):
                     await site.get("s1")
             await async_until(lambda: len(mount.waiting_calls) == share)
             with pytest.raises(ServerOverloaded):
@@ -269,13 +261,13 @@ async def test_point_between_snapshots_is_served_within_its_history_and_limit(
     site.members.ancestors.add(cluster_id="c1", index=first.log_index)
 
     def query(at: ChangePosition) -> list[object]:
-        with SnapshotRecords(site.address, insecure=True) as client:
-            served = client.open("latest", "people", repository="other", at=str(at))
+        with Coordinator(site.address, insecure=True) as client:
+            served = client.snapshot_records.open("latest", "people", repository="other", at=str(at))
             return [len(served.get_records([(6, 0), (6, 1)])), *(row["n"] for row in served.query("SELECT FROM A"))]
 
     with monkeypatch.context() as patch:
         patch.setattr(records, "SERVED_CHANGES_BYTES", 10)
-        with pytest.raises(TooManyChanges):
+        with raises_error(reasons.too_many_changes):
             await asyncio.to_thread(query, first)
     assert [await asyncio.to_thread(query, at) for at in (first, second)] == [[1, 0], [2, 0, 1]]
     log_in(ROLE_READER)
@@ -335,5 +327,5 @@ async def test_manifest_has_assertions_only_for_readers_of_all_databases(site: S
 async def test_https_proxy_does_not_capture_calls(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
     monkeypatch.delenv("no_proxy", raising=False)
-    with SnapshotRecords(site.address, insecure=True) as client:
-        await asyncio.to_thread(client.open, "s1", "world")
+    with Coordinator(site.address, insecure=True) as client:
+        await asyncio.to_thread(client.snapshot_records.open, "s1", "world")

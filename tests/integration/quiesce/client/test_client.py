@@ -15,32 +15,25 @@ import grpc
 import pytest
 from grpc.aio import AioRpcError, Metadata
 
-from quiesce.client import AsyncBackups, AsyncClient, AsyncPolicies, Client, writes
+from quiesce import reasons
+from quiesce.client import AsyncClient, AsyncCoordinator, Client, writes
 from quiesce.client import calls as calls_module
 from quiesce.client.blocking import Blocking, LoopThread, make_blocking_iterator, run_coroutine
-from quiesce.client.connections import read_stream
+from quiesce.client.connections import ConnectionPool
 from quiesce.client.results import WriteResult
 from quiesce.errors import (
-    AwaitingRestore,
     BatchTooLarge,
-    ClusterAwaitsRestore,
     CoordinatorNotLeader,
     DeadlineExceeded,
-    EarlierWriteOpen,
     InvalidRequest,
     InvalidSchemaChange,
     NoAnswer,
-    NodeOverloaded,
     NoLeader,
     NotApplied,
-    OutcomeForgotten,
     OutcomeUnknown,
     OutOfService,
     QuiesceError,
-    RecordTooLarge,
-    SequenceReused,
     ServerOverloaded,
-    SessionExpired,
     StaleVersion,
     Unavailable,
     WrongCluster,
@@ -58,6 +51,7 @@ from quiesce.v1 import (
 from quiesce_core.server.server import RpcServer
 from scripts.harness.waiting import async_until
 from tests.support.client.scripted_servers import NodeService, ScriptedServers, drop_response, hang, refuse
+from tests.support.errors import raises_error
 from tests.support.sampling import examples
 
 WRITE = [create({"a": 1}, class_name="P")]
@@ -157,15 +151,17 @@ async def test_call_fails_at_once_only_if_all_nodes_await_a_restore(
     cluster: ScriptedServers, client: AsyncClient, method: str
 ) -> None:
     for node in cluster.nodes:
-        node.before[method] = [refuse(AwaitingRestore(node_id=1)) for _ in range(100)]
-    with pytest.raises(ClusterAwaitsRestore, match="quiesce restore --at end"):
+        node.before[method] = [refuse(reasons.awaiting_restore(node_id=1)) for _ in range(100)]
+    with raises_error(reasons.cluster_awaits_restore, match="quiesce restore --at end"):
         await client.get("d", [])
     cluster.nodes[0].before[method] = []
     await client.get("d", [])
 
 
 async def test_overloaded_call_is_retried(cluster: ScriptedServers, client: AsyncClient) -> None:
-    cluster.nodes[0].before["Write"] = [refuse(NodeOverloaded(node_id=1, detail="busy", retry_ms=20)) for _ in range(3)]
+    cluster.nodes[0].before["Write"] = [
+        refuse(reasons.node_overloaded(node_id=1, detail="busy", retry_ms=20)) for _ in range(3)
+    ]
     await client.write("d", WRITE)
     assert calls(cluster, "Write") == [4, 0, 0]
 
@@ -216,7 +212,7 @@ async def test_expired_session_after_lost_response_raises_outcome_unknown(
     cluster: ScriptedServers, client: AsyncClient
 ) -> None:
     cluster.nodes[0].after["Write"] = [drop_response()]
-    cluster.nodes[0].before["Write"] = [hang(0), refuse(SessionExpired(session_id=1))]
+    cluster.nodes[0].before["Write"] = [hang(0), refuse(reasons.session_expired(session_id=1))]
     with pytest.raises(OutcomeUnknown):
         await client.write("d", WRITE)
 
@@ -264,11 +260,11 @@ async def test_schema_creation_is_idempotent_and_never_replaces_definition(
 ) -> None:
     cluster.nodes[0].after["AlterSchema"] = [drop_response()]
     await getattr(client, method)("d", **given)
-    made = cluster.schema.message
+    made = cluster.schema.definition
     await getattr(client, method)("d", **given)
     with pytest.raises(InvalidSchemaChange):
         await getattr(client, method)("d", **{**given, **other})
-    assert cluster.schema.message == made
+    assert cluster.schema.definition == made
 
 
 async def test_create_class_with_unique_index(cluster: ScriptedServers, client: AsyncClient) -> None:
@@ -389,7 +385,7 @@ async def test_closed_client_leaves_no_result_for_its_closed_loop(monkeypatch: p
 
 async def test_oversized_write_is_refused_before_sending(client: AsyncClient) -> None:
     large = create(b"x" * (RECORD_BYTES + 1), class_name="P")
-    with pytest.raises(RecordTooLarge, match=f"{RECORD_BYTES + 1} bytes"):
+    with raises_error(reasons.record_too_large, match=f"{RECORD_BYTES + 1} bytes"):
         await client.write("d", [large])
     with pytest.raises(BatchTooLarge, match="16777216 bytes"):
         await client.write("d", [create(b"x" * (6 << 20), class_name="P")] * 3)
@@ -431,7 +427,7 @@ async def test_the_blocking_client_is_used_by_many_threads(cluster: ScriptedServ
 def check_late_copy_is_refused(cluster: ScriptedServers, sequence: int) -> None:
     """Deliver a copy of a write that was sent, as it may still lie in a socket."""
     session_id = cluster.last_write.session_id
-    with pytest.raises((SequenceReused, OutcomeForgotten)):
+    with raises_error(reasons.sequence_reused, reasons.outcome_forgotten):
         cluster.write(record_pb2.WriteRequest(database="d", operations=WRITE, session_id=session_id, sequence=sequence))
 
 
@@ -447,7 +443,7 @@ async def test_read_after_unknown_outcome_is_final_while_other_writes_are_open(c
         leader.before["Write"] = [hang() for _ in range(50)]
         with pytest.raises(OutcomeUnknown):
             await client.write("d", WRITE, timeout_s=0.5)
-        with pytest.raises(EarlierWriteOpen):
+        with raises_error(reasons.earlier_write_open):
             await client.get("d", [], timeout_s=0.1)
         await client.get("d", [], stale=True, timeout_s=30)
         leader.before["Write"] = []
@@ -631,17 +627,17 @@ async def coordinators() -> AsyncIterator[tuple[str, list[_Coordinator]]]:
 
 async def test_client_fails_over_from_unresponsive_coordinator(coordinators: tuple[str, list[_Coordinator]]) -> None:
     addresses, (silent, other) = coordinators
-    async with AsyncBackups(addresses, timeout_s=2) as client:
+    async with AsyncCoordinator(addresses, timeout_s=2) as client:
         for _ in range(3):
-            assert [job.id for job in await client.list()] == ["job-1"]
+            assert [job.id for job in await client.backups.list()] == ["job-1"]
     assert (silent.asked, other.asked) == (1, 3)
 
 
 async def test_overloaded_coordinator_is_retried(coordinators: tuple[str, list[_Coordinator]]) -> None:
     addresses, (_, other) = coordinators
     other.refusals = 2
-    async with AsyncPolicies(addresses.split(",")[1]) as client:
-        await client.run("nightly")
+    async with AsyncCoordinator(addresses.split(",")[1]) as client:
+        await client.policies.run("nightly")
     assert (other.refusals, other.asked) == (0, 3)
 
 
@@ -651,8 +647,8 @@ async def test_client_returns_to_configured_coordinators_if_leader_is_gone(
     """All coordinators have restarted with new addresses, behind one name. They still name their old leader."""
     addresses, (_, other) = coordinators
     other.refusals, other.refusal = 2, CoordinatorNotLeader(address="n:1", leader_address="127.0.0.1:1")
-    async with AsyncPolicies(addresses.split(",")[1]) as client:
-        await client.run("nightly")
+    async with AsyncCoordinator(addresses.split(",")[1]) as client:
+        await client.policies.run("nightly")
     assert (other.refusals, other.asked) == (0, 3)
 
 
@@ -660,11 +656,11 @@ async def test_non_idempotent_call_does_not_fail_over(
     coordinators: tuple[str, list[_Coordinator]],
 ) -> None:
     addresses, (silent, other) = coordinators
-    async with AsyncPolicies(addresses, timeout_s=2) as client:
+    async with AsyncCoordinator(addresses, timeout_s=2) as client:
         with pytest.raises(DeadlineExceeded):
-            await client.run("nightly")
+            await client.policies.run("nightly")
         assert (silent.asked, other.asked) == (1, 0)
-        await client.run("nightly")
+        await client.policies.run("nightly")
         assert (silent.asked, other.asked) == (1, 1)
 
 
@@ -679,17 +675,13 @@ class BrokenStream:
 
 
 async def test_broken_stream_reports_actual_wait_time() -> None:
+    connections = ConnectionPool({"ca": "", "token": "", "insecure": True})
+    responses = connections.read_stream(
+        "a:1", lambda _: lambda *_, **__: BrokenStream(), None, "Watch", first_timeout_s=9000.0, idle_timeout_s=9000.0
+    )
     with pytest.raises(Unavailable) as caught:
-        async for _ in read_stream(
-            lambda *_, **__: BrokenStream(),
-            None,
-            address="a:1",
-            operation="Watch",
-            first_timeout_s=9000.0,
-            idle_timeout_s=9000.0,
-            credentials={"ca": "", "token": "", "insecure": True},
-        ):
-            pass
+        await anext(responses)
+    await connections.close()
     assert float(caught.value.fields["seconds"]) < 9000
 
 

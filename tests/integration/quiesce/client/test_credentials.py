@@ -13,17 +13,23 @@ from typing import Any
 import grpc.aio
 import pytest
 
-import quiesce.client
-from quiesce import AsyncClient, Backups, Client
+from quiesce import AsyncClient, Client, reasons
+from quiesce.client import Coordinator, blocking
+from quiesce.client.coordinator import snapshot_records
 from quiesce.contexts import ClusterContext, Contexts, write_contexts
-from quiesce.errors import InvalidRequest, NoAnswer, PlainTextRefused, SecretWithoutTls
+from quiesce.errors import InvalidRequest, NoAnswer
 from quiesce.v1 import job_pb2, job_pb2_grpc, node_pb2, node_pb2_grpc
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from scripts.harness.paths import ROOT
 from tests.support.client.scripted_servers import ScriptedServers
+from tests.support.errors import raises_error
 
-ASYNC_CLASSES = [getattr(quiesce.client, name) for name in quiesce.client.__all__ if name.startswith("Async")]
-CLASS_PAIRS = [(getattr(quiesce.client, cls.__name__.removeprefix("Async")), cls) for cls in ASYNC_CLASSES]
+NAMES = vars(blocking) | vars(snapshot_records)
+CLASS_PAIRS = [
+    (NAMES[name.removeprefix("Async")], cls)
+    for name, cls in NAMES.items()
+    if name.startswith("Async") and inspect.isclass(cls) and cls.__module__.startswith("quiesce.")
+]
 CLIENT_CLASSES = [cls for pair in CLASS_PAIRS for cls in pair if "addresses" in inspect.signature(cls).parameters]
 
 
@@ -84,10 +90,10 @@ async def test_one_process_uses_two_clusters(clusters: list[TlsCluster], monkeyp
         with (
             Client(east.address) as east_client,
             Client(west.address, ca=str(west.ca), token=lambda: "for west") as west_client,
-            Backups(west.address, **west_client.credentials) as west_backups,
+            Coordinator(west.address, **west_client.credentials) as coordinator,
         ):
             cluster_ids = [client.admin.members().cluster_id for client in (east_client, west_client, east_client)]
-            return [*cluster_ids, west_backups.get("any").id]
+            return [*cluster_ids, coordinator.backups.get("any").id]
 
     assert await asyncio.to_thread(call_both) == ["east", "west", "east", "west"]
     assert (east.authorizations, west.authorizations) == ({"Bearer for east"}, {"Bearer for west"})
@@ -117,9 +123,9 @@ def test_default_token_is_not_used_with_another_authority(
 @pytest.mark.parametrize("client_class", CLIENT_CLASSES)
 def test_every_client_refuses_a_secret_or_another_machine_without_tls(client_class: Any, tmp_path: Path) -> None:
     for insecure in (False, True):
-        with pytest.raises(SecretWithoutTls):
+        with raises_error(reasons.secret_without_tls):
             client_class("127.0.0.1:1", token="secret", insecure=insecure)  # noqa: S106
-    with pytest.raises(PlainTextRefused, match="db:1"):
+    with raises_error(reasons.plain_text_refused, match="db:1"):
         client_class("127.0.0.1:1,db:1")
     for credentials in ({"insecure": True}, {"ca": create_authority(tmp_path), "token": "secret\n"}):
         closing = client_class("db:1", **credentials).close()
@@ -145,14 +151,14 @@ async def test_a_secret_in_a_request_needs_tls() -> None:
             users.set_password("ada", password),
             users.who_am_i("token"),
         ):
-            with pytest.raises(SecretWithoutTls):
+            with raises_error(reasons.secret_without_tls):
                 await call
 
 
 async def test_reported_address_of_another_machine_is_refused(cluster: ScriptedServers) -> None:
     async with AsyncClient(cluster.addresses[1], timeout_s=30) as client:
         cluster.nodes[0].address = "192.0.2.1:7101"
-        with pytest.raises(PlainTextRefused, match=r"192\.0\.2\.1:7101"):
+        with raises_error(reasons.plain_text_refused, match=r"192\.0\.2\.1:7101"):
             await client.create_database("shop")
 
 
@@ -160,7 +166,7 @@ def test_context_without_tls_permits_plain_text_only_for_its_addresses() -> None
     write_contexts(Contexts(contexts={"lab": ClusterContext("db:1", "db:2")}))
     assert AsyncClient("db:1").credentials["insecure"]
     assert not AsyncClient("127.0.0.1:7101").credentials["insecure"]
-    with pytest.raises(PlainTextRefused):
+    with raises_error(reasons.plain_text_refused):
         AsyncClient("other:1")
 
 
@@ -183,7 +189,7 @@ def test_daemons_and_commands_pass_their_credentials() -> None:
 @pytest.mark.parametrize(("blocking_class", "async_class"), CLASS_PAIRS)
 def test_blocking_form_has_the_methods_and_arguments_of_the_async_one(blocking_class: type, async_class: type) -> None:
     names = [name for name in dir(async_class) if not name.startswith("_") and callable(getattr(async_class, name))]
-    for name in {*names, *(["__init__"] if async_class in CLIENT_CLASSES else [])} - {"aclose", "switch_coordinator"}:
+    for name in {*names, *(["__init__"] if async_class in CLIENT_CLASSES else [])} - {"aclose"}:
         method = getattr(blocking_class, name)
         signature = inspect.signature(method)
         assert signature.parameters == inspect.signature(getattr(async_class, name)).parameters, name

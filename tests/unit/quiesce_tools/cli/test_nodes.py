@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
 
-from quiesce.errors import MembershipChangeRefused
+from quiesce import reasons
 from quiesce.v1.node_pb2 import MemberList
 from quiesce_tools.cli.commands.cluster import nodes
 from quiesce_tools.cli.main import run
@@ -24,11 +23,11 @@ def test_stalled_promotion_reports_its_reason(
 
     def promote(_node: int) -> None:
         if (match := next(matches, None)) is not None:
-            raise MembershipChangeRefused(detail="node 4 does not answer", match_index=match, last_index=30)
+            raise reasons.membership_change_refused(detail="node 4 does not answer", match_index=match, last_index=30)
 
     admin = SimpleNamespace(
         add_node=lambda *_: MemberList(members=[{"node_id": 1, "address": "a:1"}]), promote_node=promote
     )
-    monkeypatch.setattr(nodes, "Client", lambda *_, **__: nullcontext(SimpleNamespace(admin=admin)))
+    monkeypatch.setattr(nodes, "connect_cluster", lambda *_: SimpleNamespace(admin=admin))
     assert run(["nodes", "add", "4=10.0.0.4:7101", "--promote"]) == 0
     assert capsys.readouterr().err.count("Still waiting: node 4 does not answer.") == 2

@@ -5,7 +5,6 @@ from __future__ import annotations
 import shlex
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import patch
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -55,14 +54,12 @@ async def read_overview(
     async def list_snapshots(repository: str) -> list[SnapshotSummary]:
         return snapshots[repository]
 
-    with patch.multiple(
-        BackupReader.__module__,
-        AsyncBackups=lambda *_, **__: SimpleNamespace(list=list_nothing),
-        AsyncPolicies=lambda *_, **__: SimpleNamespace(list=list_policies, list_next_runs=list_nothing),
-        AsyncSnapshots=lambda *_, **__: SimpleNamespace(list=list_snapshots, list_repositories=list_repositories),
-    ):
-        reader = BackupReader("127.0.0.1:1", {"ca": "", "token": "", "insecure": False})
-    return await reader.read_overview(lineage, ZoneInfo("UTC"), fetch_report)
+    coordinator: Any = SimpleNamespace(
+        backups=SimpleNamespace(list=list_nothing),
+        policies=SimpleNamespace(list=list_policies, list_next_runs=list_nothing),
+        snapshots=SimpleNamespace(list=list_snapshots, list_repositories=list_repositories),
+    )
+    return await BackupReader(coordinator).read_overview(lineage, ZoneInfo("UTC"), fetch_report)
 
 
 async def test_restored_cluster_has_the_snapshots_of_its_history() -> None:
@@ -79,7 +76,7 @@ async def test_restore_command_names_the_intact_copy_and_is_quoted() -> None:
 
 
 async def test_repository_that_hangs_is_not_asked_again() -> None:
-    stalled = RepositoryStatus(name="default", error_reason=RepositoryStalled.reason())
+    stalled = RepositoryStatus(name="default", error_reason=RepositoryStalled.reason)
     overview = await read_overview([stalled, REPOSITORIES[0]], {"offsite": [make_snapshot(5)]})
     assert (overview["answer"].parts, overview["answer"].notes) == (("Yes, to ", 5, "."), ())
     assert "Repository default" in overview["answer"].detail
@@ -117,7 +114,7 @@ async def test_restored_cluster_offers_the_end_of_the_earlier_archive() -> None:
 
 
 async def test_end_of_a_copy_is_offered_if_the_first_repository_hangs() -> None:
-    stalled, archive = RepositoryStatus(name="default", error_reason=RepositoryStalled.reason()), make_archive(9)
+    stalled, archive = RepositoryStatus(name="default", error_reason=RepositoryStalled.reason), make_archive(9)
     archive.copies.append(make_archive(8, "offsite"))
     overview = await read_overview([stalled, REPOSITORIES[0]], {"offsite": [make_snapshot(5)]}, archive=archive)
     assert f"--at end --repository {shlex.quote(OFFSITE)}" in overview["archive"]["restore_command"]
