@@ -127,7 +127,8 @@ class QuiesceError(Exception):
         cls.name = cls.__name__
         cls.reason = "".join("_" + c if c.isupper() and i else c for i, c in enumerate(cls.name)).upper()
         cls.template = " ".join((cls.__doc__ or "").split())
-        ERROR_KINDS[cls.reason] = cls
+        # A subclass in an application must not replace the error of the same name.
+        ERROR_KINDS.setdefault(cls.reason, cls)
 
     def __init__(self, row: Reason[..., QuiesceError] | None = None, /, **fields: object) -> None:
         # The row or the class that has built this error.

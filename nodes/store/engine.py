@@ -601,8 +601,8 @@ def translate_rocksdb_error(error: Exception, operation: str, path: Path) -> Exc
         return reasons.directory_in_use(path=path, lock=path / "LOCK")
     # RocksDB reports some failures of the system as "Corruption: … IO error: …".
     if "IO error" in text and "No such file" not in text:
-        error_type = reasons.no_space_on_device if _NO_SPACE.search(text) else DiskFailed
-        return error_type(operation=operation, path=path, detail=text)
+        kind = reasons.no_space_on_device if _NO_SPACE.search(text) else DiskFailed
+        return kind(operation=operation, path=path, detail=text)
     return DamagedStore(path=path, detail=text or type(error).__name__)
 
 

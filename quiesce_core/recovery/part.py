@@ -263,8 +263,8 @@ class PartRecovery:
     def _refuse_conflicts(self) -> None:
         if (note := next(self._sheet.read_notes(RECORD_ACTION_CONFLICT), None)) is not None:
             records = format_amount(self._sheet.count_notes()[RECORD_ACTION_CONFLICT], "records")
-            error_class = reasons.undo_conflict if self.rules.is_undo else reasons.records_conflict
-            raise error_class(records=records, rid=note.rid, detail=note.detail)
+            reason = reasons.undo_conflict if self.rules.is_undo else reasons.records_conflict
+            raise reason(records=records, rid=note.rid, detail=note.detail)
 
     async def _create_missing_schema(self) -> None:
         if self._schema_changes:
@@ -295,8 +295,8 @@ class PartRecovery:
             await live.refresh_schema()
             await self._plan_changes()
             self._refuse_conflicts()
-        error_class = reasons.atomic_write_contended if self._is_atomic else reasons.recovery_contended
-        raise error_class(detail=f"a new conflict arose after each of {failed_drafts} plans")
+        reason = reasons.atomic_write_contended if self._is_atomic else reasons.recovery_contended
+        raise reason(detail=f"a new conflict arose after each of {failed_drafts} plans")
 
     def _describe_written(self) -> str:
         """Return a sentence that says what this run has changed, or an empty string."""

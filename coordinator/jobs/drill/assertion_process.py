@@ -53,7 +53,7 @@ def check_assertion(client: Client, assertion: DrillAssertion) -> str:
         return f"it needs more than {format_size(ASSERTION_MEMORY_BYTES)} of memory"
     except QuiesceError as error:
         # Users without the right `read` see the result, and the message of an error can quote records.
-        return f"it fails with {type(error).__name__}. To see the whole error, run it in a console on the snapshot"
+        return f"it fails with {error.name}. To see the whole error, run it in a console on the snapshot"
 
 
 def check_assertions(task: AssertionTask, parent: Parent[str]) -> None:

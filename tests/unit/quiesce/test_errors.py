@@ -3,9 +3,20 @@
 import re
 import string
 
-from quiesce import reasons
-from quiesce.errors import ErrorKind, ExitCode, QuiesceError, Scope, StaleVersion, Unavailable
+from quiesce import errors, reasons
+from quiesce.errors import (
+    ErrorKind,
+    ExitCode,
+    NotApplied,
+    QuiesceError,
+    Scope,
+    StaleVersion,
+    Unavailable,
+    is_error,
+    suppress_errors,
+)
 from quiesce.reasons import list_error_kinds
+from tests.support.errors import raises_error
 
 
 def field_names(error: ErrorKind) -> list[str]:
@@ -13,8 +24,8 @@ def field_names(error: ErrorKind) -> list[str]:
 
 
 def test_names_are_unique() -> None:
-    names = [error.name for error in list_error_kinds()]
-    assert len(names) == len(set(names))
+    rows = {kind.name for kind in list_error_kinds() if isinstance(kind, errors.Reason)}
+    assert not rows & vars(errors).keys()
 
 
 def test_the_exit_code_follows_from_the_status_unless_stated() -> None:
@@ -72,3 +83,13 @@ def test_only_node_scoped_errors_stop_node() -> None:
     about_nodes = {error.name for error in list_error_kinds() if error.scope is Scope.NODE}
     assert {"DamagedStore", "DamagedLog", "DiskFailed", "NoSpaceOnDevice"} <= about_nodes
     assert not about_nodes & {"InvalidRequest", "StaleVersion", "UnknownDatabase", "DuplicateKey"}
+
+
+def test_rows_of_one_class_are_told_apart() -> None:
+    error = reasons.unknown_user(user="ada").replace_in_fields("ada", "bob")
+    assert (error.name, error.reason) == ("UnknownUser", "UNKNOWN_USER")
+    assert is_error(error, NotApplied)
+    with suppress_errors(reasons.unknown_user):
+        raise error
+    with raises_error(reasons.unknown_user), suppress_errors(reasons.user_exists):
+        raise error

@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from rocksdict import Rdict
 
-from nodes.state import ReplicatedState, change_log, commands, replicated_state
+from nodes.state import ReplicatedState, change_log, replicated_state
 from nodes.store import SnapshotReader
 from nodes.store.engine import CHANGES, Engine
 from quiesce import reasons
@@ -286,7 +286,7 @@ def test_salvage_deletes_the_change_log(replica: LoggingReplica) -> None:
 @given(st.lists(COMMANDS, min_size=4, max_size=12))
 def test_replay_of_any_commands_gives_the_store(sent: list[Command]) -> None:
     with tempfile.TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(commands, "UnexpectedFault", lambda detail: pytest.fail(f"a command raised {detail}"))
+        patch.setattr("quiesce.reasons.unexpected_fault", lambda detail: pytest.fail(f"a command raised {detail}"))
         replica = LoggingReplica(Path(directory))
         with contextlib.closing(replica.state):
             replica.apply_ok(*prelude())
