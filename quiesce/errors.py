@@ -127,7 +127,8 @@ class QuiesceError(Exception):
         cls.name = cls.__name__
         cls.reason = "".join("_" + c if c.isupper() and i else c for i, c in enumerate(cls.name)).upper()
         cls.template = " ".join((cls.__doc__ or "").split())
-        ERROR_KINDS[cls.reason] = cls
+        # A subclass in an application must not replace the error of the same name.
+        ERROR_KINDS.setdefault(cls.reason, cls)
 
     def __init__(self, row: Reason[..., QuiesceError] | None = None, /, **fields: object) -> None:
         # The row or the class that has built this error.
@@ -220,7 +221,9 @@ class NotApplied(QuiesceError, status=Status.FAILED_PRECONDITION):
 
 
 class NotAuthenticated(NotApplied, status=Status.UNAUTHENTICATED):
-    """The cluster does not know who calls: {detail}. Log in with `quiesce login`, or set QUIESCE_TOKEN to a token."""
+    """The cluster does not know who calls: {detail}. Log in with `quiesce users login`, or set QUIESCE_TOKEN to a
+    token.
+    """
 
 
 class NotAllowed(NotApplied, status=Status.PERMISSION_DENIED):
@@ -434,7 +437,7 @@ class RepositoryMissing(RepositoryUnusable, status=Status.NOT_FOUND):
 
 class RepositoryFull(QuiesceError, status=Status.RESOURCE_EXHAUSTED):
     """Repository {repository} is full: {detail}. Free some space, then try again. To delete backups, keep fewer
-    snapshots or shorten the recovery window, and then prune and collect: docs/guide/retention.md.
+    snapshots or shorten the recovery window, and then forget and prune: docs/guide/retention.md.
     """
 
 

@@ -245,8 +245,10 @@ class RecordVersion(_message.Message):
     version: _builtins.int
     """0: the record is deleted."""
     more_fields: _builtins.int
-    body: _builtins.bytes
-    """The body of a document with at most 8 KiB. Otherwise empty: read the record at `position`."""
+    body: _builtins.str
+    """The body of a document with at most 8 KiB. Otherwise empty: read the record at `position`.
+    It is text also in JSON, because a number may have more digits than a JSON parser keeps.
+    """
     @_builtins.property
     def position(self) -> _change_pb2.ChangePosition: ...
     @_builtins.property
@@ -264,7 +266,7 @@ class RecordVersion(_message.Message):
         version: _builtins.int = ...,
         fields: _abc.Iterable[Global___FieldChange] | None = ...,
         more_fields: _builtins.int = ...,
-        body: _builtins.bytes = ...,
+        body: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...

@@ -36,7 +36,7 @@ def connect_as(site: Production, user: str, *options: str) -> Iterator[Recoverie
     site.run("users", "create", user, "--no-password", *options)
     coordinators = [f"{address}:7100" for address, host in site.hosts.items() if "coordinator" in host.daemons]
     with Coordinator(
-        coordinators, ca=site.application_ca, token=site.run("users", "token", user).strip()
+        coordinators, ca=site.application_ca, token=site.run("users", "tokens", "create", user).strip()
     ) as coordinator:
         yield coordinator.recoveries
 
@@ -65,7 +65,8 @@ def test_whole_database_comes_back_while_others_serve(production: Production) ->
         assert "20 records" in site.run("recover", "latest", "--database", "orders", "--dry-run")
         assert [database.name for database in client.list_databases()] == ["people"]
         first = site.run_json("recover", "latest", "--database", "orders", "--yes")
-        assert (first["state"], first["records"], first["snapshot_id"]) == ("succeeded", 20, snapshot_id)
+        assert (first["state"], first["recovery"]["report"]["records"]) == ("succeeded", 20)
+        assert first["recovery"]["request"]["snapshot_id"] == snapshot_id
         assert contents(client, "orders") == original
         [(following, _)] = client.write("orders", [create(person(100), class_name="Person")])
         assert following.position == newest.position + 1
@@ -75,7 +76,8 @@ def test_whole_database_comes_back_while_others_serve(production: Production) ->
             "--replace",
         )
 
-        replaced = site.run_json("recover", "latest", "--database", "orders", "--replace", "--yes")["replaced_database"]
+        second = site.run_json("recover", "latest", "--database", "orders", "--replace", "--yes")
+        replaced = second["recovery"]["report"]["whole_database"]["replaced_database"]
         assert len(contents(client, replaced)) == 21
         assert read_bodies(client, "orders") == {rid: body for rid, (_, body) in original.items()}
         with pytest.raises(StaleVersion):
@@ -120,7 +122,7 @@ def check_rights(site: Production, client: Client, foreign_job_id: str) -> None:
         connect_daemon_calls(client).publish_recovered(PublishRecoveredRequest(database="copy", new_name="mine"))
 
     def list_audited_results() -> set[str]:
-        entries = json.loads(site.run("audit", "--output", "json"))["entries"]
+        entries = json.loads(site.run("users", "audit", "--output", "json"))["entries"]
         own = [entry for entry in entries if entry["user"] == "olga"]
         return {
             f"{entry['call']} {entry['result']} {entry['subject'].get('target_database', '')}".strip() for entry in own

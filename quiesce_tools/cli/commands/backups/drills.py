@@ -14,7 +14,6 @@ from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_SUCCEEDED, Job, Jo
 from quiesce_core.snapshot.manifest import LATEST
 from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.commands.backups.policies import assert_option
-from quiesce_tools.cli.commands.backups.snapshots import resolve_snapshot_id
 from quiesce_tools.cli.completion import complete_policies, complete_snapshots
 from quiesce_tools.cli.formatting import format_properties, show_restore_progress
 from quiesce_tools.cli.options import (
@@ -25,6 +24,8 @@ from quiesce_tools.cli.options import (
     coordinator_option,
 )
 from quiesce_tools.cli.output import Column, Output, StagedProgress, pass_output
+from quiesce_tools.cli.source.point import Source
+from quiesce_tools.cli.source.routes import CoordinatorRoute
 from quiesce_tools.json_forms import format_enum
 
 
@@ -81,7 +82,8 @@ def run_drill(
     # Without --source-cluster, the coordinator chooses `latest` from the lineage of its cluster.
     resolved_id = snapshot_id
     if source_cluster:
-        resolved_id = resolve_snapshot_id(coordinator, snapshot_id or LATEST, source_cluster, repository or "")
+        route = CoordinatorRoute(Source(repository or "", coordinator, source_cluster))
+        resolved_id = route.resolve_id(snapshot_id or LATEST)
     drills = connect_coordinator(coordinator, TIMEOUT_S).drills
     responses = drills.run(resolved_id, repository=repository or "", policy=policy, assertions=assertions)
     job = _show_drill_progress(output, responses)

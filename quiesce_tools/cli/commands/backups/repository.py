@@ -50,9 +50,11 @@ from quiesce_core.repository.upkeep.recovery_kit import (
 from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
 from quiesce_core.snapshot.lineage import select_cluster_snapshots
 from quiesce_tools.cli.clients import connect_coordinator
+from quiesce_tools.cli.commands.backups.kit import kit_group
 from quiesce_tools.cli.formatting import format_properties
 from quiesce_tools.cli.options import (
     NAMED_REPOSITORY,
+    NEW_REPOSITORY,
     REPOSITORY,
     SIZE,
     TIMEOUT_S,
@@ -95,8 +97,11 @@ def repository_group() -> None:
     """
 
 
+repository_group.add_command(kit_group)
+
+
 @repository_group.command("init")
-@_repository_argument
+@click.argument("repository", type=NEW_REPOSITORY, metavar="ADDRESS")
 @click.option("--key-file", type=click.Path(path_type=Path), help="Encrypt the repository. The cluster gets this key.")
 @click.option("--recovery-key-file", type=click.Path(path_type=Path), help="A second key, to be kept at another place.")
 @click.option(
@@ -176,7 +181,7 @@ def run_repository_check(output: Output, repository: str, read_fraction: float) 
         "Compression": f"{_format_savings(report.compressed_bytes, report.unique_bytes)} ({compression} and deltas)",
         "Archive": f"{format_size(report.change_bytes)} in {format_amount(report.change_files, 'change files')}",
         "Stored": f"{format_size(report.stored_bytes)} in {format_amount(report.objects, 'objects')}",
-        "Unused": f"{format_size(report.unused_bytes)}; `quiesce snapshots collect` removes "
+        "Unused": f"{format_size(report.unused_bytes)}; `quiesce snapshots prune` removes "
         f"{format_size(report.garbage_bytes)} after a grace period",
         "Read": format_size(report.read_bytes),
         "Damaged": _format_object_count(len(report.damages)),

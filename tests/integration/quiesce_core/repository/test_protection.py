@@ -53,7 +53,7 @@ def run_remedy(message: str) -> None:
         "snapshots list --repository ./plain",
         "snapshots show latest --repository ./plain",
         "snapshots verify latest --repository ./plain",
-        "snapshots collect --repository ./plain",
+        "snapshots prune --repository ./plain",
         "restore latest --repository ./plain --data restored",
         "export world out.json --snapshot latest --repository ./plain",
         "repository check plain",
@@ -86,12 +86,12 @@ def test_an_exemption_applies_to_one_address(site: Path, monkeypatch: pytest.Mon
         open_repository("sealed")
 
 
-@pytest.mark.parametrize("command", ["repository copy sealed new", "repository init new"])
+@pytest.mark.parametrize("command", ["repository copy sealed ./new", "repository init new"])
 def test_the_remedy_creates_an_encrypted_repository(site: Path, command: str, capsys: Capture) -> None:
     assert run(command.split()) != 0
     assert not (site / "new").exists()
     run_remedy(capsys.readouterr().err)
-    assert run(["repository", "copy", "sealed", "new"]) == 0
+    assert run(["repository", "copy", "sealed", "./new"]) == 0
     verify_snapshot(open_repository("new", key=(site / "recovery.key").read_text().strip()), "s1")
 
 

@@ -15,7 +15,7 @@ from quiesce_core.repository import open_repository, removal
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_tools.cli.console.session import SnapshotSession
 from quiesce_tools.cli.main import run
-from quiesce_tools.cli.snapshot_source import SnapshotLocation
+from quiesce_tools.cli.source.point import Source
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import alter, create, delete, new_class, update, write
 from tests.support.nodes.restored import back_up, new_replica
@@ -89,7 +89,7 @@ def test_console_refuses_before_it_asks_or_runs_anything(
 
 
 def test_console_pins_its_snapshot_while_it_is_open(repository: str) -> None:
-    session = SnapshotSession(SnapshotLocation(repository, "", ""), "latest", "shop")
+    session = SnapshotSession(Source(repository), "shop")
     session.use_database("blog")
     assert list(read_pin_reasons(open_repository(repository), 0)) == ["s2"]
     session.close()
@@ -104,7 +104,7 @@ def test_console_without_a_pin_names_the_deletion_of_its_snapshot(
 
     monkeypatch.setattr(removal, "pin_snapshot", refuse_pin)
     copy = shutil.copytree(repository, tmp_path / "copy")
-    session = SnapshotSession(SnapshotLocation(str(copy), "", ""), "s1", "shop")
+    session = SnapshotSession(Source(str(copy), snapshot="s1"), "shop")
     for name in ("snapshots", "packs"):
         shutil.rmtree(copy / name)
     with raises_error(reasons.snapshot_deleted):
@@ -151,3 +151,21 @@ def test_export_asks_coordinator_for_a_name_that_is_also_a_folder(
     monkeypatch.setattr("quiesce.client.blocking.SnapshotRecords.open", Mock(side_effect=reasons.unknown_repository))
     arguments = ["export", "shop", str(tmp_path / "shop.json.gz"), "--snapshot=s1", "--repository=repository"]
     assert run(arguments) == reasons.unknown_repository.exit_code
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "repository check offsite",
+        "repository copy {} offsite",
+        "restore latest --data new --repository offsite",
+        "snapshots verify latest --locks --repository offsite",
+    ],
+)
+def test_command_that_needs_keys_refuses_a_name(
+    command: str, repository: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert run(command.format(repository).split()) == 2
+    assert "never hands out the keys" in capsys.readouterr().err
+    assert not (tmp_path / "offsite").exists()
