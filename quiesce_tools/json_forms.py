@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import msgspec
 from google.protobuf.message import Message
 
+from quiesce.errors import QuiesceError
+from quiesce.records import RID
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import format_rfc3339
-from quiesce.v1 import change_pb2
-from quiesce.v1.node_pb2 import RepositoryProtection
-from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce.v1 import change_pb2, record_pb2
 
 # The fields that are points in time. Other fields in milliseconds are durations.
 TIMESTAMP_FIELDS = frozenset(
@@ -34,16 +35,22 @@ def to_json(result: object) -> Any:
     enums are words, and log positions and statement ids have the form that options accept. A field that is not set is
     None. Bytes are hexadecimal. A time like `started_ms` also has its RFC 3339 form as `started`.
     """
-    return msgspec.to_builtins(result, enc_hook=convert_protobuf)
+    return msgspec.to_builtins(result, enc_hook=encode_hook)
 
 
-def convert_protobuf(value: object) -> object:
-    """Return a message, or a map or a list of one, in a form that msgspec can encode. It is an `enc_hook`."""
+def encode_hook(value: object) -> object:
+    """Return a value that msgspec cannot encode, such as a message or its maps and lists, in a form that it can."""
     match value:
         case change_pb2.ChangePosition():
             return str(ChangePosition.from_message(value))
+        case record_pb2.RecordId():
+            return str(RID.from_proto(value))
         case Message():
             return _convert_message(value)
+        case QuiesceError():
+            return value.message()
+        case Path():
+            return str(value)
         case Mapping():
             return dict(value)
         case Sequence():
@@ -111,20 +118,3 @@ def parse_enum_value(enum: Any, option_value: str) -> int:
 def _get_enum_prefix(enum: Any) -> str:
     """Return the beginning of all names of an enum's values, such as `JOB_STATE_`."""
     return re.sub(r"(?<!^)(?=[A-Z])", "_", enum.name).upper() + "_"
-
-
-def summary_to_json(summary: SnapshotSummary) -> dict[str, Any]:
-    """Return a snapshot in its JSON form."""
-    json_form = fields_to_json(
-        summary, "id", "content_id", "cluster_id", "node_id", "started_ms", "ended_ms", "pages", "pages_uploaded",
-        "records", "bytes_raw", "bytes_uploaded", "databases", "complete", "verified_ms", "policy", "pinned", "damage",
-        "cluster_name", "bytes_downloaded", "delta_pages",
-    )  # fmt: skip
-    if summary.HasField("protection"):
-        json_form |= protection_to_json(summary.protection)
-    return {**json_form, "log_position": fields_to_json(summary.log_position, "term", "index", "time_ms")}
-
-
-def protection_to_json(protection: RepositoryProtection) -> dict[str, Any]:
-    """Return the encryption and the locks of a repository in their JSON form."""
-    return fields_to_json(protection, "encrypted", "lock_days")

@@ -53,7 +53,7 @@ def test_commands_and_page_read_a_time_between_snapshots(site: Production, page:
     site.run("export", DATABASE, "good.json", "--plain", "--before", statement)
     assert (site.operator / "good.json").read_text().count('"Good"') == 5
     site.run("users", "create", "clerk", "--role", "reader", "--database", "orders", "--no-password")
-    clerk_token = site.run("users", "token", "clerk").strip()
+    clerk_token = site.run("users", "tokens", "create", "clerk").strip()
     refused(site.try_run("console", "--at", "end", *query, QUIESCE_TOKEN=clerk_token), NotAllowed)
 
     create_user(site, "ada", "--role", "admin")
@@ -67,7 +67,8 @@ def test_commands_and_page_read_a_time_between_snapshots(site: Production, page:
 
     site.run("recover", "--at", good_time, "--database", DATABASE, "--as", "copy", "--yes")
     part = ("--class", "Person", "--on-conflict", "overwrite", "--yes")
-    assert site.run_json("recover", "--before", statement, "--database", DATABASE, *part)["records"] == 20
+    job = site.run_json("recover", "--before", statement, "--database", DATABASE, *part)
+    assert job["recovery"]["report"]["records"] == 20
     site.run("diff", "--at", good_time, "--database", DATABASE)
     with site.connect_application() as client:
         assert contents(client, "copy") == good

@@ -53,11 +53,10 @@ def run_remedy(message: str) -> None:
         "snapshots list --repository ./plain",
         "snapshots show latest --repository ./plain",
         "snapshots verify latest --repository ./plain",
-        "snapshots collect --repository ./plain",
+        "snapshots prune --repository ./plain",
         "restore latest --repository ./plain --data restored",
         "export world out.json --snapshot latest --repository ./plain",
         "repository check plain",
-        "repository stats plain",
         "repository repair sealed --from plain",
         "repository copy plain sealed",
         "repository copy sealed plain",
@@ -87,12 +86,12 @@ def test_an_exemption_applies_to_one_address(site: Path, monkeypatch: pytest.Mon
         open_repository("sealed")
 
 
-@pytest.mark.parametrize("command", ["repository copy sealed new", "repository init new"])
+@pytest.mark.parametrize("command", ["repository copy sealed ./new", "repository init new"])
 def test_the_remedy_creates_an_encrypted_repository(site: Path, command: str, capsys: Capture) -> None:
     assert run(command.split()) != 0
     assert not (site / "new").exists()
     run_remedy(capsys.readouterr().err)
-    assert run(["repository", "copy", "sealed", "new"]) == 0
+    assert run(["repository", "copy", "sealed", "./new"]) == 0
     verify_snapshot(open_repository("new", key=(site / "recovery.key").read_text().strip()), "s1")
 
 
@@ -130,7 +129,6 @@ def test_plain_objects_in_an_encrypted_repository_are_not_used(site: Path) -> No
         "snapshots list --repository ./sealed",
         "snapshots show latest --repository ./sealed",
         "repository check sealed",
-        "repository stats sealed",
         "repository copy sealed sealed",
     ],
 )

@@ -19,7 +19,7 @@ SNAPSHOT = {
     "id", "content_id", "cluster_id", "cluster_name", "node_id", "started_ms", "started", "ended_ms", "ended", "pages",
     "bytes_downloaded", "delta_pages",
     "pages_uploaded", "records", "bytes_raw", "bytes_uploaded", "databases", "complete", "verified_ms", "verified",
-    "policy", "pinned", "damage", "log_position",
+    "policy", "pinned", "damage", "log_position", "protection",
 }  # fmt: skip
 BACKUP = {
     "id", "state", "step", "kind", "backup", "snapshot_id", "repository", "policy", "started_ms", "started",
