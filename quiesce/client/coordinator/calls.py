@@ -100,7 +100,7 @@ class CoordinatorDispatcher:
     def _switch_from(self, address: str, error: QuiesceError) -> None:
         """Send the next call to the leader that `error` names, or else to the coordinator after `address`.
 
-        Concurrent calls that fail at one address so agree on the next one.
+        It starts from `address`, because concurrent calls that fail there must agree on the next coordinator.
         """
         index = self.addresses.index(address) if address in self.addresses else -1
         self._address = error.fields.get("leader_address") or self.addresses[(index + 1) % len(self.addresses)]

@@ -41,7 +41,7 @@ class Faults:
 
     def instrument(self, client: object) -> None:
         """Add the points to all public methods of a client that call the cluster."""
-        for name, method in vars(type(client)).items():
+        for name, method in inspect.getmembers(type(client)):
             if name.startswith("_") or name == "close" or not inspect.isfunction(method):
                 continue
             result_type = method.__annotations__["return"]

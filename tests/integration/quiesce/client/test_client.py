@@ -633,6 +633,16 @@ async def test_client_fails_over_from_unresponsive_coordinator(coordinators: tup
     assert (silent.asked, other.asked) == (1, 3)
 
 
+async def test_services_share_the_leader_after_concurrent_failures(
+    coordinators: tuple[str, list[_Coordinator]],
+) -> None:
+    addresses, (silent, other) = coordinators
+    async with AsyncCoordinator(addresses, timeout_s=2) as client:
+        await asyncio.gather(client.backups.list(), client.drills.list())
+        await client.policies.run("nightly")
+    assert (silent.asked, other.asked) == (2, 3)
+
+
 async def test_overloaded_coordinator_is_retried(coordinators: tuple[str, list[_Coordinator]]) -> None:
     addresses, (_, other) = coordinators
     other.refusals = 2
