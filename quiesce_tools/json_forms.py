@@ -94,22 +94,6 @@ def _get_enum_word(enum: Any, number: int) -> str:
     return str(enum.values_by_number[number].name).removeprefix(_get_enum_prefix(enum)).lower().replace("_", " ")
 
 
-def fields_to_json(message: Message, *names: str) -> dict[str, Any]:
-    """Return some fields of a message in their JSON form.
-
-    The value of an enum is a word, such as `running`. A time like `started_ms` has its RFC 3339 form as `started`.
-    """
-    json_form: dict[str, Any] = {}
-    for name in names:
-        value, enum = getattr(message, name), message.DESCRIPTOR.fields_by_name[name].enum_type
-        if enum is not None:
-            value = enum.values_by_number[value].name.removeprefix(_get_enum_prefix(enum)).lower().replace("_", " ")
-        json_form[name] = value if isinstance(value, str | int | float) else list(value)
-        if name in TIMESTAMP_FIELDS:
-            json_form[name.removesuffix("_ms")] = format_rfc3339(value)
-    return json_form
-
-
 def parse_enum_value(enum: Any, option_value: str) -> int:
     """Return the value of an enum for the word that an option has, such as `run-once`."""
     return int(enum.values_by_name[_get_enum_prefix(enum) + option_value.upper().replace("-", "_")].number)

@@ -14,12 +14,12 @@ import re
 import shutil
 import sys
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from copy import copy
 from dataclasses import KW_ONLY, dataclass
 from datetime import tzinfo
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from typing import IO, TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar
 
 import click
@@ -153,21 +153,6 @@ class Output:
     def print_text(self, text: str) -> None:
         """Print a part of a result as text."""
         click.echo(escape_control_characters(text), file=self._out)
-
-    def print_table(
-        self,
-        columns: Sequence[str],
-        rows: Iterable[Sequence[object]],
-        json_form: Mapping[str, Any],
-        *,
-        wide: Collection[str] = (),
-    ) -> None:
-        """Deprecated: use `print_rows`."""
-        declared: list[Column[Any]] = [
-            Column(name.lstrip(">"), itemgetter(index), right=name[0] == ">", wide=name.lstrip(">") in wide)
-            for index, name in enumerate(columns)
-        ]
-        self.print_rows(rows, declared, json_form)
 
     def print_rows(
         self, items: Iterable[Item], columns: Sequence[Column[Item]], result: object, /, **extra: object
