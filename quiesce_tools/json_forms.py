@@ -10,11 +10,11 @@ from typing import Any
 import msgspec
 from google.protobuf.message import Message
 
+from quiesce.errors import QuiesceError
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import format_rfc3339
 from quiesce.v1 import change_pb2, record_pb2
-from quiesce.v1.node_pb2 import RepositoryProtection
 
 # The fields that are points in time. Other fields in milliseconds are durations.
 TIMESTAMP_FIELDS = frozenset(
@@ -47,6 +47,8 @@ def encode_hook(value: object) -> object:
             return str(RID.from_proto(value))
         case Message():
             return _convert_message(value)
+        case QuiesceError():
+            return value.message()
         case Path():
             return str(value)
         case Mapping():
@@ -92,22 +94,6 @@ def _get_enum_word(enum: Any, number: int) -> str:
     return str(enum.values_by_number[number].name).removeprefix(_get_enum_prefix(enum)).lower().replace("_", " ")
 
 
-def fields_to_json(message: Message, *names: str) -> dict[str, Any]:
-    """Return some fields of a message in their JSON form.
-
-    The value of an enum is a word, such as `running`. A time like `started_ms` has its RFC 3339 form as `started`.
-    """
-    json_form: dict[str, Any] = {}
-    for name in names:
-        value, enum = getattr(message, name), message.DESCRIPTOR.fields_by_name[name].enum_type
-        if enum is not None:
-            value = enum.values_by_number[value].name.removeprefix(_get_enum_prefix(enum)).lower().replace("_", " ")
-        json_form[name] = value if isinstance(value, str | int | float) else list(value)
-        if name in TIMESTAMP_FIELDS:
-            json_form[name.removesuffix("_ms")] = format_rfc3339(value)
-    return json_form
-
-
 def parse_enum_value(enum: Any, option_value: str) -> int:
     """Return the value of an enum for the word that an option has, such as `run-once`."""
     return int(enum.values_by_name[_get_enum_prefix(enum) + option_value.upper().replace("-", "_")].number)
@@ -116,8 +102,3 @@ def parse_enum_value(enum: Any, option_value: str) -> int:
 def _get_enum_prefix(enum: Any) -> str:
     """Return the beginning of all names of an enum's values, such as `JOB_STATE_`."""
     return re.sub(r"(?<!^)(?=[A-Z])", "_", enum.name).upper() + "_"
-
-
-def protection_to_json(protection: RepositoryProtection) -> dict[str, Any]:
-    """Return the encryption and the locks of a repository in their JSON form."""
-    return fields_to_json(protection, "encrypted", "lock_days")

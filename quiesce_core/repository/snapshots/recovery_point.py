@@ -39,7 +39,7 @@ from quiesce_core.repository.snapshots.replay import ChangeReplay, ReplayedDatab
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.checksums import RecordTally, describe_differences, digest_tallies, tally_table
 from quiesce_core.snapshot.containers import MalformedObject, compress, compute_digest, unpack_segment
-from quiesce_core.snapshot.manifest import Manifest
+from quiesce_core.snapshot.manifest import Manifest, SnapshotContent
 from quiesce_core.snapshot.pages import (
     DATABASE_PAGE,
     MAX_PAGE_BYTES,
@@ -555,7 +555,7 @@ class _SegmentCache:
         return row.raw_length + row.records * _CACHED_RECORD_BYTES
 
 
-def read_checked_table(repository: Repository, manifest: Manifest) -> PageTable:
+def read_checked_table(repository: Repository, manifest: SnapshotContent) -> PageTable:
     """Return the page table of a snapshot, after comparing it with the manifest.
 
     Raises:
