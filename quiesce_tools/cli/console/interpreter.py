@@ -259,8 +259,8 @@ class Interpreter:
         match statement:
             case Connect(database) if isinstance(session, SnapshotSession):
                 session.use_database(database.name or None)
-                json_form = {"database": session.database, **session.snapshot.to_json()}
-                self._output.print_result(json_form, f"Current database is: {session.database} ({session.snapshot})")
+                json_form = {"database": session.database, **session.opened.identify()}
+                self._output.print_result(json_form, f"Current database is: {session.database} ({session.opened})")
             case Connect(database):
                 self._warn_ignored_options(database)
                 database_name = self._call_on_database_cluster(
