@@ -28,7 +28,7 @@ from quiesce_core.repository.upkeep.summary import read_snapshot_details, summar
 from quiesce_core.snapshot.manifest import LATEST, Manifest
 from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.options import TIMEOUT_S
-from quiesce_tools.cli.output import Output, pass_output
+from quiesce_tools.cli.output import pass_output
 from quiesce_tools.cli.source.files import open_user_file
 from quiesce_tools.cli.source.point import OpenedPoint, Source
 
@@ -86,7 +86,7 @@ class DirectRoute:
 
     def find_point(self, database: str = "") -> tuple[Manifest, ResolvedTarget | None]:
         """Return the source's snapshot, and what its target means. With `database`, only its statements count."""
-        source, on_wait = self._source, pass_output(Output.print_message)
+        source, on_wait = self._source, pass_output(lambda output, text: output.print_message(text))
         return find_point(
             self.repository, source.snapshot, source.source_cluster, source.target, database=database, on_wait=on_wait
         )

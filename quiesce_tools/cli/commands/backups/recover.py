@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 from shlex import quote
 from typing import Any
@@ -98,15 +97,18 @@ def run_recovery(
             # The coordinator keeps the file while this stream is open: until the client is closed.
             responses = coordinator.recoveries.upload(file, passphrase=_check_file(file, source.passphrase_file))
             options["upload_id"] = _follow_upload(output, responses, file.stat().st_size)
-        run = partial(coordinator.recoveries.run, **options)
+        run = coordinator.recoveries.run
 
         def start_dry_run(change_limit: int) -> Iterator[JobProgress]:
-            return run("" if file else source.snapshot, at=source.target, dry_run=True, change_limit=change_limit)
+            snapshot_id = "" if file else source.snapshot
+            return run(snapshot_id, at=source.target, dry_run=True, change_limit=change_limit, **options)
 
         def start_recovery(plan: Job) -> Iterator[JobProgress]:
             # `latest` and a time may mean another state by now.
             request = plan.recovery.request
-            return run(request.snapshot_id, at=source.target and RecoveryTarget(position=request.point.position))
+            return run(
+                request.snapshot_id, at=source.target and RecoveryTarget(position=request.point.position), **options
+            )
 
         confirm_and_run(output, start_dry_run, start_recovery, dry_run=dry_run, detach=detach)
 
