@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import click
 import pytest
 
-from quiesce.reasons import list_error_kinds, reasons
+from quiesce import reasons
 from quiesce_tools.cli.main import cli
 from scripts.harness.paths import ROOT
 
@@ -41,7 +41,7 @@ def iter_texts(node: ast.AST) -> Iterator[str]:
 
 def iter_offered_commands() -> Iterator[tuple[str, str]]:
     """Yield each command with its origin."""
-    texts = [(kind.name, re.sub(r"\{[\w:]+\}", _VALUE, kind.template)) for kind in list_error_kinds()]
+    texts = [(kind.name, re.sub(r"\{[\w:]+\}", _VALUE, kind.template)) for kind in reasons.list_error_kinds()]
     for path in (path for package in _PACKAGES for path in (ROOT / package).rglob("*.py")):
         if re.search(r"(`|: |\")quiesce [a-z]", source := path.read_text()):
             texts += [(str(path.relative_to(ROOT)), text) for text in iter_texts(ast.parse(source))]
