@@ -22,7 +22,7 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.upkeep.garbage import WriterLease
-from quiesce_core.snapshot import ManifestPosition
+from quiesce_core.snapshot.manifest import ManifestPosition
 from scripts.harness.reference_segments import encode_segments
 from scripts.harness.s3_server import running_s3
 

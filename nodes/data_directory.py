@@ -22,8 +22,7 @@ from quiesce.errors import DamagedStore, DiskFailed, FileUnusable, InvalidConfig
 from quiesce.v1 import node_pb2
 from quiesce_core.base.durable_files import sync_directory, write_durably
 from quiesce_core.base.file_locks import lock_directory
-from quiesce_core.snapshot import MalformedObject
-from quiesce_core.snapshot.containers import seal_json, unseal_json, unseal_json_as
+from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json, unseal_json_as
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor
 

@@ -63,9 +63,8 @@ from quiesce_core.server.access import CALLER, Caller, format_roles_with_right
 from quiesce_core.server.admission import get_max_response_bytes, paginate
 from quiesce_core.server.calls import Context
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Principal, interleave_by_owner
-from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.lineage import Lineage
-from quiesce_core.snapshot.manifest import LATEST, encode_manifest, reduce_manifest
+from quiesce_core.snapshot.manifest import LATEST, Manifest, encode_manifest, reduce_manifest
 from quiesce_core.snapshot.pages import PAGE_POSITIONS, SegmentRow
 
 SNAPSHOT_RECORDS_SERVICE = messages.DESCRIPTOR.services_by_name["SnapshotRecords"].full_name

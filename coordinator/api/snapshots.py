@@ -35,7 +35,8 @@ from quiesce.v1 import node_pb2, retention_pb2, snapshot_pb2, snapshot_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_PURGE, RIGHT_READ
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.retention_pb2_grpc import RetentionServicer
-from quiesce_core.repository import Repository, VerifyProgress, markers
+from quiesce.v1.snapshot_pb2 import VerifyProgress
+from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.removal import (
     pin_snapshot,
     read_pin_reasons,
@@ -50,9 +51,8 @@ from quiesce_core.server.access import CALLER, require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
 from quiesce_core.server.daemon_client import DaemonAdmin, DaemonClient
-from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.lineage import generate_cluster_id
-from quiesce_core.snapshot.manifest import LATEST, PolicyDocument, decode_manifest, encode_manifest
+from quiesce_core.snapshot.manifest import LATEST, Manifest, PolicyDocument, decode_manifest, encode_manifest
 
 SNAPSHOTS_SERVICE = snapshot_pb2.DESCRIPTOR.services_by_name["Snapshots"].full_name
 RETENTION_SERVICE = retention_pb2.DESCRIPTOR.services_by_name["Retention"].full_name
@@ -108,7 +108,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
 
     async def Verify(
         self, request: snapshot_pb2.VerifySnapshotRequest, context: Context
-    ) -> AsyncIterator[snapshot_pb2.VerifyProgress]:
+    ) -> AsyncIterator[VerifyProgress]:
         """Check every object of a snapshot."""
         repository, snapshot_id = self._repositories.get(request.repository), require_snapshot_id(request.snapshot_id)
         loop, feed, cancelled = asyncio.get_running_loop(), ProgressFeed[VerifyProgress](), asyncio.Event()
@@ -125,12 +125,14 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
 
         verify_task = asyncio.create_task(repository.verify_snapshot(snapshot_id, report_progress))
         verify_task.add_done_callback(lambda _: feed.close())
-        last_step = VerifyProgress(0, 0, 0)
+        last_step = VerifyProgress()
         try:
             async for last_step in feed.subscribe():
-                yield _build_verify_progress(last_step, done=False)
+                yield last_step
             await verify_task
-            yield _build_verify_progress(last_step, done=True)
+            result = VerifyProgress(done=True)
+            result.MergeFrom(last_step)
+            yield result
         finally:
             cancelled.set()
             verify_task.cancel()
@@ -363,12 +365,6 @@ def _build_other_snapshots_message(manifests: Sequence[Manifest]) -> snapshot_pb
 
 class _VerifyCancelled(Exception):
     pass
-
-
-def _build_verify_progress(step: VerifyProgress, *, done: bool) -> snapshot_pb2.VerifyProgress:
-    return snapshot_pb2.VerifyProgress(
-        pages_total=step.pages_total, pages_done=step.pages_done, bytes_read=step.bytes_read, done=done
-    )
 
 
 class RetentionService(RetentionServicer):

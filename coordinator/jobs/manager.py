@@ -28,7 +28,7 @@ from quiesce.limits import REQUEST_ID_CHARACTERS
 from quiesce.text import clock_ms
 from quiesce.v1.job_pb2 import JOB_KIND_UNSPECIFIED, JOB_STATE_RUNNING, Job, JobKind, JobProgress
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Slot
-from quiesce_core.snapshot import build_snapshot_id
+from quiesce_core.snapshot.manifest import build_snapshot_id
 
 log = structlog.get_logger("jobs")
 

@@ -37,13 +37,14 @@ from quiesce.errors import (
 from quiesce.rpc.tls import read_file
 from quiesce.v1 import snapshot_pb2
 from quiesce.v1.node_pb2 import RepositoryProtection
+from quiesce.v1.snapshot_pb2 import VerifyProgress
 from quiesce_core.base.paths import (
     DEFAULT_REPOSITORY,
     parse_repository_address,
     resolve_shared_repository,
     strip_profile,
 )
-from quiesce_core.repository import Repository, VerifyProgress, open_repository, verify_snapshot
+from quiesce_core.repository import Repository, open_repository, verify_snapshot
 from quiesce_core.repository.archive.archive import list_archived_timelines
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.snapshots.targets import find_snapshot
@@ -65,10 +66,9 @@ from quiesce_core.repository.upkeep.summary import (
 )
 from quiesce_core.server.daemon_certificate import get_process_certificate
 from quiesce_core.server.daemon_client import DaemonClient
-from quiesce_core.snapshot import Manifest, decode_manifest
 from quiesce_core.snapshot.containers import MalformedObject
 from quiesce_core.snapshot.lineage import Lineage
-from quiesce_core.snapshot.manifest import PolicyDocument
+from quiesce_core.snapshot.manifest import Manifest, PolicyDocument, decode_manifest
 
 log = structlog.get_logger()
 

@@ -24,7 +24,6 @@ from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
 from quiesce_core.server.daemon_client import DaemonClient
-from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.lineage import (
     Lineage,
     build_exact_selector,
@@ -32,6 +31,7 @@ from quiesce_core.snapshot.lineage import (
     is_timeline_of,
     select_cluster_snapshots,
 )
+from quiesce_core.snapshot.manifest import Manifest
 
 
 class WindowMark(msgspec.Struct, frozen=True):

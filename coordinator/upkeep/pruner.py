@@ -54,7 +54,7 @@ from quiesce_core.repository.upkeep.archive_upkeep import (
 )
 from quiesce_core.repository.upkeep.garbage import CollectionResult, collect_garbage
 from quiesce_core.repository.upkeep.summary import read_verified_times
-from quiesce_core.snapshot import Manifest
+from quiesce_core.snapshot.manifest import Manifest
 
 log = structlog.get_logger("retention")
 # The id of the snapshot that the next run will make.

@@ -37,7 +37,7 @@ from quiesce.v1.peer_pb2 import Membership
 from quiesce_core._native import segment_rows
 from quiesce_core.orientdb.links import LinkChecker, LinkWalker, collect_property_types
 from quiesce_core.orientdb.record_text import ExportedRecord
-from quiesce_core.snapshot import MalformedObject
+from quiesce_core.snapshot.containers import MalformedObject
 
 # Counters and pages must be read before the records that are compared with them, and records before index entries.
 _FAMILY_ORDER = (META, PAGES, RECORDS, INDEXES)

@@ -64,19 +64,22 @@ from quiesce_core.schema.system import (
     SYSTEM,
     build_document_class_changes,
 )
-from quiesce_core.snapshot import (
+from quiesce_core.snapshot.checksums import sum_checksums
+from quiesce_core.snapshot.containers import compute_digest
+from quiesce_core.snapshot.lineage import Lineage, generate_cluster_id
+from quiesce_core.snapshot.manifest import Manifest, encode_manifest
+from quiesce_core.snapshot.pages import (
     DATABASE_PAGE,
-    Manifest,
+    OWNER_PAGE_BITS,
+    PAGE_POSITIONS,
+    SEGMENT_BYTES,
+    KeyOwner,
     PageTable,
     SegmentRow,
-    compute_digest,
     compute_table_content_id,
     encode_database_segments,
+    get_position_range,
 )
-from quiesce_core.snapshot.checksums import sum_checksums
-from quiesce_core.snapshot.lineage import Lineage, generate_cluster_id
-from quiesce_core.snapshot.manifest import encode_manifest
-from quiesce_core.snapshot.pages import OWNER_PAGE_BITS, PAGE_POSITIONS, SEGMENT_BYTES, KeyOwner, get_position_range
 
 _log = structlog.get_logger("restore")
 _IGNORED_FILES = frozenset(("lost+found", LOCK_FILE))

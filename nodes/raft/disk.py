@@ -22,8 +22,7 @@ from quiesce.errors import ExitCode, QuiesceError, is_error
 from quiesce.text import escape_control_characters
 from quiesce_core.base import durable_files
 from quiesce_core.base.durable_files import write_durably
-from quiesce_core.snapshot import MalformedObject
-from quiesce_core.snapshot.containers import seal_json, unseal_json
+from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -26,8 +26,7 @@ from quiesce.v1.node_pb2 import ScrubStatus
 from quiesce.v1.verify_pb2 import RecordVerificationRequest
 from quiesce_core.base.durable_files import remove_tree, write_durably
 from quiesce_core.server.daemon_client import DaemonClient
-from quiesce_core.snapshot import MalformedObject
-from quiesce_core.snapshot.containers import seal_json, unseal_json_as
+from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json_as
 
 # The start of a worker costs a few tenths of a second. A restart of the node loses one step.
 STEP_S = 60.0

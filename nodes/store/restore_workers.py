@@ -26,7 +26,8 @@ from quiesce import reasons
 from quiesce.errors import QuiesceError
 from quiesce_core._native import segment_rows
 from quiesce_core.base import parent_death
-from quiesce_core.snapshot import SegmentRow, TableDatabase, compute_digest
+from quiesce_core.snapshot.containers import compute_digest
+from quiesce_core.snapshot.pages import SegmentRow, TableDatabase
 
 # With a second task in its queue, a process does not wait while the restoring process does a task itself.
 _QUEUED_TASKS = 2

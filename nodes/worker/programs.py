@@ -25,7 +25,7 @@ from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.repository.upkeep.garbage import WriterLease
-from quiesce_core.snapshot import ManifestPosition, encode_manifest
+from quiesce_core.snapshot.manifest import ManifestPosition, encode_manifest
 
 Request = TypeVar("Request")
 SNAPSHOT = WorkerProgram(

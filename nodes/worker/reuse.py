@@ -16,9 +16,9 @@ from quiesce_core.repository import Repository
 from quiesce_core.repository.snapshots.pack_reads import PackFetcher
 from quiesce_core.repository.snapshots.recovery_point import read_checked_table
 from quiesce_core.repository.storage import storage
-from quiesce_core.snapshot import Manifest, ManifestPosition, PageTable, SegmentRow
 from quiesce_core.snapshot.containers import PACK_BYTES, compute_pack_size
-from quiesce_core.snapshot.pages import DeltaBase
+from quiesce_core.snapshot.manifest import Manifest, ManifestPosition
+from quiesce_core.snapshot.pages import DeltaBase, PageTable, SegmentRow
 
 # If there are more, they should be cleaned up instead of reused.
 _MAX_PACKS = 1024

@@ -30,8 +30,8 @@ from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import resolve_shared_repository
 from quiesce_core.daemon.child_protocol import Report
-from quiesce_core.snapshot import ManifestPosition
 from quiesce_core.snapshot.checksums import digest_definitions, digest_tallies
+from quiesce_core.snapshot.manifest import ManifestPosition
 
 _Request = TakeSnapshotRequest | ComputeContentIdRequest
 _DISK_POLL_INTERVAL_S = 1.0

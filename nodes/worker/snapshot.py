@@ -25,31 +25,22 @@ from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.snapshots.users import put_user_table
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.garbage import StoredPack, put_pack
-from quiesce_core.snapshot import (
-    DATABASE_PAGE,
-    FORMAT_VERSION,
-    Manifest,
-    ManifestPosition,
-    PackBuilder,
-    PackSummary,
-    PageTable,
-    SegmentRow,
-    TableDatabase,
-    TableSummary,
-    Totals,
-    compress,
-    compute_digest,
-    compute_table_content_id,
-)
 from quiesce_core.snapshot.checksums import digest_tallies, tally_table
-from quiesce_core.snapshot.containers import Compression, compute_delta_id
+from quiesce_core.snapshot.containers import Compression, PackBuilder, compress, compute_delta_id, compute_digest
 from quiesce_core.snapshot.manifest import (
+    FORMAT_VERSION,
     FORMAT_WITH_DELTAS,
     MAX_NAMED_INDEXES,
+    Manifest,
+    ManifestPosition,
+    PackSummary,
     SourceState,
+    TableSummary,
+    Totals,
     UnbuiltIndex,
     summarise_databases,
 )
+from quiesce_core.snapshot.pages import DATABASE_PAGE, PageTable, SegmentRow, TableDatabase, compute_table_content_id
 
 # Maximum number of segments that wait for compression or packing. A segment has 4 MiB, or one record.
 _MAX_PENDING = 4

@@ -21,16 +21,6 @@ from quiesce.v1.database_pb2 import Database
 from quiesce.v1.peer_pb2 import Account
 from quiesce_core._native import segment_checksum
 from quiesce_core.base.throttle import Throttle
-from quiesce_core.snapshot import (
-    DATABASE_PAGE,
-    ManifestPosition,
-    PageTable,
-    SegmentRow,
-    TableDatabase,
-    compute_digest,
-    compute_table_content_id,
-    encode_database_segments,
-)
 from quiesce_core.snapshot.checksums import (
     RecordTally,
     Tallies,
@@ -38,6 +28,16 @@ from quiesce_core.snapshot.checksums import (
     digest_definitions,
     digest_tallies,
     tally_table,
+)
+from quiesce_core.snapshot.containers import compute_digest
+from quiesce_core.snapshot.manifest import ManifestPosition
+from quiesce_core.snapshot.pages import (
+    DATABASE_PAGE,
+    PageTable,
+    SegmentRow,
+    TableDatabase,
+    compute_table_content_id,
+    encode_database_segments,
 )
 
 

@@ -9,7 +9,7 @@ The folders, from the bottom up: storage/, keys/, archive/, snapshots/, upkeep/.
 
 from quiesce_core.repository.repository import Repository, open_repository
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
-from quiesce_core.repository.snapshots.verification import VerifyProgress, VerifyReport, verify_snapshot
+from quiesce_core.repository.snapshots.verification import verify_snapshot
 from quiesce_core.repository.storage.storage import DirectoryStore, ObjectInfo, ObjectStore
 
 __all__ = [
@@ -18,8 +18,6 @@ __all__ = [
     "ObjectStore",
     "RecoveryPoint",
     "Repository",
-    "VerifyProgress",
-    "VerifyReport",
     "open_repository",
     "verify_snapshot",
 ]

@@ -20,8 +20,8 @@ from quiesce.v1.job_pb2 import Job
 from quiesce.v1.policy_pb2 import Policy
 from quiesce.v1.snapshot_pb2 import RepositoryStatus, SnapshotSummary
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
-from quiesce_core.snapshot import decode_manifest
 from quiesce_core.snapshot.lineage import Lineage
+from quiesce_core.snapshot.manifest import decode_manifest
 from quiesce_tools.json_forms import (
     format_enum,
     to_json,

@@ -8,7 +8,9 @@ from itertools import groupby, pairwise
 from typing import NamedTuple
 
 from nodes.store import keys
-from quiesce_core.snapshot import MalformedObject, pages, parse_record_count
+from quiesce_core.snapshot import pages
+from quiesce_core.snapshot.containers import MalformedObject
+from quiesce_core.snapshot.pages import parse_record_count
 
 PAGE_POSITIONS = 1024
 

@@ -31,8 +31,8 @@ from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_c
 from quiesce_core.daemon.ports import find_free_port
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.daemon_client import DaemonClient
-from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.lineage import generate_cluster_id
+from quiesce_core.snapshot.manifest import Manifest
 
 Result = TypeVar("Result")
 # Free space that a drill leaves for other processes, and the size of an empty node.

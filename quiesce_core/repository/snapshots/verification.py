@@ -1,10 +1,14 @@
-"""Checks a whole snapshot: every byte of each of its objects, also in the parts of packs that it does not use."""
+"""Checks a whole snapshot: every byte of each of its objects, also in the parts of packs that it does not use.
+
+This is the greatest depth of a check: see upkeep/check.py.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from quiesce.v1.snapshot_pb2 import VerifyProgress
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.targets import find_snapshot
@@ -14,21 +18,11 @@ from quiesce_core.snapshot.pages import DATABASE_PAGE
 
 
 @dataclass(frozen=True, slots=True)
-class VerifyProgress:
-    """The progress of a check. `bytes_read` counts the bytes read from the repository."""
-
-    pages_total: int
-    pages_done: int
-    bytes_read: int
-
-
-@dataclass(frozen=True, slots=True)
 class VerifyReport:
     """The result of a check that found no damage."""
 
     manifest: Manifest
     segments: int
-    packs: int
     records: int
     bytes_read: int
 
@@ -51,8 +45,8 @@ def verify_snapshot(
         if segment.row.cluster == DATABASE_PAGE and segment.row.page:
             point.decode_key_owners(segment)
         if progress is not None:
-            progress(VerifyProgress(len(rows), done, point.bytes_read))
+            progress(VerifyProgress(pages_total=len(rows), pages_done=done, bytes_read=point.bytes_read))
     bytes_read = point.bytes_read
     for _ in point.open_databases(database.name for database in point.table.databases):
         pass  # a definition is checked when it is read
-    return VerifyReport(point.manifest, len(rows), len(point.table.packs), sum(row.records for row in rows), bytes_read)
+    return VerifyReport(point.manifest, len(rows), sum(row.records for row in rows), bytes_read)

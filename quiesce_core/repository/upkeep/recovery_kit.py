@@ -56,8 +56,8 @@ from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.repository.storage.storage import ObjectStore
 from quiesce_core.server.certificates import compute_fingerprints, export_authority, import_authority
 from quiesce_core.server.signed_tokens import compute_authority_fingerprints
-from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.containers import compute_digest
+from quiesce_core.snapshot.manifest import Manifest
 
 DEFAULT_KIT_FILE = "recovery-kit.toml"
 # Each cluster that uses a repository has one receipt there. The coordinator reads no more than these.

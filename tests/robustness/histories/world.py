@@ -35,9 +35,9 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
 from quiesce_core.repository.upkeep.check import scrub_repository
 from quiesce_core.repository.upkeep.copying import copy_snapshot, heal_copy
-from quiesce_core.snapshot import ManifestPosition, build_snapshot_id
 from quiesce_core.snapshot.checksums import RecordTally
 from quiesce_core.snapshot.lineage import Lineage
+from quiesce_core.snapshot.manifest import ManifestPosition, build_snapshot_id
 from scripts.harness.archives import MemoryObjects
 from tests.support.coordinator.specs import make_rules
 from tests.support.nodes.snapshots import MemoryStore, take_snapshot

@@ -14,7 +14,7 @@ from coordinator.upkeep.queue import WorkQueue
 from coordinator.upkeep.results import WorkResult
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import open_repository
-from quiesce_core.snapshot import ManifestPosition, decode_manifest
+from quiesce_core.snapshot.manifest import ManifestPosition, decode_manifest
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import (
     make_context,

@@ -12,16 +12,15 @@ from coordinator.jobs.drill.temporary_cluster import DrillCheckResult
 from nodes.levels import LEVEL
 from quiesce.v1.node_pb2 import RestoreProgress
 from quiesce_core.repository import open_repository
-from quiesce_core.snapshot import (
+from quiesce_core.snapshot.manifest import (
     DatabaseSummary,
     Manifest,
     ManifestPosition,
-    PageTable,
+    SourceState,
     TableSummary,
     Totals,
-    compute_table_content_id,
 )
-from quiesce_core.snapshot.manifest import SourceState
+from quiesce_core.snapshot.pages import PageTable, compute_table_content_id
 
 RECORDS = {"people": 10}
 

@@ -29,16 +29,15 @@ from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, Job
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import open_repository
 from quiesce_core.server.shares import AdmissionController
-from quiesce_core.snapshot import (
+from quiesce_core.snapshot.manifest import (
     Manifest,
     ManifestPosition,
-    PageTable,
+    SourceState,
     TableSummary,
     Totals,
-    compute_table_content_id,
     encode_manifest,
 )
-from quiesce_core.snapshot.manifest import SourceState
+from quiesce_core.snapshot.pages import PageTable, compute_table_content_id
 from tests.support.cluster import InProcessCluster
 
 POLICY = JobTimeouts(lease_ms=3_000, drain_ms=2_000, stall_ms=2_000, recover_ms=1_500, poll_ms=50, return_ms=500)

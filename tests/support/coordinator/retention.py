@@ -12,7 +12,7 @@ from coordinator.upkeep.queue import WorkQueue
 from quiesce.client.coordinator.services import AsyncSnapshots
 from quiesce.text import DAY_MS
 from quiesce_core.repository import open_repository
-from quiesce_core.snapshot import ManifestPosition, decode_manifest
+from quiesce_core.snapshot.manifest import ManifestPosition, decode_manifest
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import AnyRepositories, make_context, make_draft, make_pruner, new_repository
 from tests.support.coordinator.specs import make_spec

@@ -13,7 +13,7 @@ from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
 from quiesce.v1.node_pb2 import ClusterLevel, RestoreExclusions
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository
-from quiesce_core.snapshot import Manifest, ManifestPosition
+from quiesce_core.snapshot.manifest import Manifest, ManifestPosition
 from tests.support.nodes.entries import Replica, command
 
 

@@ -33,8 +33,8 @@ from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.storage import BALLAST_FILE
 from quiesce_core.repository.upkeep.garbage import WriterLease
-from quiesce_core.snapshot import Manifest, ManifestPosition
 from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
+from quiesce_core.snapshot.manifest import Manifest, ManifestPosition
 from scripts.harness.reference_segments import PAGE_POSITIONS, decode_segment, encode_page, encode_segments
 from tests.support.sampling import sample
 

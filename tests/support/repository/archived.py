@@ -8,7 +8,7 @@ from quiesce.records.changes import ChangePosition
 from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.archive import Archive
-from quiesce_core.snapshot import Manifest
+from quiesce_core.snapshot.manifest import Manifest
 from scripts.harness.archives import get_position
 from tests.support.nodes.changes import LoggingReplica
 from tests.support.nodes.entries import tick

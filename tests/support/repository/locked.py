@@ -11,7 +11,7 @@ from quiesce.text import clock_ms
 from quiesce_core.base.paths import normalize_utc_time
 from quiesce_core.repository import Repository
 from quiesce_core.repository.repository import publish_snapshot
-from quiesce_core.snapshot import Manifest
+from quiesce_core.snapshot.manifest import Manifest
 from tests.support.nodes.snapshots import MemoryStore, take_snapshot
 
 

@@ -4,9 +4,16 @@ from __future__ import annotations
 
 import msgspec
 
-from quiesce_core.snapshot import DatabaseSummary, Manifest, ManifestPosition, PackSummary, TableSummary, Totals
 from quiesce_core.snapshot.lineage import Lineage
-from quiesce_core.snapshot.manifest import SourceState
+from quiesce_core.snapshot.manifest import (
+    DatabaseSummary,
+    Manifest,
+    ManifestPosition,
+    PackSummary,
+    SourceState,
+    TableSummary,
+    Totals,
+)
 
 FIRST_LINEAGE = Lineage("a1", "shop")
 RESTORED_LINEAGE = FIRST_LINEAGE.derive_successor("b2", 20)

@@ -31,7 +31,7 @@ from quiesce_core.repository.repository import (
 )
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.garbage import ABANDONED_MS, WRITER_TTL_MS, WriterLease, collect_garbage
-from quiesce_core.snapshot import ManifestPosition
+from quiesce_core.snapshot.manifest import ManifestPosition
 from scripts.harness.reference_segments import PAGE_POSITIONS
 from tests.support.nodes.snapshots import MemoryStore
 from tests.support.repository.stepped_actors import Actor

@@ -37,8 +37,7 @@ from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, build_past_address
 from quiesce_core.repository import Repository
 from quiesce_core.repository.snapshots.targets import check_no_later_changes, resolve_target
-from quiesce_core.snapshot import Manifest, decode_manifest
-from quiesce_core.snapshot.manifest import LATEST
+from quiesce_core.snapshot.manifest import LATEST, Manifest, decode_manifest
 from quiesce_tools.cli.clients import connect_cluster, connect_coordinator
 from quiesce_tools.cli.completion import complete_snapshots
 from quiesce_tools.cli.formatting import format_snapshot_protection, show_restore_progress

@@ -12,8 +12,8 @@ import click
 
 from quiesce.errors import InvalidRequest
 from quiesce.text import escape_to_single_line, format_amount, format_size, format_time
-from quiesce_core.snapshot import SegmentRow, decode_manifest
-from quiesce_core.snapshot.manifest import LATEST
+from quiesce_core.snapshot.manifest import LATEST, decode_manifest
+from quiesce_core.snapshot.pages import SegmentRow
 from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.options import (

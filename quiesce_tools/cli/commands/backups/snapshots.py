@@ -23,8 +23,7 @@ from quiesce_core.base.paths import build_past_address
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage import storage
-from quiesce_core.snapshot import decode_manifest
-from quiesce_core.snapshot.manifest import LATEST
+from quiesce_core.snapshot.manifest import LATEST, decode_manifest
 from quiesce_core.snapshot.omissions import describe_omissions
 from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.commands.backups.snapshot_save import save_snapshot_command

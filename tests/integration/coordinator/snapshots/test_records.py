@@ -36,8 +36,8 @@ from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, CallerClass, Principal
-from quiesce_core.snapshot import compress, decode_manifest
-from quiesce_core.snapshot.manifest import PolicyDocument
+from quiesce_core.snapshot.containers import compress
+from quiesce_core.snapshot.manifest import PolicyDocument, decode_manifest
 from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import make_pruner, make_snapshots_service

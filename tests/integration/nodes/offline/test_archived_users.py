@@ -23,7 +23,7 @@ from quiesce_core.repository.archive.outline import summarize_full_groups
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
 from quiesce_core.repository.upkeep.check import check_repository, repair_repository
-from quiesce_core.snapshot import encode_manifest
+from quiesce_core.snapshot.manifest import encode_manifest
 from quiesce_tools.cli.main import run
 from scripts.harness.archives import read_plain_text, read_timeline, write_archive
 from tests.support.nodes.accounts import (

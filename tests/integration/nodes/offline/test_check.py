@@ -25,7 +25,7 @@ from quiesce.v1.database_pb2 import ClassDefinition, Database, RecordCluster
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core.orientdb.links import collect_property_types
 from quiesce_core.orientdb.sections import sort_super_classes_first
-from quiesce_core.snapshot import MalformedObject
+from quiesce_core.snapshot.containers import MalformedObject
 from scripts.harness.reference_segments import encode_segments
 from tests.support.errors import raises_error
 from tests.support.nodes.damages import (

@@ -20,8 +20,9 @@ from quiesce.v1 import database_pb2 as db
 from quiesce.v1.node_pb2 import RestoreExclusions
 from quiesce_core.repository import Repository, open_repository, verify_snapshot
 from quiesce_core.repository.storage import storage
-from quiesce_core.snapshot import DATABASE_PAGE, Manifest
+from quiesce_core.snapshot.manifest import Manifest
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED
+from quiesce_core.snapshot.pages import DATABASE_PAGE
 from quiesce_tools.cli.main import run
 from tests.support.errors import raises_error
 from tests.support.nodes import entries

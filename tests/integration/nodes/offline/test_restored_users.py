@@ -24,7 +24,7 @@ from quiesce_core.repository.snapshots.users import put_user_table, read_user_ta
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.check import check_repository, repair_repository
 from quiesce_core.repository.upkeep.garbage import collect_garbage, find_unreusable_objects
-from quiesce_core.snapshot import Manifest, encode_manifest
+from quiesce_core.snapshot.manifest import Manifest, encode_manifest
 from quiesce_tools.cli.main import run
 from tests.support.errors import raises_error
 from tests.support.nodes.accounts import (

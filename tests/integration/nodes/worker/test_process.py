@@ -33,8 +33,8 @@ from quiesce.v1.node_pb2 import ReplicaLease, SnapshotProgress
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import RecoveryPoint, open_repository, verify_snapshot
-from quiesce_core.snapshot import ManifestPosition, decode_manifest
 from quiesce_core.snapshot.checksums import digest_definitions
+from quiesce_core.snapshot.manifest import ManifestPosition, decode_manifest
 from scripts.harness.paths import ROOT
 from scripts.harness.reference_segments import decode_segment, encode_page
 from scripts.harness.waiting import until

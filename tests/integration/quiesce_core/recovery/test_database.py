@@ -23,8 +23,8 @@ from quiesce_core.recovery.hidden import settle_attempts
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.schema import write_budget
-from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.lineage import Lineage
+from quiesce_core.snapshot.manifest import Manifest
 from tests.support.cluster import InProcessCluster
 from tests.support.core.site import RecordingAttempt, recover_whole
 from tests.support.errors import raises_error

@@ -21,9 +21,9 @@ from quiesce_core.repository.removal import pin_snapshot, pin_while_reading, rea
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.garbage import collect_garbage
 from quiesce_core.repository.upkeep.summary import read_verified_times, summarise_all_snapshots
-from quiesce_core.snapshot import Manifest, PageTable, compute_digest, encode_manifest
-from quiesce_core.snapshot.containers import seal_json
-from quiesce_core.snapshot.pages import MAX_TABLE_BYTES, DeltaBase
+from quiesce_core.snapshot.containers import compute_digest, seal_json
+from quiesce_core.snapshot.manifest import Manifest, encode_manifest
+from quiesce_core.snapshot.pages import MAX_TABLE_BYTES, DeltaBase, PageTable
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot, take_snapshot_with_delta
 
 GIBIBYTE = 1 << 30

@@ -39,7 +39,7 @@ from quiesce_core.repository.snapshots import changed_pages
 from quiesce_core.repository.snapshots.changed_pages import SpillFile
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.storage.protection import Protection
-from quiesce_core.snapshot import Manifest
+from quiesce_core.snapshot.manifest import Manifest
 from tests.support.cluster import InProcessCluster
 from tests.support.core.site import recover_whole
 from tests.support.errors import raises_error

@@ -16,11 +16,11 @@ from quiesce.errors import (
     RepositoryUnusable,
     UnknownSnapshot,
 )
-from quiesce_core.repository import RecoveryPoint, Repository, VerifyProgress, open_repository, verify_snapshot
+from quiesce.v1.snapshot_pb2 import VerifyProgress
+from quiesce_core.repository import RecoveryPoint, Repository, open_repository, verify_snapshot
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.upkeep.summary import DrillError, DrillRecord, put_drill_record, read_verified_times
-from quiesce_core.snapshot import MalformedObject, compute_digest
-from quiesce_core.snapshot.containers import seal_json, unseal_json_as
+from quiesce_core.snapshot.containers import MalformedObject, compute_digest, seal_json, unseal_json_as
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import (
     build_sample_store,

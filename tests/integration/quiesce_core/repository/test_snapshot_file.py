@@ -31,8 +31,8 @@ from quiesce_core.repository.snapshots.snapshot_file import (
     save_snapshot_file,
     select_databases_to_save,
 )
-from quiesce_core.snapshot import Manifest, SegmentRow
-from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
+from quiesce_core.snapshot.manifest import Manifest, PolicyDocument, ProtectionDocument
+from quiesce_core.snapshot.pages import SegmentRow
 from tests.support.errors import raises_error
 from tests.support.nodes.restored import restore_replica
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot, take_snapshot_with_delta

@@ -29,7 +29,7 @@ from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive.outline import describe_archive, summarize_full_groups
 from quiesce_core.repository.storage.storage import DirectoryStore
-from quiesce_core.snapshot import ManifestPosition, build_snapshot_id, decode_manifest
+from quiesce_core.snapshot.manifest import ManifestPosition, build_snapshot_id, decode_manifest
 from scripts.harness.archives import read_timeline
 from scripts.harness.waiting import async_until
 from tests.support.cluster import CLUSTER_ID, InProcessCluster

@@ -25,7 +25,7 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.check import check_repository, repair_repository
 from quiesce_core.repository.upkeep.copying import copy_snapshot
 from quiesce_core.repository.upkeep.garbage import ABANDONED_MS, collect_garbage
-from quiesce_core.snapshot import decode_manifest
+from quiesce_core.snapshot.manifest import decode_manifest
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import make_context, make_draft, make_monitor
 from tests.support.coordinator.specs import make_spec

@@ -25,8 +25,8 @@ from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.snapshot_pb2 import HandOverSnapshotsRequest
 from quiesce_core.repository import open_repository
 from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller
-from quiesce_core.snapshot import Manifest, ManifestPosition, decode_manifest
 from quiesce_core.snapshot.lineage import Lineage
+from quiesce_core.snapshot.manifest import Manifest, ManifestPosition, decode_manifest
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import (
     AnyRepositories,

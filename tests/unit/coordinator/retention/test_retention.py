@@ -32,7 +32,7 @@ from quiesce.text import DAY_MS
 from quiesce.v1 import retention_pb2_grpc, snapshot_pb2_grpc
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import pin_snapshot, pin_while_reading
-from quiesce_core.snapshot import decode_manifest
+from quiesce_core.snapshot.manifest import decode_manifest
 from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.network import MemoryServer
@@ -276,7 +276,7 @@ async def test_damaged_snapshot_counts_for_no_rule(running: tuple[Coordinator, A
     gone = msgspec.structs.replace(manifest, table=msgspec.structs.replace(manifest.table, digest="ab" * 32))
     with raises_error(reasons.snapshot_object_gone):
         open_repository(coordinator.repository).publish_manifest(gone)
-    from quiesce_core.snapshot import encode_manifest
+    from quiesce_core.snapshot.manifest import encode_manifest
 
     path.write_bytes(encode_manifest(gone))
     assert not (await client.apply("nightly")).removed

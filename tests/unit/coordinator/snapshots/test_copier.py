@@ -17,7 +17,7 @@ from quiesce.errors import DamagedObject
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.removal import pin_snapshot, read_pin_reasons, remove_snapshot
-from quiesce_core.snapshot import Manifest, decode_manifest
+from quiesce_core.snapshot.manifest import Manifest, decode_manifest
 from scripts.harness.waiting import async_until
 from tests.support.coordinator.copies import HOUR, START, CopierFixture
 from tests.support.coordinator.parts import make_draft

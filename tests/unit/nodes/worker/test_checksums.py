@@ -16,7 +16,8 @@ from nodes.store import CheckpointReader
 from nodes.worker.walk import TallyMismatch, compute_store_content_id
 from quiesce.errors import DamagedObject
 from quiesce_core.repository import Repository, open_repository, verify_snapshot
-from quiesce_core.snapshot import Manifest, SegmentRow, TableSummary
+from quiesce_core.snapshot.manifest import Manifest, TableSummary
+from quiesce_core.snapshot.pages import SegmentRow
 from tests.support.nodes.snapshots import (
     RECORD_CHANGES,
     MemoryStore,

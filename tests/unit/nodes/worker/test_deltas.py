@@ -13,7 +13,7 @@ from quiesce.errors import RepositoryUnusable
 from quiesce_core.repository import DirectoryStore, markers, open_repository, verify_snapshot
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.storage import storage
-from quiesce_core.snapshot import Manifest
+from quiesce_core.snapshot.manifest import Manifest
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.contents import read_live_records, read_snapshot_records

@@ -19,7 +19,9 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import RecoveryPoint, open_repository, verify_snapshot
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.upkeep.garbage import StoredPack
-from quiesce_core.snapshot import ManifestPosition, PackBuilder, containers
+from quiesce_core.snapshot import containers
+from quiesce_core.snapshot.containers import PackBuilder
+from quiesce_core.snapshot.manifest import ManifestPosition
 from quiesce_tools.cli.main import run
 from scripts.harness.reference_segments import PAGE_POSITIONS
 from tests.support.nodes.snapshots import (

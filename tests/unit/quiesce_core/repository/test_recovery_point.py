@@ -24,8 +24,8 @@ from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.snapshots import pack_reads, recovery_point
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
 from quiesce_core.repository.storage import storage
-from quiesce_core.snapshot import Manifest, SegmentRow
-from quiesce_core.snapshot.pages import PAGE_POSITIONS
+from quiesce_core.snapshot.manifest import Manifest
+from quiesce_core.snapshot.pages import PAGE_POSITIONS, SegmentRow
 from scripts.harness.waiting import until
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.points import build_point

@@ -21,30 +21,31 @@ from quiesce.v1.database_pb2 import (
     PropertyDefinition,
     RecordCluster,
 )
-from quiesce_core.snapshot import (
+from quiesce_core.snapshot.containers import (
+    PACK_BYTES,
     MalformedObject,
     PackBuilder,
     PackEntry,
+    compress,
+    compute_digest,
+    decompress,
+    parse_pack_index,
+    seal_json,
+    unseal_json,
+)
+from quiesce_core.snapshot.manifest import build_snapshot_id, decode_manifest, encode_manifest, is_snapshot_id
+from quiesce_core.snapshot.pages import (
     PageTable,
     SegmentRow,
     TableDatabase,
-    build_snapshot_id,
-    compress,
-    compute_digest,
+    compute_merkle_root,
     compute_table_content_id,
     decode_database_page,
-    decode_manifest,
     decode_table,
-    decompress,
     encode_database_page,
     encode_database_segments,
-    encode_manifest,
     encode_table,
-    is_snapshot_id,
-    parse_pack_index,
 )
-from quiesce_core.snapshot.containers import PACK_BYTES, seal_json, unseal_json
-from quiesce_core.snapshot.pages import compute_merkle_root
 from tests.support.repository.manifests import MANIFEST, OLD_SOURCE
 from tests.support.sampling import examples
 

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from nodes.store import keys
 from quiesce_core._native import next_segment, segment_rows
-from quiesce_core.snapshot import MalformedObject, parse_record_count
-from quiesce_core.snapshot.pages import SEGMENT_BYTES
+from quiesce_core.snapshot.containers import MalformedObject
+from quiesce_core.snapshot.pages import SEGMENT_BYTES, parse_record_count
 from scripts.harness.reference_segments import PAGE_POSITIONS, SnapshotRecord, decode_segment, encode_page
 from tests.robustness.simulation.engine import SimulatedIterator, Table
 from tests.support.nodes.rows import decode_row, encode_rows

@@ -15,24 +15,21 @@ from quiesce import reasons
 from quiesce.errors import QuiesceError, is_error
 from quiesce.limits import DEFINITION_BYTES
 from quiesce.v1 import database_pb2 as db
-from quiesce_core.snapshot import (
-    MalformedObject,
-    PackBuilder,
+from quiesce_core.snapshot import containers, pages
+from quiesce_core.snapshot.containers import MalformedObject, PackBuilder, parse_pack_index
+from quiesce_core.snapshot.manifest import decode_manifest, encode_manifest
+from quiesce_core.snapshot.pages import (
     PageTable,
     SegmentRow,
     TableDatabase,
-    containers,
     decode_database_page,
-    decode_manifest,
+    decode_key_owners,
     decode_table,
     encode_database_page,
     encode_database_segments,
-    encode_manifest,
+    encode_key_owners,
     encode_table,
-    pages,
-    parse_pack_index,
 )
-from quiesce_core.snapshot.pages import decode_key_owners, encode_key_owners
 from tests.support.errors import raises_error
 from tests.support.repository.manifests import MANIFEST
 from tests.support.sampling import examples
