@@ -34,9 +34,9 @@ from quiesce.errors import DamagedStore, DiskFailed, FileUnusable, QuiesceError
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.peer_pb2 import Membership
+from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT
 from quiesce_core._native import segment_rows
-from quiesce_core.orientdb.links import LinkChecker, LinkWalker, collect_property_types
-from quiesce_core.orientdb.record_text import ExportedRecord
+from quiesce_core.records.links import LinkChecker, LinkWalker, collect_property_types
 from quiesce_core.snapshot import MalformedObject
 
 # Counters and pages must be read before the records that are compared with them, and records before index entries.
@@ -270,10 +270,10 @@ class _CountingReader(SnapshotReader):
     def iter_page_segments(self, database_id: int, cluster: int, page: int) -> Iterator[tuple[bytes, int]]:
         links = self._links[database_id]
         for segment, records in super().iter_page_segments(database_id, cluster, page):
-            for key, value in segment_rows(keys.CLUSTER.pack(database_id, cluster), page, segment):
-                position = keys.RECORD.unpack(key)[2]
-                version, kind, body = keys.split_record(value)
-                links.check_and_remap_links([ExportedRecord(cluster, position, version, kind, body, offset=0)])  # type: ignore[arg-type]
+            for _, value in segment_rows(keys.CLUSTER.pack(database_id, cluster), page, segment):
+                _, kind, body = keys.split_record(value)
+                if kind == RECORD_KIND_DOCUMENT:
+                    links.check_document(body)
             self._extents[database_id].records += records
             self._progress(records)
             yield segment, records

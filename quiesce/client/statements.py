@@ -29,7 +29,7 @@ from quiesce.limits import INDEX_PAGE_ENTRIES, INDEX_RANGES, MESSAGE_BYTES
 from quiesce.records import RID, Record, arguments, encode_key
 from quiesce.records.schema import Schema
 from quiesce.rpc.method import Idempotency
-from quiesce.sql.database_access import IndexPage
+from quiesce.sql.database_access import DatabaseView, IndexPage
 from quiesce.sql.execution import CommandResult, WriteStatement, run_command, run_query
 from quiesce.sql.parsing.parameters import Parameters
 from quiesce.sql.parsing.parser import is_script, parse_script, parse_statement
@@ -316,8 +316,8 @@ class ClientDatabase:
         return self._loop.run(call)
 
 
-class ClientView:
-    """One state of a database, as `quiesce.sql` reads it (`DatabaseView`)."""
+class ClientView(DatabaseView):
+    """One state of a database in the cluster."""
 
     def __init__(self, schema: Schema, view: NodeView | SingleRead, loop: CoroutineRunner) -> None:
         self.schema = schema
@@ -336,8 +336,7 @@ class ClientView:
         for response in self._iterate_responses(lambda node: node.records.Scan, request):
             yield list(map(Record.from_proto, response.records))
 
-    def get(self, rids: Sequence[RID]) -> list[Record]:
-        """Return records as described in DatabaseView.get."""
+    def _fetch(self, rids: Sequence[RID]) -> list[Record]:
         # OrientDB uses `#-1:-1` for a link without a target.
         ids = [rid.to_proto() for rid in rids if rid.cluster >= 0 and rid.position >= 0]
         if not ids:
@@ -388,7 +387,7 @@ class ClientView:
                 )
 
     def scan_index(self, index: str) -> Iterator[list[tuple[bytes, RID]]]:
-        """Yield entries as described in DatabaseView.entries."""
+        """Yield entries as described in DatabaseView.scan_index."""
         for response in self._iterate_responses(
             lambda node: node.records.ScanIndex, record_pb2.ScanIndexRequest(index_name=index)
         ):

@@ -1,7 +1,8 @@
 """Records: ids, documents with OrientDB's types, and the operations of a write.
 
 Start with `Record` and the operations in `record.py`. The body of a record is the JSON of OrientDB's export, so every
-type must survive `encode_document` and `decode_document`. Nothing here does any I/O.
+type must survive `encode_document` and `decode_document`. `schema.py` has the model of a schema. Nothing here reads
+or writes a database.
 """
 
 from quiesce.records.decoding import decode_document

@@ -6,12 +6,15 @@ The format of index keys is described in docs/formats/index-key.md.
 from __future__ import annotations
 
 import base64
-from collections.abc import Callable, Iterator, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
+from itertools import chain
 from typing import Any, NamedTuple, Protocol
 
-from quiesce.errors import InvalidDocument, QuiesceError
+from quiesce.errors import InvalidDocument, QuiesceError, ReadTooLarge
 from quiesce.indexing import InvalidKeyValue, KeyField, KeyInterval, decode_key
+from quiesce.limits import READ_RESPONSE_BYTES
 from quiesce.records import RID, Long, Record
 from quiesce.records.encoding import EPOCH, MILLISECOND
 from quiesce.records.schema import Schema
@@ -20,6 +23,10 @@ from quiesce.v1.database_pb2 import Database, IndexField, SchemaChange
 
 # The key of an entry whose place in the order is unknown, because a transaction has changed its record.
 UNORDERED_KEY = b""
+# Reads records by their ids. Ids without a record are left out.
+Fetch = Callable[[Sequence[RID]], Iterable[Record]]
+# Maximum number of ids in one request. A query with a LIMIT may need only the first records.
+_FETCH_IDS = 1_000
 
 
 class IndexPage(NamedTuple):
@@ -30,13 +37,29 @@ class IndexPage(NamedTuple):
     is_last: bool
 
 
-class DatabaseView(Protocol):
-    """One state of a database."""
+class DatabaseView(ABC):
+    """One state of a database: in the cluster, in a transaction, or at a recovery point.
 
-    @property
-    def schema(self) -> Schema:
-        """The definition of the database."""
+    Records come in batches that fit into memory, so a caller need not know that answers have a size limit.
+    """
 
+    schema: Schema
+
+    def get(self, rids: Sequence[RID]) -> Iterator[Record]:
+        """Yield the records of any number of ids, in order. Ids without a record are left out."""
+        return fetch_records(self._fetch, rids)
+
+    def get_batches(self, rids: Sequence[RID]) -> Iterator[list[Record | None]]:
+        """Yield the record of each id or None, in order. Each batch costs one request."""
+        return _fetch_batches(self._fetch, rids)
+
+    def scan_clusters(self, cluster_ids: Container[int]) -> Iterator[list[Record]]:
+        """Yield the records of some record clusters, in the order of their ids."""
+        for cluster_id in sorted(self.schema.clusters):
+            if cluster_id in cluster_ids and self.schema.count_records([cluster_id]):
+                yield from self.scan(cluster=cluster_id)
+
+    @abstractmethod
     def scan(
         self, *, class_name: str | None = None, cluster: int | None = None, limit: int = 0
     ) -> Iterator[list[Record]]:
@@ -45,12 +68,15 @@ class DatabaseView(Protocol):
         One scan can run at a time.
         """
 
-    def get(self, rids: Sequence[RID]) -> list[Record]:
-        """Return records by their ids. Ids without a record are left out."""
+    @abstractmethod
+    def _fetch(self, rids: Sequence[RID]) -> list[Record]:
+        """Return the records that exist, in any order, with one request. Raises ReadTooLarge."""
 
+    @abstractmethod
     def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> list[Record] | None:
         """Return the records of some keys without duplicates, or None if a key has too many records."""
 
+    @abstractmethod
     def read_ranges(
         self, index: str, ranges: Sequence[KeyInterval], *, descending: bool = False, first_records: int = 0
     ) -> Iterator[IndexPage]:
@@ -63,6 +89,7 @@ class DatabaseView(Protocol):
             IndexNotBuilt, ReadTooLarge: the node cannot read these entries, but a scan finds their records.
         """
 
+    @abstractmethod
     def scan_index(self, index: str) -> Iterator[list[tuple[bytes, RID]]]:
         """Yield the entries of an index in key order."""
 
@@ -84,6 +111,29 @@ class DatabaseAccess(Protocol):
 
         Nothing was changed then, and the same statement may succeed with a new view.
         """
+
+
+def _fetch_batches(fetch: Fetch, rids: Sequence[RID]) -> Iterator[list[Record | None]]:
+    """Yield the record of each id or None, in order. Each batch is one answer, whose size follows the records."""
+    start, count = 0, _FETCH_IDS
+    while batch := rids[start : start + count]:
+        try:
+            records = {record.rid: record for record in fetch(list(dict.fromkeys(batch)))}
+        except ReadTooLarge:
+            if len(batch) == 1:
+                raise
+            count = max(1, len(batch) // 4)
+            continue
+        start += len(batch)
+        # Aim at half the limit, because the node has read a whole answer in vain when it refuses a request.
+        record_bytes = 1 + sum(len(record.body) for record in records.values()) // len(batch)
+        count = max(1, min(2 * count, _FETCH_IDS, READ_RESPONSE_BYTES // 2 // record_bytes))
+        yield list(map(records.get, batch))
+
+
+def fetch_records(fetch: Fetch, rids: Sequence[RID]) -> Iterator[Record]:
+    """Yield the records of any number of ids, in order. Ids without a record are left out."""
+    return filter(None, chain.from_iterable(_fetch_batches(fetch, rids)))
 
 
 # Converts a decoded key, which contains the values of JSON, to the values of documents.

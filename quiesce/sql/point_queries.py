@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Generator, Iterable, Iterator, Sequence
 from typing import Any, NoReturn
 
 from quiesce import reasons
@@ -15,6 +15,7 @@ from quiesce.indexing import KeyInterval
 from quiesce.records import RID, Record
 from quiesce.records.point_database import PageSummary, PointDatabase
 from quiesce.records.schema import Schema
+from quiesce.sql.database_access import DatabaseView
 from quiesce.sql.execution import CommandResult, WriteStatement, run_query
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.record_writes import RecordWrite
@@ -74,36 +75,57 @@ class PointScriptSession(ScriptSession):
         return super().execute(step)
 
 
-class PointView:
-    """A database at a recovery point. It has only one state, so it is both `DatabaseAccess` and `DatabaseView`."""
+class PointView(DatabaseView):
+    """A database at a recovery point. It has only one state, so it is also its own `DatabaseAccess`.
 
-    def __init__(self, database: PointDatabase) -> None:
+    `on_read` gets the number of records that a read has delivered, and its total. So a long query without matches does
+    not look like a stall. The constructor raises the error of `build_visible_definition`.
+    """
+
+    def __init__(self, database: PointDatabase, on_read: Callable[[int, int], None] = lambda *_: None) -> None:
+        self._on_read = on_read
         self._database = database
         self.schema = Schema(build_visible_definition(database), has_index_entries=False)
-        self._cluster_ids = {cluster.id for cluster in self.schema.definition.clusters}
+
+    def list_pages(self) -> list[PageSummary]:
+        """Return the pages that have visible records, in the order of their record ids."""
+        return [page for page in self._database.list_pages() if page.cluster in self.schema.clusters]
+
+    def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[Record]]:
+        """Yield the records of pages. `PointDatabase.read_pages` has the details."""
+        pages = list(pages)
+        done, total = 0, sum(page.records for page in pages)
+        for batch in self._database.read_pages(pages):
+            done += len(batch)
+            self._on_read(done, total)
+            yield list(map(Record.from_proto, batch))
 
     # --- DatabaseView
+
+    def scan_clusters(self, cluster_ids: Container[int]) -> Iterator[list[Record]]:
+        """Yield the records of some record clusters. It reads ahead from one into the next."""
+        return self.read_pages(page for page in self.list_pages() if page.cluster in cluster_ids)
 
     def scan(
         self, *, class_name: str | None = None, cluster: int | None = None, limit: int = 0
     ) -> Iterator[list[Record]]:
         """Yield records as described in DatabaseView.scan. With a limit, only the pages that it needs are read."""
-        cluster_ids = self._cluster_ids
+        cluster_ids = set(self.schema.clusters)
         if class_name is not None:
             cluster_ids = set(self.schema.list_cluster_ids(class_name))
         elif cluster is not None:
             cluster_ids = cluster_ids & {cluster}
         pages = _limit_pages((page for page in self._database.list_pages() if page.cluster in cluster_ids), limit)
         count = 0
-        for batch in self._database.read_pages(pages):
-            yield list(map(Record.from_proto, batch[: limit - count] if limit else batch))
+        for batch in self.read_pages(pages):
+            yield batch[: limit - count] if limit else batch
             count += len(batch)
             if limit and count >= limit:
                 return
 
-    def get(self, rids: Sequence[RID]) -> list[Record]:
-        """Return records as described in DatabaseView.get."""
-        ids = [rid for rid in rids if rid.cluster in self._cluster_ids]
+    def _fetch(self, rids: Sequence[RID]) -> list[Record]:
+        self._on_read(0, 0)
+        ids = [rid for rid in rids if rid.cluster in self.schema.clusters]
         return list(map(Record.from_proto, self._database.get_records(ids))) if ids else []
 
     def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> NoReturn:  # noqa: ARG002

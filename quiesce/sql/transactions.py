@@ -163,7 +163,7 @@ class StagedTransaction:
 
     def check_view_open(self) -> None:
         """Raise the error with which the view has ended, if it has."""
-        self._view.get([RID(0, 0)])
+        list(self._view.get([RID(0, 0)]))
 
     # --- DatabaseAccess
 
@@ -262,7 +262,7 @@ def build_schema_statement_error() -> NotApplied:
     )
 
 
-class _OverlayView:
+class _OverlayView(DatabaseView):
     """A view with the changes that a transaction had when it was opened (`DatabaseView`). `cleanup` ends it."""
 
     def __init__(self, view: DatabaseView, changes: _StagedChanges, cleanup: contextlib.ExitStack) -> None:
@@ -312,8 +312,8 @@ class _OverlayView:
             staged.record if staged else record for record, staged in staged_records if not (staged and staged.deleted)
         ]
 
-    def get(self, rids: Sequence[RID]) -> list[Record]:
-        stored = self._view.get([rid for rid in rids if not self._get_staged(rid)])
+    def _fetch(self, rids: Sequence[RID]) -> list[Record]:
+        stored = self._view._fetch([rid for rid in rids if not self._get_staged(rid)])  # noqa: SLF001  another view
         return [*stored, *(staged.record for rid in rids if (staged := self._get_staged(rid)) and not staged.deleted)]
 
     def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> list[Record] | None:

@@ -5,13 +5,12 @@ interface of the package. An import never writes to a database that clients can 
 checked.
 """
 
-from quiesce_core.orientdb.compare import Difference, Differences, compare_exports
+from quiesce_core.orientdb.compare import Differences, compare_exports
 from quiesce_core.orientdb.export_file import build_export_path
 from quiesce_core.orientdb.exporter import ExportProgress, ExportReport, export_database
 from quiesce_core.orientdb.imports.check import KeyConflict
 from quiesce_core.orientdb.imports.importer import import_database
 from quiesce_core.orientdb.imports.report import ImportProgress, ImportReport
-from quiesce_core.orientdb.links import DanglingLink
 from quiesce_core.orientdb.options import (
     ExportOptions,
     ImportOptions,
@@ -24,8 +23,6 @@ from quiesce_core.orientdb.record_text import ExportedRecord
 from quiesce_core.orientdb.survey import ExportSurvey, SkippedRecord, survey_export
 
 __all__ = [
-    "DanglingLink",
-    "Difference",
     "Differences",
     "ExportOptions",
     "ExportProgress",

@@ -14,8 +14,8 @@ from typing import Any
 
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core._native import maybe_dated
-from quiesce_core.orientdb.json_text import JsonNumber, JsonPairs, parse_json, to_json
 from quiesce_core.orientdb.record_text import ExportedRecord
+from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, parse_json, to_json
 
 # The last exporter version that wrote dates without a type.
 LAST_UNTYPED_DATES_VERSION = 5

@@ -12,12 +12,12 @@ database that no user can log in to.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
 from quiesce import reasons
-from quiesce.errors import UnknownClass
+from quiesce.records.schema import Schema
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import (
@@ -28,8 +28,8 @@ from quiesce.v1.database_pb2 import (
     PropertyDefinition,
     RecordCluster,
 )
-from quiesce_core.orientdb.json_text import quote_json_string
-from quiesce_core.orientdb.options import EngineVersion, ExportOptions
+from quiesce_core.orientdb.options import EngineVersion, ExportOptions, is_class_selected, is_cluster_selected
+from quiesce_core.records.lossless_json import quote_json_string
 
 # Classes of users, roles and rights. Without their records, no user can log in after OrientDB's import.
 SECURITY_CLASSES: Final = frozenset({"oidentity", "orole", "osecuritypolicy", "ouser"})
@@ -39,95 +39,70 @@ SECURITY_CLASSES: Final = frozenset({"oidentity", "orole", "osecuritypolicy", "o
 class ExportSelection:
     """The parts of a database that an export contains."""
 
-    classes: tuple[ClassDefinition, ...]
-    # Ids of the record clusters that the file defines, with or without records.
-    clusters: frozenset[int]
-    # Ids of the record clusters whose records are exported.
-    record_clusters: frozenset[int]
-    indexes: tuple[IndexDefinition, ...]
+    # The classes, record clusters and indexes that the file defines.
+    schema: Schema
+    # The ids of the record clusters whose records are exported.
+    filled_clusters: frozenset[int]
 
 
-def select_for_export(database: Database, options: ExportOptions) -> ExportSelection:
+def select_for_export(schema: Schema, options: ExportOptions) -> ExportSelection:
     """Return the parts of a database that the options select.
 
     Raises:
         UnknownClass, UnknownRecordCluster: an option names a class or record cluster that does not exist.
     """
-    classes = {to_lower_case(definition.name): definition for definition in database.classes}
-    owners = {
-        cluster: to_lower_case(definition.name) for definition in database.classes for cluster in definition.cluster_ids
-    }
-    _check_filter_names(database, options, classes)
-    if options.security is False:
-        classes = _remove_security_classes(classes)
-    classes_with_records = {name for name in classes if _is_class_selected(name, options)}
-    security_classes = frozenset() if options.security is False else SECURITY_CLASSES
-    record_clusters = set()
-    for record_cluster in database.clusters:
-        owner = owners.get(record_cluster.id)
-        if (
-            owner in security_classes
-            or to_lower_case(record_cluster.name) in ENGINE_CLUSTERS
-            or (
-                _is_cluster_selected(to_lower_case(record_cluster.name), options)
-                and (owner in classes_with_records or (owner is None and options.include_classes is None))
-            )
-        ):
-            record_clusters.add(record_cluster.id)
-    selected_classes = _collect_class_dependencies(classes_with_records | (security_classes & classes.keys()), classes)
-    definitions = tuple(
-        definition for definition in database.classes if to_lower_case(definition.name) in selected_classes
+    _check_filter_names(schema, options)
+    database, filled_classes = schema.definition, _select_classes_with_records(schema, options)
+    filled_clusters = frozenset(
+        cluster.id for cluster in database.clusters if _exports_records(cluster, schema, filled_classes, options)
     )
-    owned_clusters = {cluster for definition in definitions for cluster in definition.cluster_ids}
+    class_names = _collect_class_dependencies(filled_classes, schema)
     # Always keep the record clusters of the security classes. Every OrientDB database has them: a filler with the same
     # id and another name would conflict with them.
-    owned_clusters |= {cluster for cluster, owner in owners.items() if owner in SECURITY_CLASSES}
-    return ExportSelection(
-        classes=definitions,
-        clusters=frozenset(record_clusters | owned_clusters),
-        record_clusters=frozenset(record_clusters),
-        indexes=tuple(
-            index
-            for index in database.indexes
-            if not index.HasField("build")
-            and (not index.class_name or to_lower_case(index.class_name) in selected_classes)
-        ),
+    owner_names = class_names | (SECURITY_CLASSES & schema.classes.keys())
+    cluster_ids = filled_clusters.union(*(schema.classes[name].cluster_ids for name in owner_names))
+    indexes = (index for index in database.indexes if not index.HasField("build"))
+    selected = Database(
+        classes=[definition for name, definition in schema.classes.items() if name in class_names],
+        clusters=[cluster for cluster in database.clusters if cluster.id in cluster_ids],
+        indexes=[index for index in indexes if not index.class_name or to_lower_case(index.class_name) in class_names],
     )
+    return ExportSelection(Schema(selected), filled_clusters)
 
 
-def _check_filter_names(database: Database, options: ExportOptions, classes: Mapping[str, ClassDefinition]) -> None:
+def _select_classes_with_records(schema: Schema, options: ExportOptions) -> set[str]:
+    """Return the lower-case names of the classes whose records are exported."""
+    names = {name for name in schema.classes if is_class_selected(name, options)}
+    if options.security is False:
+        # Leave out the classes of users and roles, unless another class needs them.
+        return names & _collect_class_dependencies(schema.classes.keys() - SECURITY_CLASSES, schema)
+    return names | (SECURITY_CLASSES & schema.classes.keys())
+
+
+def _exports_records(cluster: RecordCluster, schema: Schema, filled_classes: set[str], options: ExportOptions) -> bool:
+    owner = to_lower_case(schema.owners[cluster.id].name) if cluster.id in schema.owners else None
+    # No filter applies to the records that OrientDB's import needs.
+    if to_lower_case(cluster.name) in ENGINE_CLUSTERS or (owner in SECURITY_CLASSES and options.security is not False):
+        return True
+    return (owner is None or owner in filled_classes) and is_cluster_selected(cluster.id, schema, options)
+
+
+def _check_filter_names(schema: Schema, options: ExportOptions) -> None:
     for name in sorted((options.include_classes or frozenset()) | options.exclude_classes):
-        if name not in classes:
-            raise UnknownClass(class_name=name, database=database.name)
-    cluster_names = {to_lower_case(cluster.name) for cluster in database.clusters}
+        schema.get_class(name)
+    cluster_names = {to_lower_case(cluster.name) for cluster in schema.definition.clusters}
     for name in sorted((options.include_clusters or frozenset()) | options.exclude_clusters):
         if name not in cluster_names:
-            raise reasons.unknown_record_cluster(cluster=name, database=database.name)
+            raise reasons.unknown_record_cluster(cluster=name, database=schema.name)
 
 
-def _is_class_selected(name: str, options: ExportOptions) -> bool:
-    included = options.include_classes is None or name in options.include_classes
-    return included and name not in options.exclude_classes
-
-
-def _is_cluster_selected(name: str, options: ExportOptions) -> bool:
-    included = options.include_clusters is None or name in options.include_clusters
-    return included and name not in options.exclude_clusters
-
-
-def _remove_security_classes(classes: Mapping[str, ClassDefinition]) -> dict[str, ClassDefinition]:
-    """Leave out the classes of users and roles, unless another class needs them."""
-    needed_classes = _collect_class_dependencies(classes.keys() - SECURITY_CLASSES, classes)
-    return {name: definition for name, definition in classes.items() if name in needed_classes}
-
-
-def _collect_class_dependencies(names: Iterable[str], classes: Mapping[str, ClassDefinition]) -> set[str]:
+def _collect_class_dependencies(names: Iterable[str], schema: Schema) -> set[str]:
     """Return the classes and all classes that they extend or link to, directly or indirectly."""
     dependencies: set[str] = set()
     pending = list(names)
     while pending:
         name = pending.pop()
-        definition = classes.get(name)
+        definition = schema.classes.get(name)
         if definition is None or name in dependencies:
             continue
         dependencies.add(name)
@@ -153,11 +128,6 @@ class SecuredDatabase:
 
     database: Database
     records: tuple[tuple[int, int, bytes], ...]
-
-
-def has_role_class(database: Database) -> bool:
-    """Whether the database has the class of roles."""
-    return any(to_lower_case(definition.name) == "orole" for definition in database.classes)
 
 
 def add_admin_security(database: Database, engine: EngineVersion, password: str | None) -> SecuredDatabase:

@@ -20,21 +20,17 @@ from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 from quiesce.v1.record_pb2 import Record, RecordKind
 from quiesce_core._native import remove_invalid_keys
-from quiesce_core.orientdb.export_selection import add_admin_security, has_role_class, select_for_export
+from quiesce_core.orientdb.export_selection import add_admin_security, select_for_export
 from quiesce_core.orientdb.json_text import (
-    JsonNumber,
-    JsonPairs,
     escape_double_quotes_in_regexp,
     mask_unsafe_byte_fields,
-    parse_json,
-    quote_json_string,
     replace_double_quotes_in_default,
     to_ascii_json,
-    to_json,
 )
-from quiesce_core.orientdb.links import LinkWalker, collect_property_types
 from quiesce_core.orientdb.options import BUILTIN_CLUSTER_IDS, EngineVersion, ExportOptions
 from quiesce_core.orientdb.sections import ExportedIndex, index_to_json, parse_indexes
+from quiesce_core.records.links import LinkWalker, collect_property_types
+from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, parse_json, quote_json_string, to_json
 
 _RID = re.compile(r"#([0-9]{1,100}):([0-9]+)")
 
@@ -120,33 +116,26 @@ class ExportLayout:
     def __init__(self, database: Database, options: ExportOptions) -> None:
         # Records of users and roles that are in the file but not in the database: cluster id, position, body.
         self.added_records: tuple[tuple[int, int, bytes], ...] = ()
-        if options.security and not has_role_class(database):
+        if options.security and not Schema(database).find_class("ORole"):
             secured = add_admin_security(database, options.engine, options.admin_password)
             database, self.added_records = secured.database, secured.records
         self._database = database
         self._options = options
-        self.selection = select_for_export(database, options)
+        selection = select_for_export(Schema(database), options)
+        self.schema = selection.schema
         # Ids of the record clusters whose records are written.
-        self._clusters_with_records = self.selection.record_clusters if options.records else frozenset()
+        self.filled_clusters = selection.filled_clusters if options.records else frozenset()
         self.id_mapper = ClusterIdMapper(plan_cluster_id_changes(database.clusters, options.engine), database.classes)
-        selected_clusters = [cluster for cluster in database.clusters if cluster.id in self.selection.clusters]
-        self._clusters = [_remap_cluster(cluster, self.id_mapper) for cluster in selected_clusters]
+        # The names of the exported record clusters by their ids in the database, sorted by id.
+        self.cluster_names = {cluster_id: cluster.name for cluster_id, cluster in sorted(self.schema.clusters.items())}
+        self._names_by_file_id = {self.id_mapper.map_cluster_id(old): name for old, name in self.cluster_names.items()}
+        # The number of records to write, without OrientDB's own.
+        self.record_count = self.schema.count_records(self.filled_clusters)
         # Whether a scan of the database also returns records that the options exclude.
-        self.filtering = any(cluster.id not in self.selection.record_clusters for cluster in database.clusters)
+        self.filtering = not options.records or len(self.filled_clusters) < len(database.clusters)
         flat_rids = msgspec.json.decode(database.preserved.get("flatRecords", b"[]"), type=list[str])
         # Ids of the records that were of type ORecordFlat in OrientDB.
         self.flat_rids = frozenset(flat_rids)
-
-    @property
-    def record_count(self) -> int:
-        """The number of records to write, without OrientDB's own."""
-        return sum(cluster.records for cluster in self._database.clusters if cluster.id in self._clusters_with_records)
-
-    @property
-    def cluster_names(self) -> dict[int, str]:
-        """Return the names of the exported record clusters by their ids in the database, sorted by id."""
-        selected_clusters = (cluster for cluster in self._database.clusters if cluster.id in self.selection.clusters)
-        return {cluster.id: cluster.name for cluster in sorted(selected_clusters, key=lambda cluster: cluster.id)}
 
     def count_omitted_records(self, written_by_cluster: Mapping[int, int]) -> dict[str, int]:
         """Return the number of missing records by record cluster. `written_by_cluster` counts those in the file."""
@@ -154,12 +143,6 @@ class ExportLayout:
             cluster.name: cluster.records - written_by_cluster.get(cluster.id, 0) for cluster in self._database.clusters
         }
         return {name: records for name, records in missing.items() if records > 0}
-
-    def _find_user_cluster_ids(self) -> set[int]:
-        user_classes = (
-            definition for definition in self.selection.classes if to_lower_case(definition.name) == "ouser"
-        )
-        return {cluster for definition in user_classes for cluster in definition.cluster_ids}
 
     @property
     def notes(self) -> list[str]:
@@ -175,23 +158,17 @@ class ExportLayout:
             notes.append(
                 f"OrientDB {engine.version} has clusters of its own under some ids: in the file cluster {id_changes}"
             )
-        if self._options.records and not any(
-            cluster.records for cluster in self._database.clusters if cluster.id in self._find_user_cluster_ids()
-        ):
+        users = self.schema.find_class("OUser")
+        if self._options.records and not (users and self.schema.count_records(users.cluster_ids)):
             notes.append("the file has no users: whoever imports it without -merge=true needs the server's root user")
-        engine_clusters = [
-            cluster
-            for cluster in self._list_engine_clusters()
-            if cluster.records and cluster.id in self._clusters_with_records
-        ]
         notes += [
             f"no import takes the records of the cluster `{cluster.name}`, because it is OrientDB's own"
-            for cluster in engine_clusters
+            for cluster in self._database.clusters
+            if cluster.records and cluster.id in self.filled_clusters and to_lower_case(cluster.name) in ENGINE_CLUSTERS
         ]
         if self._options.indexes:
             fieldless_indexes = sorted(
-                {index.name for index in self.selection.indexes}
-                - {_decode_if_raw(index["name"]) for index in self._build_index_documents()}
+                self.schema.indexes.keys() - {_decode_if_raw(index["name"]) for index in self._build_index_documents()}
             )
             if fieldless_indexes:
                 notes.append(f"indexes without fields are not in the file: {', '.join(fieldless_indexes)}")
@@ -215,22 +192,14 @@ class ExportLayout:
         OrientDB keeps record ids only if the ids of the record clusters start at 0 and have no gaps. Fillers have the
         name that OrientDB itself gives to the id, or `gap_N`.
         """
-        clusters_by_id = {record_cluster.id: record_cluster for record_cluster in self._clusters}
-        used_names = {record_cluster.name for record_cluster in self._clusters}
-        fixed_names = {target: name for name, target in self._options.engine.fixed_clusters}
-        clusters = []
-        for cluster in range(max(clusters_by_id, default=-1) + 1):
-            name = (_FILLER_NAMES | fixed_names).get(cluster, f"gap_{cluster}")
-            filler = RecordCluster(id=cluster, name=name if name not in used_names else f"gap_{cluster}")
-            clusters.append(clusters_by_id.get(cluster, filler))
-        return clusters
-
-    def _list_engine_clusters(self) -> list[RecordCluster]:
-        return [cluster for cluster in self._database.clusters if to_lower_case(cluster.name) in ENGINE_CLUSTERS]
+        names, used_names = self._names_by_file_id, set(self.cluster_names.values())
+        fixed_names = _FILLER_NAMES | {cluster_id: name for name, cluster_id in self._options.engine.fixed_clusters}
+        known_names = {cluster_id: name for cluster_id, name in fixed_names.items() if name not in used_names} | names
+        cluster_ids = range(max(names, default=-1) + 1)
+        return [RecordCluster(id=number, name=known_names.get(number, f"gap_{number}")) for number in cluster_ids]
 
     def _is_default_cluster_filler(self) -> bool:
-        cluster_ids = {cluster.id for cluster in self._clusters}
-        return _DEFAULT_CLUSTER_ID not in cluster_ids and any(
+        return _DEFAULT_CLUSTER_ID not in self._names_by_file_id and any(
             cluster.name == _FILLER_NAMES[_DEFAULT_CLUSTER_ID] for cluster in self.clusters
         )
 
@@ -276,8 +245,7 @@ class ExportLayout:
             "indexMgrRecordId": "#0:2",
             # OrientDB ignores unknown keys of `info`.
             "quiesce": {
-                # A filler that is named `default_cluster_id` cannot be recognised by its name, unlike `gap_N`. So it is
-                # listed here.
+                # A filler that is named `default` cannot be recognised by its name, unlike `gap_N`.
                 **({"fillers": [_DEFAULT_CLUSTER_ID]} if self._is_default_cluster_filler() else {}),
                 **({"texts": self._find_quoted_property_texts()} if self._find_quoted_property_texts() else {}),
                 "preserved": {
@@ -290,18 +258,14 @@ class ExportLayout:
 
     def _find_conflicting_short_names(self) -> frozenset[str]:
         """Return the short names that are also class names. OrientDB's import fails on the class with such a name."""
-        names = {to_lower_case(definition.name) for definition in self.selection.classes}
-        return frozenset(
-            definition.short_name
-            for definition in self.selection.classes
-            if to_lower_case(definition.short_name) in names
-        )
+        short_names = (definition.short_name for definition in self.schema.classes.values())
+        return frozenset(filter(self.schema.find_class, short_names))
 
     def _find_quoted_property_texts(self) -> dict[str, dict[str, str]]:
         """Return the default values and patterns that the file contains in a changed form, by `Class.property`."""
         return {
             f"{definition.name}.{prop.name}": texts
-            for definition in self.selection.classes
+            for definition in self.schema.classes.values()
             for prop in definition.properties
             if (texts := {key: text for key, text in _get_default_and_regexp(prop).items() if '"' in text})
         }
@@ -310,12 +274,12 @@ class ExportLayout:
         preserved = msgspec.json.decode(self._database.preserved.get("schema", b"{}"))
         section = preserved.get("section", {})
         unknown_keys: Mapping[str, Mapping[str, Any]] = preserved.get("unknown", {})
-        blob_clusters = [cluster for cluster in section.pop("blob-clusters", []) if cluster in self.selection.clusters]
+        blob_clusters = [cluster for cluster in section.pop("blob-clusters", []) if cluster in self.schema.clusters]
         schema = {
             "version": section.pop("version", 1),
             "blob-clusters": [self.id_mapper.map_cluster_id(cluster_id) for cluster_id in blob_clusters],
         }
-        classes = sorted(self.selection.classes, key=lambda definition: definition.name)
+        classes = sorted(self.schema.classes.values(), key=lambda definition: definition.name)
         # The schema gets only these keys, because OrientDB's import fails on unknown keys here.
         conflicting_short_names = self._find_conflicting_short_names()
         return schema | {
@@ -326,18 +290,16 @@ class ExportLayout:
         }
 
     def _build_index_documents(self) -> Iterator[Any]:
-        classes = {to_lower_case(definition.name): definition for definition in self.selection.classes}
-        clusters = {cluster.id: cluster for cluster in self._database.clusters}
         preserved = msgspec.json.decode(self._database.preserved.get("indexes", b"{}"), type=dict[str, msgspec.Raw])
         algorithms = dict(self._options.engine.algorithms)
         names = set(self.cluster_names.values())
-        for index in sorted(self.selection.indexes, key=lambda definition: definition.name):
+        for index in sorted(self.schema.indexes.values(), key=lambda definition: definition.name):
             raw = preserved.get(index.name)
             document: dict[str, Any]
             if raw is not None and _matches_imported_index(index, parse_indexes(b"[" + bytes(raw) + b"]")[0]):
                 document = msgspec.json.decode(raw, type=dict[str, msgspec.Raw])
             elif index.fields:
-                document = index_to_json(index, classes, clusters)
+                document = index_to_json(index, self.schema)
             else:
                 continue
             algorithm = _decode_if_raw(document.get("algorithm"))
@@ -360,10 +322,6 @@ def _encode_ascii_json(value: Any) -> bytes:
 
 def _decode_if_raw(value: Any) -> Any:
     return msgspec.json.decode(value) if isinstance(value, msgspec.Raw) else value
-
-
-def _remap_cluster(cluster: RecordCluster, id_mapper: ClusterIdMapper) -> RecordCluster:
-    return RecordCluster(id=id_mapper.map_cluster_id(cluster.id), name=cluster.name)
 
 
 def _class_to_json(

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Container
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Protocol
 
 from quiesce.errors import QuiesceError
-from quiesce.records.point_database import PointDatabase
 from quiesce.records.types import MAX_CLUSTER_ID
 from quiesce.text import format_amount
 from quiesce.v1.record_pb2 import Record, RecordKind, ScanResponse
@@ -19,42 +16,12 @@ from quiesce_core._native import RecordTexts, reserved_key_error
 from quiesce_core.orientdb.export_file import ExportFile, ExportStream
 from quiesce_core.orientdb.export_text import ENGINE_RECORD_STUBS, ExportLayout, format_record
 from quiesce_core.orientdb.options import ExportOptions
+from quiesce_core.records.scans import ExportClient, write_scan
 
-# A broken scan cannot continue on another node, because it would see a different state. The export starts again.
-MAX_ATTEMPTS = 3
 # A note names at most so many records.
 _MAX_LISTED = 5
 _DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
 _DEFAULT_OPTIONS = ExportOptions()
-
-
-class ExportClient(Protocol):
-    """The method of quiesce.client.AsyncClient that an export uses."""
-
-    def scan_packed(self, database: str) -> AsyncIterator[bytes]: ...  # noqa: D102
-
-
-class PointExportClient:
-    """Offers a database at a recovery point to an export.
-
-    `log_index` is the last log entry that it has. With `cluster_ids`, only these record clusters are read.
-    """
-
-    def __init__(self, database: PointDatabase, log_index: int, cluster_ids: Container[int] | None = None) -> None:
-        self._cluster_ids = range(MAX_CLUSTER_ID + 1) if cluster_ids is None else cluster_ids
-        self._database = database
-        self._log_index = log_index
-
-    async def scan_packed(self, database: str) -> AsyncIterator[bytes]:  # noqa: ARG002
-        """Yield the database as `AsyncClient.scan_packed` does. It blocks the event loop while it reads."""
-        first_response = ScanResponse(index=self._log_index, database=self._database.definition)
-        first_response.database.ClearField("allocation")
-        yield first_response.SerializeToString()
-        pages = [page for page in self._database.list_pages() if page.cluster in self._cluster_ids]
-        for records in self._database.read_pages(pages):
-            yield ScanResponse(index=self._log_index, records=records).SerializeToString()
-            # Ctrl-C cancels the task, and that takes effect only at an `await`.
-            await asyncio.sleep(0)
 
 
 class ExportProgress:
@@ -108,7 +75,7 @@ async def export_database(
     Args:
         client: the client of the cluster.
         database: its name.
-        target: the path of the file; export_path returns the name that OrientDB would use. Or the number of an open
+        target: the path of the file; `build_export_path` returns OrientDB's name for it. Or the number of an open
             file, such as 1 for standard output. If the connection to the node breaks, an export to a path starts again.
             An export to an open file fails if it has already written data.
         options: content and form; parse_export_options reads them in the spelling of OrientDB's console.
@@ -126,16 +93,9 @@ async def export_database(
     else:
         file = ExportStream(os.fdopen(target, "wb", options.buffer_bytes, closefd=False), level=level)
     try:
-        for attempt in range(1, MAX_ATTEMPTS + 1):
-            writer = _ScanWriter(file, database, options, progress or ExportProgress())
-            try:
-                await consume_scan(client.scan_packed(database), writer.write_scan_message)
-                report = writer.finish_export()
-                break
-            except QuiesceError as error:
-                # The client has already repeated a scan that did not begin.
-                if not (error.retryable and writer.started and attempt < MAX_ATTEMPTS and file.restart()):
-                    raise
+        begin = partial(_ScanWriter, file, database, options, progress or ExportProgress())
+        writer = await write_scan(client, database, begin, _ScanWriter.write_scan_message, file.restart)
+        report = writer.finish_export()
         await asyncio.to_thread(file.publish)
         report.file = target if isinstance(target, Path) else None
         report.bytes_out = file.bytes_out
@@ -144,48 +104,37 @@ async def export_database(
         file.discard()
 
 
-async def consume_scan(scan: AsyncIterator[bytes], write_message: Callable[[bytes], None]) -> None:
-    """Pass each message of a scan to a function, and close the scan."""
-    try:
-        async for message in scan:
-            write_message(message)
-    finally:
-        # Otherwise the node continues to send until the garbage collector closes the scan.
-        if isinstance(scan, AsyncGenerator):
-            await scan.aclose()
-
-
 class _ScanWriter:
     """Writes the messages of one scan to the file."""
 
-    def __init__(self, file: ExportStream, database: str, options: ExportOptions, progress: ExportProgress) -> None:
+    def __init__(
+        self,
+        file: ExportStream,
+        database: str,
+        options: ExportOptions,
+        progress: ExportProgress,
+        first_message: ScanResponse,
+    ) -> None:
         self._file = file
         self._options = options
         self._progress = progress
         self._separator = b",\n" if options.line_feeds else b","
         self._database = database
-        # Set when the first message arrives.
-        self._layout: ExportLayout | None = None
-        self._formatter: RecordTexts | None = None
-        self._log_index = 0
+        self._layout = ExportLayout(first_message.database, options)
+        self._log_index = first_message.index
         self._notes: list[str] = []
         # Records with invalid reserved keys: their number, and the first ones with the reason.
         self._invalid_count = 0
         self._invalid_listed: list[str] = []
         self._counts_by_cluster: dict[int, int] = {}
-        self._cluster_names: dict[int, str] = {}
+        self._cluster_names = self._layout.cluster_names
         self._current_cluster = -1
         self._record_count = 0
-
-    @property
-    def started(self) -> bool:
-        """Whether the first message has arrived."""
-        return self._layout is not None
+        self._formatter = self._write_header()
 
     def write_scan_message(self, message: bytes) -> None:
-        formatter = self._formatter or self._write_header(ScanResponse.FromString(message))
         try:
-            index, text, counts = formatter.format_scan(message)
+            index, text, counts = self._formatter.format_scan(message)
         except ValueError as error:
             raise QuiesceError(detail=f"an answer of the scan cannot be read: {error}") from error
         if index != self._log_index:
@@ -200,25 +149,22 @@ class _ScanWriter:
             self._record_count += records
         self._progress.on_records_written(self._record_count)
 
-    def _write_header(self, message: ScanResponse) -> RecordTexts:
-        self._log_index = message.index
-        self._layout = layout = ExportLayout(message.database, self._options)
-        self._cluster_names = layout.cluster_names
+    def _write_header(self) -> RecordTexts:
+        """Write the text before the records, and return their formatter."""
+        layout = self._layout
         self._progress.on_scan_started(layout.record_count)
         self._file.write(layout.format_header())
         with_records = self._options.records
         if with_records:
             self._file.write(self._separator.join(ENGINE_RECORD_STUBS.values()))
-        selected_clusters = sorted(layout.selection.record_clusters) if layout.filtering else None
-        self._formatter = RecordTexts(
+        return RecordTexts(
             # Each record gets a separator before it, because the stubs come first.
             separator=self._separator,
             special_ids=list(ENGINE_RECORD_STUBS) if with_records else [],
-            wanted=selected_clusters if with_records else [],
+            wanted=sorted(layout.filled_clusters) if layout.filtering else None,
             moved=list(layout.id_mapper.ids.items()),
             fallback=partial(self._format_special_record, layout),
         )
-        return self._formatter
 
     def _format_special_record(
         self, layout: ExportLayout, cluster: int, position: int, version: int, kind: int, body: bytes
@@ -249,8 +195,6 @@ class _ScanWriter:
 
     def finish_export(self) -> ExportReport:
         layout, options = self._layout, self._options
-        if layout is None:
-            raise QuiesceError(detail=f"the scan of `{self._database}` ended without its definition")
         if options.records:
             for cluster, position, body in layout.added_records:
                 record = Record(cluster=cluster, position=position, version=1, kind=_DOCUMENT, body=body)
@@ -273,8 +217,8 @@ class _ScanWriter:
                 self._cluster_names.get(cluster, str(cluster)): count
                 for cluster, count in sorted(self._counts_by_cluster.items())
             },
-            classes=len(layout.selection.classes) if options.schema else 0,
-            indexes=len(layout.selection.indexes) if options.indexes else 0,
+            classes=len(layout.schema.classes) if options.schema else 0,
+            indexes=len(layout.schema.indexes) if options.indexes else 0,
             bytes_out=0,
             left_out=layout.count_omitted_records(self._counts_by_cluster),
             notes=[*self._notes, *layout.notes],

@@ -1,4 +1,4 @@
-"""JSON as OrientDB writes and reads it: parse it without loss, and write it so that OrientDB's importer reads it.
+"""Write JSON so that OrientDB's importer reads it.
 
 The importer misreads some texts that OrientDB's own exporter writes.
 
@@ -13,16 +13,14 @@ backslash that JSON puts before it. The default value `sequence("s").next()` the
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Callable
 from typing import Any
 
 import msgspec
 
-# The characters that need an escape. OrientDB's importer reads only `\"`, `\\` and `\uXXXX` reliably. It does not know
-# `\b`, and takes `\u0022` for the end of the string.
-_NEEDS_ESCAPE = re.compile(r"[^ !#-\[\]-~]")
+from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, escape_character, parse_json, to_json
+
 _NOT_ASCII = re.compile(r"[^ -~]")
 # Any escape in JSON text. It must match all escapes, to tell `\\u0022` (a backslash and five characters) from `\u0022`.
 _ESCAPE = re.compile(rb"\\(?:u[0-9a-fA-F]{4}|.)", re.DOTALL)
@@ -38,41 +36,13 @@ _ESCAPE_REPLACEMENTS = {
 }
 
 
-class JsonNumber(str):
-    """A number as text, so that no digit is lost."""
-
-    __slots__ = ()
-
-
-class JsonConstant(str):
-    """NaN, Infinity or -Infinity. Old exports contain them without quotes."""
-
-    __slots__ = ()
-
-
-def quote_json_string(text: str) -> str:
-    """Return the text as a JSON string in ASCII."""
-    return '"' + _NEEDS_ESCAPE.sub(_escape_character, text) + '"'
-
-
-def _escape_character(match: re.Match[str]) -> str:
-    character = match[0]
-    if character in '"\\':
-        return "\\" + character
-    code = ord(character)
-    if code < 0x10000:
-        return f"\\u{code:04x}"
-    code -= 0x10000
-    return f"\\u{0xD800 + (code >> 10):04x}\\u{0xDC00 + (code & 0x3FF):04x}"
-
-
 def to_ascii_json(text: bytes) -> bytes:
     """Rewrite the strings of JSON text with the escapes that OrientDB reads. Numbers stay unchanged.
 
     `text` must be valid JSON in UTF-8. Outside strings, the only white space may be blanks.
     """
     if not text.isascii() or b"\x7f" in text:
-        text = _NOT_ASCII.sub(_escape_character, text.decode()).encode("ascii")
+        text = _NOT_ASCII.sub(escape_character, text.decode()).encode("ascii")
     if b"\\" in text:
         text = _ESCAPE.sub(_normalize_escape, text)
     return text
@@ -91,72 +61,6 @@ def _normalize_escape(match: re.Match[bytes]) -> bytes:
 def minimize_json_escapes(text: bytes) -> bytes:
     """Rewrite the strings of valid JSON text in UTF-8, with the shortest escapes. This reverses `to_ascii_json`."""
     return _ESCAPE_RUN.sub(lambda run: msgspec.json.encode(msgspec.json.decode(b'"%b"' % run[0]))[1:-1], text)
-
-
-class JsonPairs(list[tuple[str, Any]]):
-    """The keys and values of an object in their order, with repeated keys."""
-
-    __slots__ = ()
-
-
-_LOSSLESS_DECODER = json.JSONDecoder(
-    object_pairs_hook=JsonPairs, parse_float=JsonNumber, parse_int=JsonNumber, parse_constant=JsonConstant
-)
-
-
-def parse_json(text: bytes) -> Any:
-    """Parse JSON text without losing anything: objects become Pairs, numbers Number, bare NaN and infinities Constant.
-
-    Raises ValueError.
-    """
-    return _LOSSLESS_DECODER.decode(text.decode())
-
-
-def to_json(value: Any) -> str:
-    """Return the JSON text of a result of `parse_json`: compact and ASCII.
-
-    In each object, @fieldTypes occurs once, as the last key. A Constant becomes a string, because JSON does not allow
-    it without quotes.
-    """
-    if isinstance(value, JsonNumber):
-        return value
-    if isinstance(value, str):
-        return quote_json_string(value)
-    if isinstance(value, JsonPairs):
-        return (
-            "{"
-            + ",".join(f"{quote_json_string(key)}:{to_json(item)}" for key, item in merge_repeated_field_types(value))
-            + "}"
-        )
-    if isinstance(value, list):
-        return "[" + ",".join(map(to_json, value)) + "]"
-    return _LITERALS[value]
-
-
-_LITERALS = {None: "null", True: "true", False: "false"}
-
-
-def merge_repeated_field_types(fields: JsonPairs) -> JsonPairs:
-    """Return the pairs with all their @fieldTypes merged into one, as the last key."""
-    type_lists = [item for key, item in fields if key == "@fieldTypes"]
-    if not type_lists:
-        return fields
-    merged = merge_field_types([item if isinstance(item, str) else "" for item in type_lists])
-    return JsonPairs([*((key, item) for key, item in fields if key != "@fieldTypes"), ("@fieldTypes", merged)])
-
-
-def merge_field_types(type_lists: list[str]) -> str:
-    """Return the union of several `name=code` lists: the last list, then the names that only earlier lists contain."""
-    merged = list(filter(None, type_lists[-1].split(",")))
-    # The name may be empty. An entry without a code has no effect.
-    typed_names = {entry.rpartition("=")[0] for entry in merged if "=" in entry}
-    for earlier in reversed(type_lists[:-1]):
-        for entry in earlier.split(","):
-            name, equals, _ = entry.rpartition("=")
-            if equals and name not in typed_names:
-                typed_names.add(name)
-                merged.append(entry)
-    return ",".join(merged)
 
 
 _BYTE_SUFFIX = "=b"

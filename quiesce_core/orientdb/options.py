@@ -13,6 +13,7 @@ from enum import StrEnum
 from typing import Any, Final, TypeVar
 
 from quiesce import reasons
+from quiesce.records.schema import Schema
 from quiesce.unicode import to_lower_case
 
 _BOOLEANS = {"true": True, "false": False}
@@ -382,3 +383,21 @@ def parse_export_options(text: str, options: ExportOptions | None = None) -> Exp
         presets={"excludeall": dict.fromkeys(SECTIONS, False)},
         ineffective={"preserverids": "an export always keeps the record ids"},
     )
+
+
+def is_class_selected(name: str, options: ExportOptions | ImportOptions) -> bool:
+    """Return whether the filters of an export or an import select a class."""
+    return _passes_filters(name, options.include_classes, options.exclude_classes)
+
+
+def is_cluster_selected(cluster_id: int, schema: Schema, options: ExportOptions | ImportOptions) -> bool:
+    """Return whether the filters select the records of a record cluster. They must select its class, too."""
+    if not _passes_filters(schema.clusters[cluster_id].name, options.include_clusters, options.exclude_clusters):
+        return False
+    owner = schema.owners.get(cluster_id)
+    return options.include_classes is None if owner is None else is_class_selected(owner.name, options)
+
+
+def _passes_filters(name: str, included: frozenset[str] | None, excluded: frozenset[str]) -> bool:
+    name = to_lower_case(name)
+    return (included is None or name in map(to_lower_case, included)) and name not in map(to_lower_case, excluded)

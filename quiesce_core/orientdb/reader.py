@@ -32,6 +32,8 @@ from quiesce_core.orientdb.record_text import (
 CHUNK_BYTES = 1 << 20
 GZIP_MAGIC = b"\x1f\x8b"
 _BOM = b"\xef\xbb\xbf"
+# Gets the byte offset of a value that is not a record, its id or "", and the error.
+MalformedHandler = Callable[[int, str, RecordParseError], None]
 
 
 class DamagedStream(Exception):
@@ -312,11 +314,11 @@ class ExportScanner:
         self.raise_malformed(error.msg[0].lower() + error.msg[1:], self._buffer_offset + error.pos)
 
     def read_record_batches(
-        self, batch_size: int, on_malformed: Callable[[int, str, RecordParseError], None] | None = None
+        self, batch_size: int, on_malformed: MalformedHandler | None = None
     ) -> Iterator[list[ExportedRecord]]:
         """Consume the records of an array up to its end, from after its opening bracket.
 
-        Yields lists of at most `most` records.
+        Yields lists of at most `batch_size` records.
 
         Records are separated by one or more commas. Raises the errors of `read_json_value`, and MalformedExport for a
         value that is not a record. If `on_malformed` is given, it is called for such a value instead, with byte offset,
@@ -345,18 +347,23 @@ class ExportScanner:
                 self.raise_malformed(f"a record expected, {character!r} found")
             if not separated:
                 self.raise_malformed("a comma or the end of the records expected")
-            offset, text = self.read_json_value()
             separated = False
-            try:
-                record = parse_record(text, offset, self._new_ids, self._count_lost_blob_keys)
-            except RecordParseError as error:
-                record_end, self._cursor = self._cursor, offset - self._buffer_offset
-                if on_malformed is None:
-                    self.raise_malformed(error)
-                on_malformed(offset, self._peek_record_id(), error)
-                self._cursor = record_end
-            else:
+            if record := self._parse_next_record(on_malformed):
                 yield [record]
+
+    def _parse_next_record(self, on_malformed: MalformedHandler | None) -> ExportedRecord | None:
+        """Consume one record in the slow way. Return None if it was passed to `on_malformed`."""
+        offset, text = self.read_json_value()
+        try:
+            return parse_record(text, offset, self._new_ids, self._count_lost_blob_keys)
+        except RecordParseError as error:
+            # The report takes its place and the record id from the cursor, so go back to the start of the record.
+            record_end, self._cursor = self._cursor, offset - self._buffer_offset
+            if on_malformed is None:
+                self.raise_malformed(error)
+            on_malformed(offset, self._peek_record_id(), error)
+            self._cursor = record_end
+            return None
 
     def read_until(self, terminator: str) -> tuple[int, bytes]:
         """Consume everything up to and including the character `terminator`. Return its position and its text."""
@@ -399,7 +406,7 @@ class ExportReader:
         chunk_bytes: int = CHUNK_BYTES,
         value_bytes: int = MAX_VALUE_BYTES,
         batch_records: int = BATCH_RECORDS,
-        on_malformed: Callable[[int, str, RecordParseError], None] | None = None,
+        on_malformed: MalformedHandler | None = None,
         new_ids: TemporaryRidAllocator | None = None,
     ) -> None:
         self._source = ByteSource(path, chunk_bytes=chunk_bytes)

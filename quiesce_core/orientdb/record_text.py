@@ -13,16 +13,16 @@ import msgspec
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core._native import reserved_key_error
-from quiesce_core.orientdb.json_text import (
+from quiesce_core.orientdb.json_text import unmask_unsafe_byte_fields
+from quiesce_core.orientdb.record_ids import TemporaryRidAllocator, format_rid
+from quiesce_core.records.lossless_json import (
     JsonNumber,
     JsonPairs,
     merge_field_types,
     merge_repeated_field_types,
     parse_json,
     to_json,
-    unmask_unsafe_byte_fields,
 )
-from quiesce_core.orientdb.record_ids import TemporaryRidAllocator, format_rid
 
 MAX_VERSION = (1 << 31) - 1
 

@@ -7,16 +7,16 @@ Formats: https://orientdb.org/docs/3.2.x/console/Export-Format.html, and the act
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import msgspec
 
+from quiesce.records.schema import Schema
 from quiesce.records.types import MAX_CLUSTER_ID
-from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, IndexDefinition, IndexField, PropertyDefinition, RecordCluster
-from quiesce_core.orientdb.json_text import JsonNumber, JsonPairs, parse_json, to_json
+from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, parse_json, to_json
 
 T = TypeVar("T")
 
@@ -40,16 +40,6 @@ class ExportInfo:
     quiesce_json: bytes = b""
     # Record clusters that Quiesce wrote only because OrientDB needs ids without gaps.
     fillers: frozenset[int] = frozenset()
-
-
-@dataclass(slots=True)
-class ExportSchema:
-    """The content of the section `schema`."""
-
-    classes: list[ClassDefinition] = field(default_factory=list)
-    # JSON of all keys that a definition cannot hold. `section` has the keys of the section itself. `unknown` has the
-    # keys of classes and properties, by `Class` and `Class.property`.
-    extra_json: bytes = b""
 
 
 class _PropertyJson(msgspec.Struct):
@@ -138,8 +128,12 @@ def parse_clusters(text: bytes) -> list[RecordCluster]:
     ]
 
 
-def parse_schema(text: bytes) -> ExportSchema:
-    """Parse the section `schema`. Super-classes come before their sub-classes. Raises SectionParseError."""
+def parse_schema(text: bytes) -> tuple[list[ClassDefinition], bytes]:
+    """Parse the section `schema`. Raises SectionParseError.
+
+    Return the classes, super-classes first, and the JSON of all keys that a definition cannot hold: `section` has those
+    of the section itself, and `unknown` those of classes and properties, by `Class` and `Class.property`.
+    """
     section = _parse_json_object(text)
     classes = section.pop("classes", [])
     definitions = [
@@ -153,7 +147,7 @@ def parse_schema(text: bytes) -> ExportSchema:
         for prop in values_by_name.get("properties", []):
             unknown += _collect_unknown_keys(f"{values_by_name['name']}.{dict(prop)['name']}", prop, _PROPERTY_KEYS)
     extra = JsonPairs([("section", JsonPairs(section.items())), ("unknown", unknown)])
-    return ExportSchema(_validate_and_sort_classes(definitions), to_json(extra).encode())
+    return _validate_and_sort_classes(definitions), to_json(extra).encode()
 
 
 def _collect_unknown_keys(schema_path: str, fields: JsonPairs, known_keys: frozenset[str]) -> JsonPairs:
@@ -243,17 +237,6 @@ def sort_super_classes_first(classes: Iterable[ClassDefinition]) -> list[ClassDe
             else:
                 path.append(super_class)
     return list(ordered.values())
-
-
-def list_class_and_ancestors(class_name: str, classes: Mapping[str, ClassDefinition]) -> list[ClassDefinition]:
-    """Return a class and all that it extends, nearest first. `classes` has the classes by name in lower case."""
-    ancestors: dict[str, ClassDefinition] = {}
-    pending = [to_lower_case(class_name)]
-    for current in pending:
-        if current in classes and current not in ancestors:
-            ancestors[current] = classes[current]
-            pending += map(to_lower_case, classes[current].super_classes)
-    return list(ancestors.values())
 
 
 def copy_class_with_clusters(original: ClassDefinition, cluster_ids: Iterable[int]) -> ClassDefinition:
@@ -401,14 +384,12 @@ def _extract_index_fields(definition_class: str, stream: _IndexStreamJson) -> li
     ]
 
 
-def index_to_json(
-    index: IndexDefinition, classes: Mapping[str, ClassDefinition], clusters: Mapping[int, RecordCluster]
-) -> dict[str, Any]:
+def index_to_json(index: IndexDefinition, schema: Schema) -> dict[str, Any]:
     """Return an index in the form of an export of engine 3.2."""
     if len(index.fields) == 1:
-        kind, stream = _index_field_to_json(index, index.fields[0], classes)
+        kind, stream = _index_field_to_json(index, index.fields[0], schema)
     else:
-        parts = [_index_field_to_json(index, field, classes) for field in index.fields]
+        parts = [_index_field_to_json(index, field, schema) for field in index.fields]
         kind = _COMPOSITE_INDEX
         stream = {
             "@type": "d",
@@ -418,11 +399,12 @@ def index_to_json(
             "indClasses": [name for name, _ in parts],
             "nullValuesIgnored": index.nulls_ignored,
         }
+    clusters = map(schema.clusters.get, schema.list_cluster_ids(index.class_name))
     document: dict[str, Any] = {
         "name": index.name,
         "type": index.type,
         "algorithm": index.algorithm or ("HASH_INDEX" if index.type.endswith("HASH_INDEX") else "CELL_BTREE"),
-        "clustersToIndex": _list_polymorphic_cluster_names(index.class_name, classes, clusters),
+        "clustersToIndex": [cluster.name for cluster in clusters if cluster],
         "definition": {"defClass": kind, "stream": stream},
     }
     if index.metadata:
@@ -430,23 +412,19 @@ def index_to_json(
     return document
 
 
-def can_regenerate_index_json(
-    index: ExportedIndex, classes: Mapping[str, ClassDefinition], clusters: Mapping[int, RecordCluster]
-) -> bool:
+def can_regenerate_index_json(index: ExportedIndex, schema: Schema) -> bool:
     """Whether the definition alone is enough to write the index exactly as in its original file."""
     if not index.definition.fields:
         return False
     original = msgspec.json.decode(index.raw)
-    regenerated = msgspec.json.decode(msgspec.json.encode(index_to_json(index.definition, classes, clusters)))
+    regenerated = msgspec.json.decode(msgspec.json.encode(index_to_json(index.definition, schema)))
     for document in (original, regenerated):
         # This list is a set, in the order of a hash table.
         document["clustersToIndex"] = sorted(document.get("clustersToIndex", []))
     return bool(original == regenerated)
 
 
-def _index_field_to_json(
-    index: IndexDefinition, field: IndexField, classes: Mapping[str, ClassDefinition]
-) -> tuple[str, dict[str, Any]]:
+def _index_field_to_json(index: IndexDefinition, field: IndexField, schema: Schema) -> tuple[str, dict[str, Any]]:
     stream: dict[str, Any] = {
         "@type": "d",
         "@version": 0,
@@ -462,10 +440,8 @@ def _index_field_to_json(
         kind = _MAP_INDEX
         stream["mapIndexBy"] = "KEY"
     elif field.by == IndexField.BY_ITEM:
-        declared = (
-            prop for ancestor in list_class_and_ancestors(index.class_name, classes) for prop in ancestor.properties
-        )
-        match next((prop.type for prop in declared if prop.name == field.name), ""):
+        declared = schema.find_property(index.class_name, field.name)
+        match declared.type if declared else "":
             case "EMBEDDEDMAP" | "LINKMAP":
                 kind = _MAP_INDEX
                 stream["mapIndexBy"] = "VALUE"
@@ -476,21 +452,3 @@ def _index_field_to_json(
             case _:
                 kind = _LIST_INDEX
     return kind, stream
-
-
-def _list_polymorphic_cluster_names(
-    class_name: str, classes: Mapping[str, ClassDefinition], clusters: Mapping[int, RecordCluster]
-) -> list[str]:
-    """Return the names of the record clusters of a class and its sub-classes, sorted by cluster id."""
-    subtree: dict[str, ClassDefinition] = {}
-    frontier = {to_lower_case(class_name)} & classes.keys()
-    while frontier:
-        subtree |= {name: classes[name] for name in frontier}
-        frontier = {
-            name
-            for name, definition in classes.items()
-            if name not in subtree
-            and any(to_lower_case(super_class) in subtree for super_class in definition.super_classes)
-        }
-    ids = sorted(cluster for definition in subtree.values() for cluster in definition.cluster_ids)
-    return [clusters[cluster].name for cluster in ids if cluster in clusters]

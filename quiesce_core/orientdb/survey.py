@@ -14,36 +14,30 @@ import msgspec
 
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, QuiesceError
+from quiesce.records.schema import Schema
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import ClassDefinition, RecordCluster
+from quiesce.v1.database_pb2 import ClassDefinition, Database, RecordCluster
 from quiesce_core._native import KnownRecords
-from quiesce_core.orientdb.json_text import (
-    JsonPairs,
-    escape_double_quotes_in_regexp,
-    parse_json,
-    replace_double_quotes_in_default,
-    to_json,
-)
-from quiesce_core.orientdb.options import ImportOptions
-from quiesce_core.orientdb.reader import ExportReader, ExportSection
+from quiesce_core.orientdb.json_text import escape_double_quotes_in_regexp, replace_double_quotes_in_default
+from quiesce_core.orientdb.options import ImportOptions, is_class_selected, is_cluster_selected
+from quiesce_core.orientdb.reader import ExportReader, ExportSection, MalformedHandler
 from quiesce_core.orientdb.record_ids import FIRST_NEW_CLUSTER, DuplicateRecord, RidSet, TemporaryRidAllocator
 from quiesce_core.orientdb.record_text import ExportedRecord, RecordParseError
 from quiesce_core.orientdb.sections import (
     ExportedIndex,
     ExportInfo,
-    ExportSchema,
     SectionParseError,
     compact_json,
     copy_class_with_clusters,
-    list_class_and_ancestors,
     parse_broken_rids,
     parse_clusters,
     parse_indexes,
     parse_info,
     parse_schema,
 )
+from quiesce_core.records.lossless_json import JsonPairs, parse_json, to_json
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,14 +54,17 @@ class SkippedRecord:
 
 @dataclass(slots=True)
 class ExportSurvey:
-    """The content of an export, without the records."""
+    """The content of an export, without the records.
+
+    An import narrows it to what it will write: first with `select_for_import`, then with `exclude_record`.
+    """
 
     path: Path
     # For a merge: accept records without an id, and give records to the classes that they name.
     allocates_ids: bool = False
     info: ExportInfo = field(default_factory=ExportInfo)
     clusters: list[RecordCluster] = field(default_factory=list)
-    schema: ExportSchema = field(default_factory=ExportSchema)
+    classes: list[ClassDefinition] = field(default_factory=list)
     # Classes that records name, and that the file does not define.
     undefined_classes: set[str] = field(default_factory=set)
     # For a merge: the classes of the existing database.
@@ -87,7 +84,12 @@ class ExportSurvey:
     left_out: dict[str, int] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
 
-    def open_reader(self, on_malformed: Callable[[int, str, RecordParseError], None] | None = None) -> ExportReader:
+    def build_schema(self) -> Schema:
+        """Return a copy of the present definitions, with the ids of the file."""
+        indexes = [index.definition for index in self.indexes]
+        return Schema(Database(clusters=self.clusters, classes=self.classes, indexes=indexes, preserved=self.preserved))
+
+    def open_reader(self, on_malformed: MalformedHandler | None = None) -> ExportReader:
         """Return a reader for one more pass over the file."""
         return ExportReader(
             self.path, on_malformed=on_malformed, new_ids=TemporaryRidAllocator() if self.allocates_ids else None
@@ -101,14 +103,8 @@ class ExportSurvey:
     @property
     def record_classes(self) -> list[ClassDefinition]:
         """The definitions that give the records their types: those of the file, or else those of the database."""
-        defined = {
-            to_lower_case(definition.name): definition
-            for definition in self.schema.classes
-            if definition.name not in self.undefined_classes
-        }
-        return list(
-            ({to_lower_case(definition.name): definition for definition in self.target_classes} | defined).values()
-        )
+        defined = [definition for definition in self.classes if definition.name not in self.undefined_classes]
+        return list(Schema(Database(classes=[*self.target_classes, *defined])).classes.values())
 
     def filter_imported_records(self, records: Iterable[ExportedRecord]) -> list[ExportedRecord]:
         """Return the records to import, without the engine's own and the excluded ones."""
@@ -215,14 +211,14 @@ def _assign_unowned_clusters(survey: ExportSurvey, class_by_cluster: dict[int, s
 
     Scans and indexes find a record by its record cluster, and a file without a schema does not name the owners.
     """
-    classes_by_name = {to_lower_case(definition.name): definition for definition in survey.schema.classes}
-    owned = {cluster for definition in survey.schema.classes for cluster in definition.cluster_ids}
+    classes_by_name = {to_lower_case(definition.name): definition for definition in survey.classes}
+    owned = {cluster for definition in survey.classes for cluster in definition.cluster_ids}
     for cluster, name in class_by_cluster.items():
         if not name or cluster in owned or not survey.counts.get(cluster):
             continue
         if to_lower_case(name) not in classes_by_name:
             classes_by_name[to_lower_case(name)] = ClassDefinition(name=name)
-            survey.schema.classes.append(classes_by_name[to_lower_case(name)])
+            survey.classes.append(classes_by_name[to_lower_case(name)])
             survey.undefined_classes.add(name)
         classes_by_name[to_lower_case(name)].cluster_ids.append(cluster)
 
@@ -252,8 +248,7 @@ def _parse_section_into_survey(survey: ExportSurvey, section: ExportSection) -> 
         case "clusters":
             survey.clusters = parse_clusters(section.text)
         case "schema":
-            survey.schema = parse_schema(section.text)
-            survey.preserved["schema"] = survey.schema.extra_json
+            survey.classes, survey.preserved["schema"] = parse_schema(section.text)
         case "indexes":
             survey.indexes = parse_indexes(section.text)
         case "brokenRids":
@@ -281,42 +276,29 @@ def _normalize_json(text: bytes) -> bytes:
 def _finalize_survey(survey: ExportSurvey) -> None:
     """Compute the values that depend on several sections. The sections may be in any order."""
     counts = survey.rids.count_by_cluster()
-    owned = {cluster for definition in survey.schema.classes for cluster in definition.cluster_ids}
-    used = owned | set(counts)
-    used_names = {record_cluster.name for record_cluster in survey.clusters}
-    if 0 not in owned | {record_cluster.id for record_cluster in survey.clusters} and (0, 1) in survey.rids:
+    owned_ids = {cluster_id for definition in survey.classes for cluster_id in definition.cluster_ids}
+    used_ids, defined_ids = owned_ids | set(counts), {cluster.id for cluster in survey.clusters}
+    used_names = {cluster.name for cluster in survey.clusters}
+    if 0 not in owned_ids | defined_ids and (0, 1) in survey.rids:
         # Without the section `clusters`, nothing else says that #0:0 is the configuration of the engine's storage.
         survey.info.engine_records |= {(0, 0)}
-    for cluster in sorted(used - {record_cluster.id for record_cluster in survey.clusters}):
-        name = _make_unique_name(f"cluster_{cluster}", used_names)
+    for cluster_id in sorted(used_ids - defined_ids):
+        name = _make_unique_name(f"cluster_{cluster_id}", used_names)
         used_names.add(name)
-        survey.clusters.append(RecordCluster(id=cluster, name=name))
-        survey.notes.append(f"cluster {cluster} is not among the file's clusters; it becomes `{name}`")
+        survey.clusters.append(RecordCluster(id=cluster_id, name=name))
+        survey.notes.append(f"cluster {cluster_id} is not among the file's clusters; it becomes `{name}`")
     # Drop the fillers that Quiesce's exports contain because OrientDB needs ids without gaps.
-    fillers = survey.info.fillers
-    survey.clusters = [
-        record_cluster
-        for record_cluster in survey.clusters
-        if record_cluster.id in used
-        or (record_cluster.name != f"gap_{record_cluster.id}" and record_cluster.id not in fillers)
-    ]
-    survey.clusters.sort(key=lambda record_cluster: record_cluster.id)
-    engine_clusters = {
-        record_cluster.id for record_cluster in survey.clusters if to_lower_case(record_cluster.name) in ENGINE_CLUSTERS
-    }
-    survey.counts = {
-        record_cluster.id: counts.get(record_cluster.id, 0)
-        for record_cluster in survey.clusters
-        if record_cluster.id not in engine_clusters
-    }
-    for cluster, position in survey.info.engine_records:
-        if cluster in survey.counts and (cluster, position) in survey.rids:
-            survey.counts[cluster] -= 1
-    left_out = {
-        record_cluster.name: counts.get(record_cluster.id, 0) - survey.counts.get(record_cluster.id, 0)
-        for record_cluster in survey.clusters
-    }
-    survey.left_out = {name: records for name, records in left_out.items() if records}
+    gaps = {cluster.id for cluster in survey.clusters if cluster.name == f"gap_{cluster.id}"}
+    filler_ids = (gaps | survey.info.fillers) - used_ids
+    survey.clusters = [cluster for cluster in survey.clusters if cluster.id not in filler_ids]
+    survey.clusters.sort(key=lambda cluster: cluster.id)
+    for cluster in survey.clusters:
+        engine_count = total = counts.get(cluster.id, 0)
+        if to_lower_case(cluster.name) not in ENGINE_CLUSTERS:
+            engine_count = sum(rid[0] == cluster.id and rid in survey.rids for rid in survey.info.engine_records)
+            survey.counts[cluster.id] = total - engine_count
+        if engine_count:
+            survey.left_out[cluster.name] = engine_count
     survey.engine_records = sum(survey.left_out.values())
     _restore_preserved_sections(survey)
 
@@ -326,7 +308,7 @@ def _restore_property_texts(survey: ExportSurvey, texts: Any) -> None:
     if not isinstance(texts, JsonPairs):
         return
     texts_by_property = dict(texts)
-    for definition in survey.schema.classes:
+    for definition in survey.classes:
         for prop in definition.properties:
             original_texts = texts_by_property.get(f"{definition.name}.{prop.name}")
             for key, text in original_texts if isinstance(original_texts, JsonPairs) else ():
@@ -369,36 +351,24 @@ def select_for_import(survey: ExportSurvey, options: ImportOptions) -> None:
     Raises:
         InvalidRequest: the file does not contain a name that an option uses.
     """
-    _check_names_exist(options.include_classes, (definition.name for definition in survey.schema.classes), "class")
+    _check_names_exist(options.include_classes, (definition.name for definition in survey.classes), "class")
     _check_names_exist(options.include_clusters, (record_cluster.name for record_cluster in survey.clusters), "cluster")
-    classes = {
-        definition.name
-        for definition in survey.schema.classes
-        if _passes_name_filters(definition.name, options, by_class=True)
-    }
-    owners = {cluster: definition.name for definition in survey.schema.classes for cluster in definition.cluster_ids}
-
-    def includes_cluster_records(cluster: int, name: str) -> bool:
-        owner = owners.get(cluster)
-        by_class = owner in classes if owner is not None else options.include_classes is None
-        return options.include_records and by_class and _passes_name_filters(name, options, by_class=False)
-
+    schema = survey.build_schema()
+    classes = {definition.name for definition in survey.classes if is_class_selected(definition.name, options)}
     excluded_clusters = {
-        record_cluster.id
-        for record_cluster in survey.clusters
-        if record_cluster.id in survey.counts and not includes_cluster_records(record_cluster.id, record_cluster.name)
+        cluster_id
+        for cluster_id in survey.counts
+        if not (options.include_records and is_cluster_selected(cluster_id, schema, options))
     }
-    names = {record_cluster.id: record_cluster.name for record_cluster in survey.clusters}
     records = 0
-    for cluster in sorted(excluded_clusters):
-        count = survey.counts.pop(cluster)
-        if count:
+    for cluster in map(schema.get_cluster, sorted(excluded_clusters)):
+        if count := survey.counts.pop(cluster.id):
             records += count
-            survey.left_out[names[cluster]] = survey.left_out.get(names[cluster], 0) + count
+            survey.left_out[cluster.name] = survey.left_out.get(cluster.name, 0) + count
     if records:
         survey.notes.append(f"{format_amount(records, 'records')} left out, as the options say")
     has_cluster_filter = bool(options.include_clusters or options.exclude_clusters)
-    if has_cluster_filter or len(classes) < len(survey.schema.classes):
+    if has_cluster_filter or len(classes) < len(survey.classes):
         _prune_definitions(survey, classes, excluded_clusters)
     elif not options.include_records:
         # Keep the record clusters, because the classes refer to them.
@@ -419,24 +389,15 @@ def _check_names_exist(requested: Iterable[str] | None, available: Iterable[str]
         raise InvalidRequest(detail=f"the file holds no {kind} `{', '.join(missing)}`")
 
 
-def _passes_name_filters(name: str, options: ImportOptions, *, by_class: bool) -> bool:
-    include = options.include_classes if by_class else options.include_clusters
-    exclude = options.exclude_classes if by_class else options.exclude_clusters
-    lower = to_lower_case(name)
-    return (include is None or lower in map(to_lower_case, include)) and lower not in map(to_lower_case, exclude)
-
-
 def _prune_definitions(survey: ExportSurvey, selected_classes: set[str], excluded_clusters: set[int]) -> None:
-    classes_by_name = {to_lower_case(definition.name): definition for definition in survey.schema.classes}
-    needed_classes = {
-        definition.name for name in selected_classes for definition in list_class_and_ancestors(name, classes_by_name)
-    }
+    schema = survey.build_schema()
+    needed_classes = {needed.name for name in selected_classes for needed in schema.list_class_and_superclasses(name)}
     ancestors_only = sorted(needed_classes - selected_classes)
     if ancestors_only:
         survey.notes.append(f"classes that others extend came in without their records: {', '.join(ancestors_only)}")
     # Keep at least one record cluster, without its records. If a class had none, it would get a new one, perhaps with
     # the id of an excluded record cluster.
-    survey.schema.classes = [
+    survey.classes = [
         copy_class_with_clusters(
             definition,
             [
@@ -446,17 +407,14 @@ def _prune_definitions(survey: ExportSurvey, selected_classes: set[str], exclude
             ]
             or definition.cluster_ids[:1],
         )
-        for definition in survey.schema.classes
+        for definition in survey.classes
         if definition.name in needed_classes
     ]
-    owned = {cluster for definition in survey.schema.classes for cluster in definition.cluster_ids}
+    owned = {cluster for definition in survey.classes for cluster in definition.cluster_ids}
     survey.counts |= dict.fromkeys(excluded_clusters & owned, 0)
     survey.emptied_clusters |= excluded_clusters & owned
-    survey.clusters = [
-        record_cluster
-        for record_cluster in survey.clusters
-        if record_cluster.id not in excluded_clusters or record_cluster.id in owned
-    ]
+    dropped_ids = excluded_clusters - owned
+    survey.clusters = [cluster for cluster in survey.clusters if cluster.id not in dropped_ids]
     survey.indexes = [
         index
         for index in survey.indexes

@@ -29,14 +29,7 @@ from quiesce.v1.database_pb2 import (
 from quiesce.v1.recovery_pb2 import RecoverRequest, RecoveryReport
 from quiesce_core._native import segment_checksum
 from quiesce_core.base.failpoints import hit_failpoint
-from quiesce_core.orientdb.imports.importer import (
-    BATCH_RECORDS,
-    BATCHES_IN_FLIGHT,
-    WRITE_TIMEOUT_S,
-    load_records,
-    split_into_batches,
-)
-from quiesce_core.orientdb.record_text import ExportedRecord
+from quiesce_core.records.loader import BATCH_RECORDS, WRITE_TIMEOUT_S, RecordTuple, load_records
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.hidden import (
     build_report,
@@ -116,7 +109,6 @@ class _DatabaseCopy:
         self._new_version = secrets.choice(_NEW_VERSIONS) if request.replace else None
         # What the segments that were read so far contain, by record cluster.
         self._tallies: dict[int, RecordTally] = {}
-        self._written_count = 0
         self.record_count = count_records(self._definition)
 
     async def fill_hidden_database(self) -> None:
@@ -193,20 +185,15 @@ class _DatabaseCopy:
             self._attempt.report_progress("keys")
 
     async def _load_records(self) -> None:
-        # The last record that is written gets a DICTIONARY key. The owner pages expect the one with the highest id.
-        free_slots = asyncio.Semaphore(1 if self._dictionaries else BATCHES_IN_FLIGHT)
-        self._tallies, self._written_count = {cluster.id: RecordTally() for cluster in self._clusters}, 0
-        batches = split_into_batches(self._read_records(self._tallies))
+        self._tallies = {cluster.id: RecordTally() for cluster in self._clusters}
         self._attempt.report_progress("load", 0, self.record_count)
-        try:
-            async with asyncio.TaskGroup() as writes:
-                while batch := await asyncio.to_thread(next, batches, None):
-                    await free_slots.acquire()
-                    writes.create_task(self._write_batch(batch)).add_done_callback(lambda _: free_slots.release())
-        except ExceptionGroup as errors:
-            raise errors.exceptions[0] from None
+        # The owner pages expect that the record with the highest id has each DICTIONARY key.
+        records, ordered = self._read_records(self._tallies), bool(self._dictionaries)
+        await load_records(
+            self._client, self._hidden_name, records, self._report_loaded, ordered=ordered, read_in_thread=True
+        )
 
-    def _read_records(self, tallies: dict[int, RecordTally]) -> Iterator[ExportedRecord]:
+    def _read_records(self, tallies: dict[int, RecordTally]) -> Iterator[RecordTuple]:
         """Yield the records in the order of their ids, and add up their checksums."""
         rows = [row for row in self._point.list_rows(self._definition.name) if row.cluster in tallies]
         for segment in self._point.read_segments(rows):
@@ -218,12 +205,10 @@ class _DatabaseCopy:
             for key, value in stored:
                 version, kind = STORED_HEADER.unpack_from(value)
                 body = value[STORED_HEADER.size :]
-                yield ExportedRecord(cluster, int.from_bytes(key), self._new_version or version, kind, body, 0)
+                yield cluster, int.from_bytes(key), self._new_version or version, kind, body
 
-    async def _write_batch(self, batch: list[ExportedRecord]) -> None:
-        await load_records(self._client, self._hidden_name, batch, [record[:2] for record in batch])
-        self._written_count += len(batch)
-        self._attempt.report_progress("load", self._written_count, self.record_count)
+    def _report_loaded(self, records: int) -> None:
+        self._attempt.report_progress("load", records, self.record_count)
         hit_failpoint("recovery.loading")
 
     async def _set_key_owners(self, index: IndexDefinition) -> None:

@@ -6,26 +6,20 @@ order of their ids, so the memory does not depend on the number of records.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
+from itertools import chain
+from operator import attrgetter
 from typing import Any, Literal, NamedTuple, get_args
 
 from quiesce.errors import UnknownClass
 from quiesce.records import RID, Record, RecordKind
-from quiesce.records.point_database import PageSummary, PointDatabase
 from quiesce.records.schema import Schema
 from quiesce.sql.database_access import DatabaseView
-from quiesce.sql.point_queries import build_visible_definition
+from quiesce.sql.point_queries import PointView
 from quiesce.unicode import to_lower_case
-from quiesce.v1 import record_pb2
 from quiesce.v1.database_pb2 import Database
-from quiesce_core.orientdb.compare import (
-    Difference,
-    Differences,
-    compare_definitions,
-    pair_records_by_rid,
-)
-from quiesce_core.orientdb.record_text import ExportedRecord
+from quiesce_core.records.differences import Difference, diff_schemas, pair_records
 from quiesce_core.recovery.fields import compare_fields, diff_bodies
 
 ChangeKind = Literal["added", "removed", "changed"]
@@ -57,23 +51,25 @@ class RecordDifference(NamedTuple):
     change: ChangeKind
     rid: RID
     class_name: str
-    before: ExportedRecord | None
-    after: ExportedRecord | None
+    before: Record | None
+    after: Record | None
 
     def list_fields(self) -> list[Difference]:
         """Return the fields that differ. For an added or removed record, these are all its fields."""
-        if self.before and self.after:
-            return list(diff_bodies(self.before, self.after))
-        [record] = filter(None, (self.before, self.after))
-        if record.kind != record_pb2.RECORD_KIND_DOCUMENT:
-            size = f"{len(record.body)} bytes"
-            return [Difference("record", record.rid, "value", *((size, None) if self.before else (None, size)))]
-        empty = record._replace(body=b"{}")
-        return [field for field in diff_bodies(self.before or empty, self.after or empty) if field.path != "@class"]
+        rid, sides = str(self.rid), (self.before, self.after)
+        kinds = [side.kind for side in sides if side]
+        if len(set(kinds)) > 1:
+            return [Difference("record", rid, "@type", *(kind.name.lower() for kind in kinds))]
+        if RecordKind.BLOB in kinds:
+            return [
+                Difference("record", rid, "value", *(f"{len(side.body)} bytes" if side else None for side in sides))
+            ]
+        before, after = (side.body if side else b"{}" for side in sides)
+        return [field for field in diff_bodies(before, after, rid) if all(sides) or field.path != "@class"]
 
 
 class DatabaseDiff:
-    """The differences between two states of a database. Make one with `between_points` or `with_live_database`.
+    """The differences between two states of a database.
 
     Attributes:
         schema: the record clusters, classes and indexes that differ.
@@ -81,38 +77,14 @@ class DatabaseDiff:
         is_same_database: both sides have the same database id. Otherwise equal record ids may be a coincidence.
     """
 
-    @classmethod
-    def between_points(cls, before: PointDatabase, after: PointDatabase, classes: Sequence[str] = ()) -> DatabaseDiff:
-        """Compare two recovery points. Pages with equal digests are not read.
+    def __init__(self, old_view: DatabaseView, new_view: DatabaseView | None, classes: Sequence[str] = ()) -> None:
+        """Compare two views. `new_view` is None if the cluster has no such database.
 
         Raises:
             UnknownClass: neither side has one of `classes`.
-            DatabaseImporting: one side was being imported.
         """
-        diff = cls(build_visible_definition(before), build_visible_definition(after), classes)
-        owners_before, owners_after = diff._owners
-        equal_pages = {
-            page
-            for page in set(before.list_pages()).intersection(after.list_pages())
-            if owners_before.get(page.cluster) == owners_after.get(page.cluster)
-        }
-        diff._sides = _read_point(before, owners_before, equal_pages), _read_point(after, owners_after, equal_pages)
-        return diff
-
-    @classmethod
-    def with_live_database(
-        cls, before: PointDatabase, view: DatabaseView | None, classes: Sequence[str] = ()
-    ) -> DatabaseDiff:
-        """Compare a recovery point with a view of the cluster. None: the cluster has no such database.
-
-        It reads all records of both sides, and raises the errors of `between_points`.
-        """
-        diff = cls(build_visible_definition(before), Database() if view is None else view.schema.definition, classes)
-        owners_before, owners_after = diff._owners
-        diff._sides = _read_point(before, owners_before), iter(()) if view is None else _read_view(view, owners_after)
-        return diff
-
-    def __init__(self, before: Database, after: Database, classes: Sequence[str]) -> None:
+        self._views = old_view, new_view
+        before, after = (Database() if view is None else view.schema.definition for view in self._views)
         if classes:
             before, after = _select_classes((Schema(before), Schema(after)), classes)
         self.is_same_database = before.id == after.id
@@ -124,7 +96,6 @@ class DatabaseDiff:
             self.counts[self._owners[0][cluster.id]].before += cluster.records
         for cluster in after.clusters:
             self.counts[self._owners[1][cluster.id]].after += cluster.records
-        self._sides: tuple[Iterator[ExportedRecord], Iterator[ExportedRecord]] = iter(()), iter(())
 
     @property
     def total(self) -> int:
@@ -134,19 +105,32 @@ class DatabaseDiff:
     def iter_records(self) -> Iterator[RecordDifference]:
         """Yield the records that differ in the order of their ids, and count them. Call it once."""
         owners_before, owners_after = self._owners
-        for before, after in pair_records_by_rid(*self._sides):
+        old_records, new_records = map(chain.from_iterable, self._read_sides())
+        for before, after in pair_records(old_records, new_records, attrgetter("rid")):
             # A record cluster with the same id and another class has unrelated records.
-            if before and after and (name := owners_before[before.cluster]) == owners_after[after.cluster]:
-                if _has_other_content(before, after):
+            if before and after and (name := owners_before[before.rid.cluster]) == owners_after[after.rid.cluster]:
+                if before.kind != after.kind or any(compare_fields(before, after)):
                     self.counts[name].changed += 1
-                    yield RecordDifference("changed", RID(*before[:2]), name, before, after)
+                    yield RecordDifference("changed", before.rid, name, before, after)
                 continue
             if before:
-                self.counts[name := owners_before[before.cluster]].removed += 1
-                yield RecordDifference("removed", RID(*before[:2]), name, before, None)
+                self.counts[name := owners_before[before.rid.cluster]].removed += 1
+                yield RecordDifference("removed", before.rid, name, before, None)
             if after:
-                self.counts[name := owners_after[after.cluster]].added += 1
-                yield RecordDifference("added", RID(*after[:2]), name, None, after)
+                self.counts[name := owners_after[after.rid.cluster]].added += 1
+                yield RecordDifference("added", after.rid, name, None, after)
+
+    def _read_sides(self) -> tuple[Iterable[list[Record]], Iterable[list[Record]]]:
+        """Return the records to compare. Pages that are equal in two recovery points are not read."""
+        (old, new), (old_owners, new_owners) = self._views, self._owners
+        if not (isinstance(old, PointView) and isinstance(new, PointView)):
+            return old.scan_clusters(old_owners), () if new is None else new.scan_clusters(new_owners)
+        shared_pages = set(old.list_pages()).intersection(new.list_pages())
+        skipped = {page for page in shared_pages if old_owners.get(page.cluster) == new_owners.get(page.cluster)}
+        return (
+            old.read_pages(page for page in old.list_pages() if page.cluster in old_owners and page not in skipped),
+            new.read_pages(page for page in new.list_pages() if page.cluster in new_owners and page not in skipped),
+        )
 
     def summarize(self) -> dict[str, Any]:
         """Return the counts and the changes of the schema as JSON. Classes without records are left out."""
@@ -178,32 +162,6 @@ def classify_difference(difference: Difference) -> ChangeKind:
     return "changed" if difference.path else "added" if difference.left is None else "removed"
 
 
-def _read_point(
-    database: PointDatabase, owners: Mapping[int, str], skipped: Iterable[PageSummary] = ()
-) -> Iterator[ExportedRecord]:
-    skipped = set(skipped)
-    pages = [page for page in database.list_pages() if page.cluster in owners and page not in skipped]
-    for batch in database.read_pages(pages):
-        for record in batch:
-            yield ExportedRecord(record.cluster, record.position, record.version, record.kind, record.body, 0)
-
-
-def _read_view(view: DatabaseView, owners: Mapping[int, str]) -> Iterator[ExportedRecord]:
-    clusters = (cluster for cluster in view.schema.definition.clusters if cluster.records and cluster.id in owners)
-    for cluster_id in sorted(cluster.id for cluster in clusters):
-        for batch in view.scan(cluster=cluster_id):
-            for record in batch:
-                kind = record_pb2.RecordKind.ValueType(record.kind)
-                yield ExportedRecord(*record.rid, record.version, kind, record.body, 0)
-
-
-def _has_other_content(before: ExportedRecord, after: ExportedRecord) -> bool:
-    if before.kind != after.kind or before.body == after.body:
-        return before.kind != after.kind
-    old, new = (Record(RID(*side[:2]), 0, RecordKind(side.kind), side.body) for side in (before, after))
-    return any(compare_fields(old, new))
-
-
 def _name_cluster_owners(database: Database) -> dict[int, str]:
     classes = Schema(database).owners
     return {
@@ -231,8 +189,7 @@ def _select_classes(schemas: Sequence[Schema], classes: Sequence[str]) -> list[D
 
 def _compare_schemas(before: Database, after: Database) -> list[Difference]:
     """Return the differences, without the record clusters that have come or gone with their class."""
-    differences: list[Difference] = []
-    compare_definitions(Differences(on_difference=differences.append), before, after)
+    differences = list(diff_schemas(before, after))
     lone_classes = {change.name for change in differences if change.kind == "class" and not change.path}
     implied_clusters = {
         cluster.name

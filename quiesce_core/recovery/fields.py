@@ -17,10 +17,8 @@ from quiesce.errors import InvalidDocument
 from quiesce.records import Record, RecordKind, decode_document, encode_columns
 from quiesce.records.shapes import SHAPE_SEPARATOR
 from quiesce.v1.history_pb2 import RecordVersion
-from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT
 from quiesce.v1.recovery_pb2 import PlannedRecord
-from quiesce_core.orientdb.compare import Difference, diff_records
-from quiesce_core.orientdb.record_text import ExportedRecord
+from quiesce_core.records.differences import Difference, diff_documents
 
 _FIELD_TYPES = "@fieldTypes"
 # A body may have these keys, and they mean nothing.
@@ -143,10 +141,10 @@ def _shorten(text: bytes) -> str:
     return (text if len(text) <= _SHOWN_BYTES else text[:_SHOWN_BYTES] + _ELLIPSIS).decode(errors="ignore")
 
 
-def diff_bodies(before: ExportedRecord, after: ExportedRecord) -> Iterator[Difference]:
-    """Yield the path of each difference between two records, also inside their fields."""
+def diff_bodies(before: bytes, after: bytes, rid: str = "") -> Iterator[Difference]:
+    """Yield the path of each difference between two documents, also inside their fields."""
     # A recovery may put the edges of a vertex back in another order.
-    return diff_records(_normalise_body(before), _normalise_body(after), versions=False, bag_order=False)
+    return diff_documents(rid, _normalise_body(before), _normalise_body(after), bag_order=False)
 
 
 def _has_other_value(old: StoredField, new: StoredField) -> bool:
@@ -158,14 +156,12 @@ def _has_other_value(old: StoredField, new: StoredField) -> bool:
             old_value, new_value = msgspec.json.decode(old.value), msgspec.json.decode(new.value)
             if type(old_value) is type(new_value) and old_value != new_value:
                 return True
-    records = (ExportedRecord(0, 0, 0, RECORD_KIND_DOCUMENT, join_fields({"value": side}), 0) for side in (old, new))
-    return any(diff_bodies(*records))
+    return any(diff_bodies(join_fields({"value": old}), join_fields({"value": new})))
 
 
-def _normalise_body(record: ExportedRecord) -> ExportedRecord:
-    """Return a record as this client would write it. SQL does that too: `1.0E3` becomes `1000.0`, with its type."""
-    if record.kind == RECORD_KIND_DOCUMENT:
-        # Other clients can store values that this one cannot write.
-        with contextlib.suppress(InvalidDocument):
-            return record._replace(body=encode_columns(decode_document(record.body), where="a comparison"))
-    return record
+def _normalise_body(body: bytes) -> bytes:
+    """Return a document as this client would write it. SQL does that too: `1.0E3` becomes `1000.0`, with its type."""
+    # Other clients can store values that this one cannot write.
+    with contextlib.suppress(InvalidDocument):
+        return encode_columns(decode_document(body), where="a comparison")
+    return body

@@ -24,7 +24,8 @@ from quiesce.limits import RECOVERY_LISTED_SKIPS, RECOVERY_WRITE_ATTEMPTS
 from quiesce.records import RID, Record
 from quiesce.records.changes import format_statement_id
 from quiesce.records.point_database import PointDatabase
-from quiesce.sql.point_queries import build_visible_definition
+from quiesce.records.schema import Schema
+from quiesce.sql.point_queries import PointView
 from quiesce.text import format_amount
 from quiesce.v1.database_pb2 import SchemaChange
 from quiesce.v1.recovery_pb2 import (
@@ -91,7 +92,7 @@ async def recover_part(
     check_selection(request.selection)
     manifest, name = point.manifest, get_target_database(request)
     source = await asyncio.to_thread(point.open_database, request.database)
-    old = CompiledSchema(build_visible_definition(source))
+    old = PointView(source).schema
     members = await client.admin.members()
     lineage = Lineage.from_member_list(members)
     _refuse_other_database(request, part_schema.find_lineage_problem(manifest, lineage))
@@ -121,7 +122,7 @@ class PartRecovery:
         self,
         request: RecoverRequest,
         attempt: RecoveryAttempt,
-        old: CompiledSchema,
+        old: Schema,
         live: LiveDatabase,
         sheet: Worksheet,
         version_jump: int,

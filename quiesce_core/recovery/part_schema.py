@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
+from quiesce.records.schema import Schema
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import (
     AddRecordCluster,
@@ -37,7 +38,7 @@ def find_lineage_problem(manifest: Manifest, lineage: Lineage) -> str:
     return ""
 
 
-def find_identity_problem(old: CompiledSchema, live: CompiledSchema) -> str:
+def find_identity_problem(old: Schema, live: Schema) -> str:
     """Return why the live database does not continue the one in a snapshot of its lineage, or an empty string."""
     if old.id != live.id:
         return f"database `{live.name}` was created or replaced after the snapshot (its id is {live.id}, not {old.id})"
@@ -47,7 +48,7 @@ def find_identity_problem(old: CompiledSchema, live: CompiledSchema) -> str:
     return ""
 
 
-def find_owner_problem(old: CompiledSchema, live: CompiledSchema, cluster_ids: Iterable[int]) -> str:
+def find_owner_problem(old: Schema, live: Schema, cluster_ids: Iterable[int]) -> str:
     """Return why the records of some record clusters would get another class, or an empty string."""
     for cluster_id in sorted(live.clusters.keys() & cluster_ids):
         old_owner, live_owner = (
@@ -60,7 +61,7 @@ def find_owner_problem(old: CompiledSchema, live: CompiledSchema, cluster_ids: I
 
 
 def plan_missing_schema(
-    old: CompiledSchema, live: CompiledSchema, class_names: Iterable[str], cluster_ids: Collection[int]
+    old: Schema, live: Schema, class_names: Iterable[str], cluster_ids: Collection[int]
 ) -> list[SchemaChange]:
     """Return the changes that bring back those of some classes and record clusters that were dropped.
 
@@ -94,7 +95,7 @@ def plan_missing_schema(
     return changes
 
 
-def preview_schema(live: CompiledSchema, changes: Iterable[SchemaChange]) -> CompiledSchema:
+def preview_schema(live: Schema, changes: Iterable[SchemaChange]) -> CompiledSchema:
     """Return the schema after some changes. The ids of new indexes may differ in the cluster.
 
     Raises:
@@ -107,7 +108,7 @@ def preview_schema(live: CompiledSchema, changes: Iterable[SchemaChange]) -> Com
     return CompiledSchema(change_schema(definition, changes, next_cluster=next_cluster, next_index=next_index).message)
 
 
-def _collect_missing_classes(old: CompiledSchema, live: CompiledSchema, names: list[str]) -> dict[str, ClassDefinition]:
+def _collect_missing_classes(old: Schema, live: Schema, names: list[str]) -> dict[str, ClassDefinition]:
     classes = {}
     while names:
         definition = old.get_class(names.pop())

@@ -8,25 +8,24 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Iterator
 from typing import TypeVar
 
 from quiesce import reasons
 from quiesce.errors import InvalidRequest
 from quiesce.records import RID, Record
-from quiesce.records.point_database import PageSummary, PointDatabase
+from quiesce.records.point_database import PointDatabase
+from quiesce.sql.execution import run_query
 from quiesce.sql.formatting import quote_identifier_or_keyword
-from quiesce.sql.point_queries import build_visible_definition, query_point_database
+from quiesce.sql.parsing.parser import parse_statement
+from quiesce.sql.point_queries import PointView
 from quiesce.unicode import to_lower_case
-from quiesce.v1 import record_pb2
-from quiesce.v1.database_pb2 import Database
 from quiesce.v1.recovery_pb2 import ON_CONFLICT_OVERWRITE, RecoverySelection
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.planning import LinkTask, PlanRules, RecordTask, Stage
 from quiesce_core.recovery.vertices import MutableVertex, is_record_id, list_link_targets
 from quiesce_core.recovery.worksheet import Worksheet, batch_items
 from quiesce_core.recovery.writer import LiveDatabase
-from quiesce_core.schema.compiled_schema import CompiledSchema
 
 Item = TypeVar("Item")
 
@@ -42,45 +41,14 @@ def check_selection(selection: RecoverySelection) -> None:
             raise InvalidRequest(detail=f"no record can have the id {rid}")
 
 
-class ReportingDatabase:
-    """A `PointDatabase` that reports each read. So a long query without matches does not look like a stall."""
-
-    def __init__(self, database: PointDatabase, on_read: Callable[[int, int], None]) -> None:
-        self._database = database
-        self._on_read = on_read
-
-    @property
-    def definition(self) -> Database:
-        """The definition of the database."""
-        return self._database.definition
-
-    def list_pages(self) -> Sequence[PageSummary]:
-        """Return all pages."""
-        return self._database.list_pages()
-
-    def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[record_pb2.Record]]:
-        """Yield the records of pages, and report how many of them were read."""
-        pages = list(pages)
-        done, total = 0, sum(page.records for page in pages)
-        for records in self._database.read_pages(pages):
-            done += len(records)
-            self._on_read(done, total)
-            yield records
-
-    def get_records(self, ids: Iterable[tuple[int, int]]) -> list[record_pb2.Record]:
-        """Return records by their ids."""
-        self._on_read(0, 0)
-        return self._database.get_records(ids)
-
-
 class PartSelector:
     """Fills a worksheet with the tasks for records and links."""
 
     def __init__(
         self, source: PointDatabase, live: LiveDatabase, sheet: Worksheet, rules: PlanRules, attempt: RecoveryAttempt
     ) -> None:
-        self._source = ReportingDatabase(source, lambda done, total: attempt.report_progress("select", done, total))
-        self._schema = CompiledSchema(build_visible_definition(source))
+        self._source = PointView(source, lambda done, total: attempt.report_progress("select", done, total))
+        self._schema = self._source.schema
         self._live = live
         self._sheet = sheet
         self._rules = rules
@@ -108,7 +76,7 @@ class PartSelector:
                 raise reasons.not_in_snapshot(database=self._schema.name, item=f"record {rid}")
         if not selection.where:
             clusters = {cluster for name in selection.classes for cluster in self._schema.list_cluster_ids(name)}
-            async for records in self._read_pages(lambda page: page.cluster in clusters):
+            async for records in iterate_in_thread(self._source.scan_clusters(clusters)):
                 self._sheet.add_record_tasks(
                     (RecordTask(record, selected=True), 0, self._choose_stage(record)) for record in records
                 )
@@ -136,16 +104,17 @@ class PartSelector:
     async def _request_matches(self, class_name: str, condition: str) -> None:
         # The line break ends a comment in the condition.
         statement = f"SELECT FROM {quote_identifier_or_keyword(class_name)} WHERE {condition}\n"
-        ids = (row.rid for row in query_point_database(self._source, statement) if row.rid is not None)
+        ids = (row.rid for row in run_query(self._source, parse_statement(statement)) if row.rid is not None)
         async for batch in iterate_in_thread(batch_items(ids)):
             self._sheet.request_records(batch, 0, selected=True)
 
     async def _load_requested_records(self) -> None:
         """Make tasks of the requested records that the snapshot has."""
-        pages = self._sheet.list_requested_pages()
-        if not pages:
+        requested = self._sheet.list_requested_pages()
+        if not requested:
             return
-        async for records in self._read_pages(lambda page: (page.cluster, page.page) in pages):
+        pages = [page for page in self._source.list_pages() if (page.cluster, page.page) in requested]
+        async for records in iterate_in_thread(self._source.read_pages(pages)):
             requests = self._sheet.find_requests(records[0].rid, records[-1].rid)
             self._sheet.add_record_tasks(
                 (RecordTask(record, request[1]), request[0], self._choose_stage(record))
@@ -153,13 +122,6 @@ class PartSelector:
                 if (request := requests.get(record.rid)) is not None
             )
         self._sheet.clear_requests()
-
-    async def _read_pages(self, is_needed: Callable[[PageSummary], bool]) -> AsyncGenerator[list[Record]]:
-        pages = [
-            page for page in self._source.list_pages() if page.cluster in self._schema.clusters and is_needed(page)
-        ]
-        async for records in iterate_in_thread(self._source.read_pages(pages)):
-            yield list(map(Record.from_proto, records))
 
     async def _request_related_records(self, batch: list[RecordTask], depth: int, *, follow_links: bool) -> None:
         tasks = {task.record.rid: task for task in batch}

@@ -20,7 +20,7 @@ from quiesce.errors import NotApplied, UnknownDatabase
 from quiesce.limits import UNDO_OTHER_RECORDS
 from quiesce.records import RID, Record
 from quiesce.records.changes import ChangePosition, format_statement_id
-from quiesce.sql.point_queries import build_visible_definition
+from quiesce.sql.point_queries import PointView
 from quiesce.v1.change_pb2 import Change
 from quiesce.v1.recovery_pb2 import (
     RECORD_ACTION_PUT_BACK,
@@ -61,7 +61,7 @@ async def undo_statement(
     if undo.total.changes_schema:
         raise await asyncio.to_thread(tracer.explain_schema_change)
     source = await asyncio.to_thread(point.open_database, request.database)
-    old = CompiledSchema(build_visible_definition(source))
+    old = PointView(source).schema
     try:
         schema = CompiledSchema(await client.database(request.database))
     except UnknownDatabase:
@@ -127,7 +127,7 @@ class _StatementTracer:
         elif any(change.published for change in changes):
             remedy = f"To bring the replaced database back: `{recover} --replace`"
         else:
-            owners = CompiledSchema(build_visible_definition(self._point.open_database(name))).owners
+            owners = PointView(self._point.open_database(name)).schema.owners
             dropped_ids = {cluster_id for change in changes for cluster_id in change.dropped_clusters}
             classes = sorted({owners[cluster_id].name for cluster_id in dropped_ids & owners.keys()})
             remedy = f"To get the old database beside the present one: `{recover} --as {quote(name[:100] + '_before')}`"

@@ -11,12 +11,12 @@ from collections import Counter
 from typing import Any
 
 from quiesce.records import RID, LinkBag, LinkList, LinkSet, Record, RecordKind, encode_document
+from quiesce.records.schema import Schema
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.sql.expressions.graph import can_hold_edges
 from quiesce.sql.reads.queries import find_links
 from quiesce.unicode import to_lower_case
 from quiesce_core.recovery.fields import FieldDifference, compare_fields, join_fields, split_body
-from quiesce_core.schema.compiled_schema import CompiledSchema
 
 OPPOSITE_DIRECTIONS = {"out": "in", "in": "out"}
 
@@ -24,7 +24,7 @@ OPPOSITE_DIRECTIONS = {"out": "in", "in": "out"}
 class GraphSchema:
     """Which records are vertices and edges, in any of the given definitions of one database."""
 
-    def __init__(self, *schemas: CompiledSchema) -> None:
+    def __init__(self, *schemas: Schema) -> None:
         self.vertex_clusters: set[int] = set()
         # The part of a bag's name after the direction, by the record cluster of the edges.
         self.edge_labels: dict[int, str] = {}
@@ -32,7 +32,7 @@ class GraphSchema:
         for schema in schemas:
             self.add_schema(schema)
 
-    def add_schema(self, schema: CompiledSchema) -> None:
+    def add_schema(self, schema: Schema) -> None:
         """Add the classes of one more definition."""
         self.vertex_clusters.update(schema.list_cluster_ids("V"))
         self._known_labels |= schema.get_subclass_names("E")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import datetime as dt
 import re
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
 from typing import Any
@@ -129,6 +128,8 @@ def check_constraints(
         elif value is None:
             if constraint.not_null:
                 raise constraint.build_violation_error("it is null")
+        elif type(value) is Raw:
+            _check_collection(constraint, value)
         else:
             _check_value(constraint, value)
 
@@ -157,15 +158,18 @@ def check_read_only_unchanged(
                     raise constraint.build_violation_error("it is read-only")
 
 
+def _check_collection(constraint: Constraint, text: Raw) -> None:
+    """Check a list or a map without decoding its items. Only bounds need their number."""
+    has_bounds = constraint.min is not None or constraint.max is not None
+    empty: object = [] if memoryview(text)[0] in b"[" else {}
+    try:
+        _check_value(constraint, decode_outline(text) if has_bounds else empty)
+    except ConstraintViolated:
+        # Raise the error again, with the real items in its text.
+        _check_value(constraint, decode_fully(text))
+
+
 def _check_value(constraint: Constraint, value: Any) -> None:
-    if type(value) is Raw:
-        # Only the text of an error needs the items, and only bounds need their number.
-        has_bounds = constraint.min is not None or constraint.max is not None
-        empty: object = [] if memoryview(value)[0] in b"[" else {}
-        with suppress(ConstraintViolated):
-            _check_value(constraint, decode_outline(value) if has_bounds else empty)
-            return
-        value = decode_fully(value)
     problem = _find_type_problem(constraint.type, value)
     if problem:
         raise constraint.build_violation_error(f"{_format_value(value)} {problem}")

@@ -18,7 +18,7 @@ from quiesce.records.schema import Schema
 from quiesce.sql.times import attach_time_zone
 from quiesce.v1.record_pb2 import ScanResponse
 from quiesce_core._native import split_scan
-from quiesce_core.orientdb.exporter import MAX_ATTEMPTS, ExportClient, consume_scan
+from quiesce_core.records.scans import ExportClient, write_scan
 from quiesce_tools.parquet.datasets import Dataset, PropertyColumn, plan_columns, select_datasets
 from quiesce_tools.parquet.destination import ExportDestination
 
@@ -98,17 +98,8 @@ async def export_parquet(
     Raises:
         FileUnusable, UnknownDatabase, UnknownClass, ...: the export failed. What it left is marked as incomplete.
     """
-    for attempt in range(1, MAX_ATTEMPTS + 1):
-        writer = _DatasetWriter(destination, include_classes, exclude_classes, on_progress)
-        try:
-            await consume_scan(client.scan_packed(database), writer.write_scan_message)
-            break
-        except QuiesceError as error:
-            # The client has already repeated a scan that did not begin.
-            if not (error.retryable and writer.started and attempt < MAX_ATTEMPTS):
-                raise
-    if not writer.started:
-        raise QuiesceError(detail=f"the scan of `{database}` ended without its definition")
+    begin = functools.partial(_DatasetWriter, destination, include_classes, exclude_classes, on_progress)
+    writer = await write_scan(client, database, begin, _DatasetWriter.write_scan_message)
     manifest = writer.finish_export(source)
     destination.publish(json.dumps(asdict(manifest), indent=2).encode() + b"\n")
     return manifest
@@ -120,30 +111,31 @@ class _DatasetWriter:
     A scan is sorted by record cluster. So only one file is open at a time, however many classes there are.
     """
 
-    # Set by the first message.
-    _schema: Schema
-    _log_index: int
-
     def __init__(
         self,
         destination: ExportDestination,
         include_classes: Collection[str] | None,
         exclude_classes: Collection[str],
         on_progress: Callable[[int, int], None],
+        first_message: ScanResponse,
     ) -> None:
-        self.started = False
         self._destination = destination
-        self._include_classes, self._exclude_classes = include_classes, exclude_classes
         self._on_progress = on_progress
         self._reports: list[DatasetReport] = []
         self._reports_by_cluster: dict[int, DatasetReport] = {}
         self._find_day: Callable[[int], int | None] | None = None
         self._open: tuple[DatasetReport, list[PropertyColumn], ParquetEncoder] | None = None
-        self._done_records = self._total_records = 0
+        self._done_records = 0
+        self._schema, self._log_index = Schema(first_message.database), first_message.index
+        for dataset in select_datasets(self._schema, include_classes, exclude_classes):
+            self._reports.append(self._create_report(dataset))
+            self._reports_by_cluster |= dict.fromkeys(dataset.cluster_ids, self._reports[-1])
+        self._total_records = self._schema.count_records(self._reports_by_cluster)
+        if (zone := self._schema.time_zone) is not UTC:
+            self._find_day = functools.lru_cache(_CACHED_DAYS)(functools.partial(_find_day, zone))
+        self._destination.begin([report.directory for report in self._reports])
 
     def write_scan_message(self, message: bytes) -> None:
-        if not self.started:
-            self._begin_export(ScanResponse.FromString(message))
         try:
             index, runs = split_scan(message)
         except ValueError as error:
@@ -155,17 +147,6 @@ class _DatasetWriter:
                 self._open_dataset(report).append(run)
                 self._done_records += records
         self._on_progress(self._done_records, self._total_records)
-
-    def _begin_export(self, first_message: ScanResponse) -> None:
-        self._schema, self._log_index = Schema(first_message.database), first_message.index
-        for dataset in select_datasets(self._schema, self._include_classes, self._exclude_classes):
-            self._reports.append(self._create_report(dataset))
-            self._reports_by_cluster |= dict.fromkeys(dataset.cluster_ids, self._reports[-1])
-        self._total_records = self._schema.count_records(list(self._reports_by_cluster))
-        if (zone := self._schema.time_zone) is not UTC:
-            self._find_day = functools.lru_cache(_CACHED_DAYS)(functools.partial(_find_day, zone))
-        self._destination.begin([report.directory for report in self._reports])
-        self.started = True
 
     def _create_report(self, dataset: Dataset) -> DatasetReport:
         lineage = self._schema.list_class_and_superclasses(dataset.class_name or "")

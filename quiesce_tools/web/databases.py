@@ -11,7 +11,7 @@ import contextlib
 import contextvars
 import os
 import platform
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from http import HTTPStatus
 from importlib.metadata import version
 from pathlib import Path
@@ -33,7 +33,6 @@ from quiesce.v1.access_pb2 import RIGHT_SCHEMA
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition
 from quiesce.v1.orientdb_pb2 import ImportHeader
 from quiesce_core.orientdb import ImportOptions, ImportReport, export_database, import_database
-from quiesce_core.orientdb.imports.plan import ImportClient
 from quiesce_core.server.access import Caller
 from quiesce_tools.web.requests import WebRequest, build_json_response
 
@@ -187,7 +186,7 @@ class ExportClientProxy:
         self._client = client
         self._thread = thread
 
-    async def scan_packed(self, database: str) -> AsyncIterator[bytes]:
+    async def scan_packed(self, database: str) -> AsyncGenerator[bytes]:
         """Yield the messages of a scan. This blocks the thread, which has nothing else to do."""
         batches = self._client.scan_packed(database)
 
@@ -228,7 +227,7 @@ async def handle_import(request: WebRequest) -> Response:
         # The nodes check this too, but only after the upload.
         caller = Caller.from_user(await session.client.users.who_am_i())
         caller.authorize_request(ImportHeader(database=session.database), RIGHT_SCHEMA)
-    client = cast("ImportClient", ImportClientProxy(session.client, asyncio.get_running_loop()))
+    client = cast("AsyncClient", ImportClientProxy(session.client, asyncio.get_running_loop()))
     with contextlib.ExitStack() as upload:
         # Otherwise many uploads at once could fill the disk.
         slot = upload.enter_context(
@@ -245,7 +244,7 @@ async def handle_import(request: WebRequest) -> Response:
     )
 
 
-def _import_file(client: ImportClient, file: IO[bytes], database: str) -> ImportReport:
+def _import_file(client: AsyncClient, file: IO[bytes], database: str) -> ImportReport:
     """Import a temporary file, and close it."""
     with file:
         path = Path(f"/proc/self/fd/{file.fileno()}")

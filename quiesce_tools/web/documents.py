@@ -277,7 +277,7 @@ def _plan_record_operation(kind: str, submitted: SubmittedDocument) -> list[Scri
 
     def build_statement(database: DatabaseAccess) -> Statement:
         with database.open_view() as view:
-            schema, records = view.schema, view.get([rid])
+            schema, records = view.schema, list(view.get([rid]))
         if not records:
             raise UnknownRecord(rid=rid, database=schema.name)
         stored = RecordRow.from_record(records[0], schema.time_zone)

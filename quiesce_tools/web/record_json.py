@@ -46,7 +46,7 @@ from quiesce.sql.expressions.conversion import (
 )
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.times import attach_time_zone
-from quiesce_core.orientdb.json_text import JsonPairs, parse_json, to_json
+from quiesce_core.records.lossless_json import JsonPairs, parse_json, to_json
 from quiesce_tools.web.requests import encode_json
 
 # Without leading zeros: as a link, a text such as `#007:01` would lose them.

@@ -147,7 +147,7 @@ async def compare_with_now(
             with contextlib.suppress(UnknownDatabase):
                 view = stack.enter_context(ClientDatabase(request.session.client, thread, path.database).open_view())
             served = ServedDatabase(database, thread)
-            diff = DatabaseDiff.with_live_database(served, view, [class_name] if class_name else [])
+            diff = DatabaseDiff(PointView(served), view, [class_name] if class_name else [])
             # Otherwise old ids may name other records, and `quiesce recover` refuses a part.
             can_recover_part = diff.is_same_database and lineage is not None and lineage.includes(database.snapshot)
             if class_name:

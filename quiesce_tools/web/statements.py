@@ -19,8 +19,8 @@ from quiesce.client.statements import StatementThread, execute_command, execute_
 from quiesce.errors import InvalidRequest, StatementNotSupported, UnknownClass
 from quiesce.records import RID, Record
 from quiesce.records.schema import Schema
+from quiesce.sql.database_access import fetch_records
 from quiesce.sql.execution import CommandResult, WriteStatement
-from quiesce.sql.expressions.link_cache import fetch_records
 from quiesce.sql.parsing.parameters import Parameters
 from quiesce.sql.parsing.parser import is_script, parse_statement
 from quiesce.sql.rows import RecordRow, Row

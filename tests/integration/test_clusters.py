@@ -44,7 +44,7 @@ def check_writes(client: Client) -> None:
     change = update(rid, {"@class": "Item", "code": "a", "price": 1}, expected_version=version)
     with client.open_view("shop") as view:
         client.write("shop", [change])
-        assert view.get([rid])[0].version == version
+        assert next(view.get([rid])).version == version
     with pytest.raises(errors.StaleVersion):
         client.write("shop", [change])
     assert [(record.rid, record["price"]) for record in client.scan("shop")] == [(rid, 1)]

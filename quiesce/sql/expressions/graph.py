@@ -15,8 +15,9 @@ from quiesce.errors import BatchTooLarge, UnfitValue, UnknownRecord
 from quiesce.limits import BATCH_BYTES
 from quiesce.records import RID, Document, LinkBag, LinkList, LinkSet
 from quiesce.records.schema import Schema
+from quiesce.sql.database_access import DatabaseView
 from quiesce.sql.expressions.conversion import is_collection
-from quiesce.sql.expressions.link_cache import Fetch, LinkCache, fetch_records
+from quiesce.sql.expressions.link_cache import LinkCache
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import ITEM_BYTES, RecordRow, check_computed_size
 from quiesce.unicode import to_lower_case
@@ -147,9 +148,9 @@ def list_edge_links(document: Document, schema: Schema) -> list[RID]:
 class GraphChange:
     """The changes of edges and vertices for one write. Each vertex is read once and written once."""
 
-    def __init__(self, fetch: Fetch, schema: Schema) -> None:
-        self._fetch = fetch
-        self._schema = schema
+    def __init__(self, view: DatabaseView) -> None:
+        self._view = view
+        self._schema = view.schema
         self._read_set: dict[RID, RecordRow | None] = {}
         self._vertex_bytes = 0
         # The links that each vertex gets, by the name of the field, and those that it loses, by direction.
@@ -167,7 +168,7 @@ class GraphChange:
         unique_rids = list(dict.fromkeys(rids))
         missing = [rid for rid in unique_rids if rid not in self._read_set]
         self._read_set.update(dict.fromkeys(missing))
-        for stored in fetch_records(self._fetch, missing):
+        for stored in self._view.get(missing):
             row = self._read_set[stored.rid] = RecordRow.from_record(stored, self._schema.time_zone)
             self._vertex_bytes += row.size if self._is_instance_of(row, "V") else 0
             if self._vertex_bytes > BATCH_BYTES:

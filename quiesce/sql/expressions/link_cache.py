@@ -6,8 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import TypeVar
 
-from quiesce.errors import ReadTooLarge
-from quiesce.limits import GET_IDS, READ_RESPONSE_BYTES
+from quiesce.limits import GET_IDS
 from quiesce.records import RID, Record
 from quiesce.records.schema import Schema
 from quiesce.sql.expressions.stored_values import RowDecoder
@@ -16,13 +15,16 @@ from quiesce.v1.database_pb2 import Database
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
-# Reads records by their ids. Ids without a record are left out.
-Fetch = Callable[[Sequence[RID]], Iterable[Record]]
+# `DatabaseView.get_batches`, or `find_no_records`.
+GetBatches = Callable[[Sequence[RID]], Iterable[list[Record | None]]]
 
 # Maximum size of the bodies of cached linked records. A record needs several times the size of its body in memory.
 CACHE_BYTES = 32 << 20
-# Maximum number of ids in one request. A query with a LIMIT may need only the first records.
-_FETCH_IDS = 1_000
+
+
+def find_no_records(rids: Sequence[RID]) -> list[list[Record | None]]:
+    """Treat each link as dangling, for an expression that is computed without a view."""
+    return [[None] * len(rids)]
 
 
 class LinkCacheMiss(Exception):
@@ -39,9 +41,9 @@ class LinkCache:
     """
 
     def __init__(
-        self, fetch: Fetch, meter: SizeMeter, schema: Schema | None = None, *, cache_bytes: int = CACHE_BYTES
+        self, get_batches: GetBatches, meter: SizeMeter, schema: Schema | None = None, *, cache_bytes: int = CACHE_BYTES
     ) -> None:
-        self._fetch = fetch
+        self._get_batches = get_batches
         self._meter = meter
         self._decoder = RowDecoder(schema or Schema(Database()))
         self._cache_bytes = cache_bytes
@@ -73,7 +75,7 @@ class LinkCache:
         return self._read_through(items) if missing else iter(items)
 
     def _read_through(self, items: Collection[Item]) -> Iterator[Item]:
-        records = chain.from_iterable(fetch_batches(self._fetch, [item for item in items if isinstance(item, RID)]))
+        records = chain.from_iterable(self._get_batches([item for item in items if isinstance(item, RID)]))
         for item in items:
             if isinstance(item, RID):
                 if self._is_full:
@@ -141,32 +143,9 @@ class LinkCache:
 
     def _try_cache_records(self, rids: Sequence[RID]) -> bool:
         """Fetch records until the cache is full. Return whether all of them fit."""
-        records = chain.from_iterable(fetch_batches(self._fetch, rids))
+        records = chain.from_iterable(self._get_batches(rids))
         for rid in rids:
             if self._is_full:
                 return False
             self._add_record(rid, next(records))
         return True
-
-
-def fetch_batches(fetch: Fetch, rids: Sequence[RID]) -> Iterator[list[Record | None]]:
-    """Yield the record of each id or None, in order. Each batch is one answer, whose size follows the records."""
-    start, count = 0, _FETCH_IDS
-    while batch := rids[start : start + count]:
-        try:
-            records = {record.rid: record for record in fetch(list(dict.fromkeys(batch)))}
-        except ReadTooLarge:
-            if len(batch) == 1:
-                raise
-            count = max(1, len(batch) // 4)
-            continue
-        start += len(batch)
-        # Aim at half the limit, because the node has read a whole answer in vain when it refuses a request.
-        record_bytes = 1 + sum(len(record.body) for record in records.values()) // len(batch)
-        count = max(1, min(2 * count, _FETCH_IDS, READ_RESPONSE_BYTES // 2 // record_bytes))
-        yield list(map(records.get, batch))
-
-
-def fetch_records(fetch: Fetch, rids: Sequence[RID]) -> Iterator[Record]:
-    """Yield the records of any number of ids, in order. Ids without a record are left out."""
-    return filter(None, chain.from_iterable(fetch_batches(fetch, rids)))

@@ -17,7 +17,6 @@ from quiesce.limits import INDEX_CANDIDATES
 from quiesce.records import RID, Record
 from quiesce.records.types import MAX_CLUSTER_ID
 from quiesce.sql.database_access import UNORDERED_KEY, DatabaseView, IndexPage
-from quiesce.sql.expressions.link_cache import fetch_batches
 from quiesce.sql.expressions.stored_values import RowDecoder
 from quiesce.sql.reads.index_choice import IndexChoice, IndexOrder, IndexRanges
 from quiesce.sql.reads.key_ranges import FRACTION_KEY_TYPES, build_prefix_range, widen_number
@@ -76,7 +75,7 @@ class ClassReader:
                 yield from self._scan(limit=FIRST_PAGE_ENTRIES)
             rids = self._list_rids(choice.filters, MAX_CANDIDATES_TO_SORT if choice.order else INDEX_CANDIDATES)
             if rids is not None:
-                yield from (self._select_rows(filter(None, batch)) for batch in fetch_batches(self._view.get, rids))
+                yield from (self._select_rows(filter(None, batch)) for batch in self._view.get_batches(rids))
                 return
         if choice.order is not None and (rows := self._try_read_first_rows(choice.order)) is not None:
             yield rows

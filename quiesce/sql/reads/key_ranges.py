@@ -37,7 +37,7 @@ from quiesce.sql.expressions.conversion import (
     unwrap_column,
 )
 from quiesce.sql.expressions.evaluation import EvaluationContext, compile_expression
-from quiesce.sql.expressions.link_cache import LinkCache
+from quiesce.sql.expressions.link_cache import LinkCache, find_no_records
 from quiesce.sql.expressions.values import list_values
 from quiesce.sql.rows import ComputedRow, SizeMeter
 from quiesce.sql.syntax import (
@@ -330,7 +330,7 @@ class KeyRangeBuilder:
             if any(isinstance(part, Subquery | MemberAccess | Subscript) for part in parts):
                 return _UNKNOWN
             meter = SizeMeter()
-            context = EvaluationContext(LinkCache(lambda _: [], meter), meter, self._schema)
+            context = EvaluationContext(LinkCache(find_no_records, meter), meter, self._schema)
         try:
             evaluate = compile_expression(expression, context)
             return context.links.compute_with_links(lambda: evaluate(ComputedRow({})))

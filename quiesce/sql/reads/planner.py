@@ -174,15 +174,7 @@ class QueryPlan:
     @property
     def expand_argument(self) -> Expression | None:
         """The argument of `SELECT expand(...)`, or None for other queries."""
-        if len(self.select.projections) == 1:
-            expression = self.select.projections[0].expression
-            if (
-                isinstance(expression, FunctionCall)
-                and to_lower_case(expression.name) == "expand"
-                and len(expression.arguments) == 1
-            ):
-                return expression.arguments[0]
-        return None
+        return _find_expand_argument(self.select)
 
     @property
     def needed_row_count(self) -> int:
@@ -208,8 +200,19 @@ class QueryPlan:
         ]
 
 
+def _find_expand_argument(select: Select) -> Expression | None:
+    match [projection.expression for projection in select.projections]:
+        case [FunctionCall(name=name, arguments=[argument])] if to_lower_case(name) == "expand":
+            return argument
+    return None
+
+
 def plan_query(select: Select, schema: Schema) -> QueryPlan:
     """Return the plan of a query.
+
+    Variables that are the same for all rows come first, because the plan depends on their values. The next cases each
+    split one step off the query and plan the rest, so they go from the last step to the first: UNWIND, `expand` of an
+    aggregate, the variables of each row. A query without such steps only needs its source.
 
     Raises:
         UnknownClass, UnknownRecordCluster, UnknownIndex: the query names something that does not exist.
@@ -222,7 +225,7 @@ def plan_query(select: Select, schema: Schema) -> QueryPlan:
         return QueryPlan(select, GlobalVariables(tuple(global_variables)))
     if select.unwind:
         return _plan_unwind(select, schema)
-    if (argument := QueryPlan(select, EmptyRow()).expand_argument) is not None and has_aggregate(argument):
+    if (argument := _find_expand_argument(select)) is not None and has_aggregate(argument):
         return _plan_expanded_aggregate(select, argument, schema)
     if has_variables:
         return _plan_row_variables(extract_correlated_subqueries(select), schema)
@@ -245,7 +248,7 @@ def _plan_unwind(select: Select, schema: Schema) -> QueryPlan:
 def _check_order_uses_columns(select: Select) -> None:
     """Refuse an order by other fields. The unwound rows no longer have them, so it would have no effect."""
     has_all_fields = any(projection.expression in (Star(), Field("@this")) for projection in select.projections)
-    if has_all_fields or not select.projections or QueryPlan(select, EmptyRow()).expand_argument is not None:
+    if has_all_fields or not select.projections or _find_expand_argument(select) is not None:
         return
     columns = {*map(get_column_name, select.projections), *select.unwind}
     for key in select.order_by:

@@ -25,7 +25,7 @@ from quiesce.sql.expressions.evaluation import (
     read_clock_ms,
     rows_to_value,
 )
-from quiesce.sql.expressions.link_cache import LinkCache, fetch_records
+from quiesce.sql.expressions.link_cache import LinkCache
 from quiesce.sql.expressions.patterns import RegexMatcher
 from quiesce.sql.expressions.stored_values import RowDecoder
 from quiesce.sql.expressions.values import make_sort_key
@@ -226,7 +226,7 @@ class QueryExecutor:
         self._subquery_bytes = 0
         self._meter = SizeMeter()
         self._regexes = RegexMatcher()
-        self.links = LinkCache(view.get, self._meter, view.schema)
+        self.links = LinkCache(view.get_batches, self._meter, view.schema)
         self._decoder = RowDecoder(view.schema)
 
     def build_context(self, node: Any) -> EvaluationContext:
@@ -376,7 +376,7 @@ class QueryExecutor:
                 close()
 
     def _read_records(self, ids: Sequence[RID]) -> Batches:
-        return split_into_batches(map(self._decoder.decode_row, fetch_records(self._view.get, ids)))
+        return split_into_batches(map(self._decoder.decode_row, self._view.get(ids)))
 
     # --- variables
 

@@ -31,7 +31,6 @@ from quiesce.sql.database_access import DatabaseAccess, DatabaseView
 from quiesce.sql.expressions.conversion import is_collection, to_rid
 from quiesce.sql.expressions.evaluation import EvaluationContext, compile_condition, compile_expression, read_clock_ms
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS, GraphChange, list_edge_links
-from quiesce.sql.expressions.link_cache import fetch_records
 from quiesce.sql.expressions.stored_values import RowDecoder
 from quiesce.sql.reads.planner import plan_target
 from quiesce.sql.reads.queries import MemoryLimits, QueryExecutor
@@ -419,7 +418,7 @@ class WriteExecutor:
         """
         decoder = RowDecoder(reader.view.schema)
         matched_versions = {record.rid: record.version + self._own_versions[record.rid] for record in batch}
-        records = [decoder.decode_row(record) for record in fetch_records(reader.view.get, list(matched_versions))]
+        records = [decoder.decode_row(record) for record in reader.view.get(list(matched_versions))]
         changed = [record for record in records if record.version != matched_versions[record.rid]]
         matching_rids = reader.select_matching_rids(list(filter(batched.is_selected, changed)))
         rejected = {record.rid: record.version for record in changed if record.rid not in matching_rids}
@@ -470,7 +469,7 @@ def _build_edges(statement: CreateEdge, view: DatabaseView, now_ms: int) -> list
 
 
 def _plan_edge_writes(edges: list[RecordRow], view: DatabaseView) -> list[RecordWrite]:
-    change = GraphChange(view.get, view.schema)
+    change = GraphChange(view)
     change.read_records(edge.get(direction) for edge in edges for direction in ("out", "in"))
     for edge in edges:
         change.create_edge(edge)
@@ -480,7 +479,7 @@ def _plan_edge_writes(edges: list[RecordRow], view: DatabaseView) -> list[Record
 def _plan_edge_deletion(edges: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
     for edge in edges:
         _check_record_class(edge, "E", "edge", reader.view.schema)
-    change = GraphChange(reader.view.get, reader.view.schema)
+    change = GraphChange(reader.view)
     change.delete_edges(edges)
     return _BatchPlan(change.build_writes())
 
@@ -489,7 +488,7 @@ def _plan_vertex_deletion(vertices: list[RecordRow], reader: _StatementReader, m
     schema = reader.view.schema
     for vertex in vertices:
         _check_record_class(vertex, "V", "vertex", schema)
-    change = GraphChange(reader.view.get, schema)
+    change = GraphChange(reader.view)
     if len(vertices) == 1 and len(links := list_edge_links(vertices[0].document, schema)) > max_edges:
         change.detach_vertex(vertices[0], links[:max_edges])
         return _BatchPlan(change.build_writes(), detached_edges=max_edges)

@@ -23,7 +23,7 @@ from quiesce.sql.expressions.conversion import (
     to_text,
 )
 from quiesce.sql.expressions.evaluation import EvaluationContext, compile_expression
-from quiesce.sql.expressions.link_cache import LinkCache
+from quiesce.sql.expressions.link_cache import LinkCache, find_no_records
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.rows import ComputedRow, SizeMeter
 from quiesce.sql.syntax import Expression, Field, Literal, Select, Subquery, walk_expression
@@ -186,7 +186,7 @@ class PropertyConverter:
 def check_default(declared: PropertyDefinition, schema: Schema) -> None:
     """Check that the default of a property can be computed. Raises QuiesceError."""
     meter = SizeMeter()
-    links = LinkCache(lambda _: [], meter)
+    links = LinkCache(find_no_records, meter)
     links.compute_with_links(
         lambda: PropertyConverter(EvaluationContext(links, meter, schema)).compute_default(declared)
     )

@@ -37,7 +37,7 @@ class ReturnedRows:
         # Links show the state after the change. Most statements follow none, and need no second view.
         open_view = cache(lambda: self._cleanup.enter_context(database.open_view()))
         self._meter = SizeMeter()
-        self._links = LinkCache(lambda rids: open_view().get(rids), self._meter, schema)
+        self._links = LinkCache(lambda rids: open_view().get_batches(rids), self._meter, schema)
         context = EvaluationContext(self._links, self._meter, schema, now_ms=now_ms).add_variables()
         self._project = compile_projections(returning.projections, context)
 

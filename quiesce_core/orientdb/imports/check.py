@@ -11,22 +11,26 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from quiesce import reasons
 from quiesce.errors import DuplicateKey, InvalidDocument
 from quiesce.indexing import IndexPlan, build_index_entries, decode_key, fill_index_field_defaults, plan_index
 from quiesce.limits import GET_IDS, RECORD_BYTES
+from quiesce.records.schema import Schema
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, IndexDefinition
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core.orientdb.imports.fragile_values import find_fragile_values
-from quiesce_core.orientdb.imports.plan import ImportClient, ImportPlan, RecordConverter
+from quiesce_core.orientdb.imports.merging import DatabaseMerge
+from quiesce_core.orientdb.imports.plan import ImportPlan, RecordConverter
 from quiesce_core.orientdb.record_ids import format_rid
 from quiesce_core.orientdb.record_text import ExportedRecord, RecordParseError
-from quiesce_core.orientdb.sections import list_class_and_ancestors
 from quiesce_core.orientdb.survey import SkippedRecord
 from quiesce_core.schema.bodies import FieldReader, make_field_reader, validate_and_read_class
+
+if TYPE_CHECKING:
+    from quiesce.client import AsyncClient
 
 # The hashes are split into parts. Only one part at a time is loaded into a set, to save memory.
 _HASH_PARTITIONS = 64
@@ -85,21 +89,13 @@ class KeyLookup:
         ]
 
 
-def group_indexes_by_cluster(
-    classes: Iterable[ClassDefinition], indexes: Iterable[IndexDefinition]
-) -> dict[int, ClusterIndexes]:
-    """Return the indexes of each record cluster by its id. Record clusters without indexes are left out."""
-    classes_by_name = {to_lower_case(class_definition.name): class_definition for class_definition in classes}
-    maintained = [
-        (index, plan_index(0, _complete_index_definition(index, classes_by_name)))
-        for index in indexes
-        if index.maintained
-    ]
+def _group_indexes_by_cluster(owners: Iterable[ClassDefinition], schema: Schema) -> dict[int, ClusterIndexes]:
+    """Return the indexes in `schema` for each record cluster of `owners`. Those without indexes are left out."""
+    indexes = (index for index in schema.definition.indexes if index.maintained)
+    maintained = [(index, plan_index(0, _complete_index_definition(index, schema))) for index in indexes]
     by_cluster: dict[int, ClusterIndexes] = {}
-    for definition in classes_by_name.values():
-        names = {
-            to_lower_case(ancestor.name) for ancestor in list_class_and_ancestors(definition.name, classes_by_name)
-        }
+    for definition in owners:
+        names = {to_lower_case(ancestor.name) for ancestor in schema.list_class_and_superclasses(definition.name)}
         plans = tuple(plan for index, plan in maintained if to_lower_case(index.class_name) in names)
         if plans:
             fields = list(dict.fromkeys(name for plan in plans for name in plan.names))
@@ -110,19 +106,12 @@ def group_indexes_by_cluster(
     return by_cluster
 
 
-def _complete_index_definition(
-    index: IndexDefinition, classes_by_name: Mapping[str, ClassDefinition]
-) -> IndexDefinition:
+def _complete_index_definition(index: IndexDefinition, schema: Schema) -> IndexDefinition:
     """Return an index definition completed like on the nodes."""
     completed = IndexDefinition()
     completed.CopyFrom(index)
-    declared = {
-        prop.name: prop
-        for ancestor in reversed(list_class_and_ancestors(index.class_name, classes_by_name))
-        for prop in ancestor.properties
-    }
     for index_field in completed.fields:
-        fill_index_field_defaults(index_field, declared.get(index_field.name))
+        fill_index_field_defaults(index_field, schema.find_property(index.class_name, index_field.name))
     return completed
 
 
@@ -135,9 +124,7 @@ class DuplicateKeyFinder:
             the file.
     """
 
-    def __init__(
-        self, cluster_indexes: Mapping[int, ClusterIndexes], existing_unique_indexes: frozenset[str] = frozenset()
-    ) -> None:
+    def __init__(self, cluster_indexes: Mapping[int, ClusterIndexes], existing_unique_indexes: frozenset[str]) -> None:
         self._cluster_indexes = cluster_indexes
         self._existing_unique_indexes = existing_unique_indexes
         # The hashes of all keys of an index, in _HASH_PARTITIONS parts.
@@ -245,10 +232,10 @@ _LOOKUP_BATCH_SIZE = min(1_000, GET_IDS)
 class ImportFaults:
     """The result of a check."""
 
-    # Duplicate keys in unique indexes: the first LISTED of them, and their number.
+    # Duplicate keys in unique indexes: the first MAX_LISTED of them, and their number.
     conflicts: list[KeyConflict] = field(default_factory=list)
     conflict_count: int = 0
-    # Records that the nodes would refuse: the first LISTED of them, and their number.
+    # Records that the nodes would refuse: the first MAX_LISTED of them, and their number.
     invalid_records: list[SkippedRecord] = field(default_factory=list)
     invalid_count: int = 0
     # Values that only OrientDB's import has problems with, by description. They never cause an error.
@@ -281,57 +268,52 @@ class ImportCheck:
 
     Args (of the constructor):
         plan: the file, and the new ids of its records.
-        cluster_indexes: the indexes of each record cluster, by its id in the file.
-        client, database, existing_unique_indexes: for a merge, the existing database and its unique indexes.
-        check_record: for a merge, a further check of each record. It raises InvalidDocument.
+        client, merge: for a merge, the cluster and the existing database, whose rules and keys apply too.
         on_skip: called for each record that cannot be imported. The plan's survey excludes the record from then on.
         on_progress: called with the part of the file that was read, 0 to 1.
     """
 
     plan: ImportPlan
-    cluster_indexes: dict[int, ClusterIndexes]
-    client: ImportClient | None = None
-    database: str = ""
-    existing_unique_indexes: frozenset[str] = frozenset()
-    check_record: Callable[[ExportedRecord], None] | None = None
+    client: AsyncClient | None = None
+    merge: DatabaseMerge | None = None
     on_skip: Callable[[SkippedRecord], None] | None = None
     on_progress: Callable[[float], None] | None = None
     faults: ImportFaults = field(default_factory=ImportFaults)
+    _rejected_rids: set[Rid] = field(default_factory=set)
 
     async def run(self) -> RecordConverter:
         """Check all records. Return the converter that converted them, with its counts."""
         converter = RecordConverter(self.plan, remap_links=False)
-        finder = DuplicateKeyFinder(self.cluster_indexes, self.existing_unique_indexes)
-        rejected_rids: set[tuple[int, int]] = set()
+        survey, merge = self.plan.survey, self.merge
+        cluster_indexes = _group_indexes_by_cluster(survey.classes, merge.schema if merge else survey.build_schema())
+        finder = DuplicateKeyFinder(cluster_indexes, merge.list_existing_unique_indexes() if merge else frozenset())
         lookups: list[KeyLookup] = []
         async for records in self._read_converted_records(converter):
             if self.plan.options.dry_run:
                 self.faults.fragile_values.update(find_fragile_values(records))
             for record in records:
                 try:
-                    if self.check_record:
-                        self.check_record(record)
+                    if merge:
+                        merge.check_record(record)
                     lookups += finder.add_record_keys(record)
                 except InvalidDocument as error:
                     self._report_invalid_record(record, error)
-                    rejected_rids.add(record[:2])
+                    self._rejected_rids.add(record[:2])
             while len(lookups) >= _LOOKUP_BATCH_SIZE:
-                await self._find_conflicts_in_database(lookups[:_LOOKUP_BATCH_SIZE], rejected_rids)
+                await self._find_conflicts_in_database(lookups[:_LOOKUP_BATCH_SIZE])
                 del lookups[:_LOOKUP_BATCH_SIZE]
-        await self._find_conflicts_in_database(lookups, rejected_rids)
+        await self._find_conflicts_in_database(lookups)
         duplicate_count = finder.duplicate_count
         if duplicate_count:
-            await self._find_conflicts_in_file(finder, rejected_rids)
+            await self._find_conflicts_in_file(finder)
             self.faults.conflict_count += duplicate_count
-        return await self._exclude_rejected_records(rejected_rids, converter)
+        return await self._exclude_rejected_records(converter)
 
-    async def _exclude_rejected_records(
-        self, rejected_rids: set[tuple[int, int]], converter: RecordConverter
-    ) -> RecordConverter:
+    async def _exclude_rejected_records(self, converter: RecordConverter) -> RecordConverter:
         """Exclude the skipped records. Links to them are dangling now, so check all links again."""
-        if self.on_skip is None or not rejected_rids:
+        if self.on_skip is None or not self._rejected_rids:
             return converter
-        for rid in rejected_rids:
+        for rid in self._rejected_rids:
             self.plan.survey.exclude_record(rid)
         converter = RecordConverter(self.plan, remap_links=False)
         async for _ in self._read_converted_records(converter):
@@ -347,9 +329,9 @@ class ImportCheck:
                     self.on_progress(reader.progress)
                 await asyncio.sleep(0)
 
-    async def _find_conflicts_in_database(self, lookups: list[KeyLookup], rejected_rids: set[tuple[int, int]]) -> None:
+    async def _find_conflicts_in_database(self, lookups: list[KeyLookup]) -> None:
         """Find keys that records of the existing database already have."""
-        if self.client is None:
+        if self.client is None or self.merge is None:
             return
         remap_rid = RecordConverter(self.plan).link_checker.remap_rid_text
         by_index: dict[str, list[tuple[KeyLookup, list[Any]]]] = {}
@@ -358,7 +340,7 @@ class ImportCheck:
         for index, index_lookups in by_index.items():
             pending = index_lookups
             while pending:
-                response = await self.client.lookup(self.database, index, [key for _, key in pending], limit=1)
+                response = await self.client.lookup(self.merge.schema.name, index, [key for _, key in pending], limit=1)
                 retries = []
                 for (lookup, key), holders in zip(pending, response, strict=True):
                     if holders.truncated and not holders:
@@ -370,30 +352,28 @@ class ImportCheck:
                             index, text, str(holder.rid), record.rid, record.offset, in_database=True
                         )
                         self.faults.conflict_count += 1
-                        self._report_key_conflict(conflict, record, rejected_rids)
+                        self._report_key_conflict(conflict, record)
                 pending = retries
 
-    async def _find_conflicts_in_file(self, finder: DuplicateKeyFinder, rejected_rids: set[tuple[int, int]]) -> None:
-        """Find the records with duplicate keys: all of them if they are skipped, otherwise the first LISTED."""
+    async def _find_conflicts_in_file(self, finder: DuplicateKeyFinder) -> None:
+        """Find the records with duplicate keys: all of them if they are skipped, otherwise the first MAX_LISTED."""
         duplicate_hashes = finder.find_duplicate_hashes(None if self.on_skip else MAX_LISTED)
         async for records in self._read_converted_records(RecordConverter(self.plan, remap_links=False)):
             for record in records:
-                if record[:2] in rejected_rids:
+                if record[:2] in self._rejected_rids:
                     continue
                 try:
                     conflicts = finder.find_key_conflicts(record, duplicate_hashes)
                 except InvalidDocument:
                     continue
                 for conflict in conflicts:
-                    self._report_key_conflict(conflict, record, rejected_rids)
+                    self._report_key_conflict(conflict, record)
 
-    def _report_key_conflict(
-        self, conflict: KeyConflict, record: ExportedRecord, rejected_rids: set[tuple[int, int]]
-    ) -> None:
+    def _report_key_conflict(self, conflict: KeyConflict, record: ExportedRecord) -> None:
         if len(self.faults.conflicts) < MAX_LISTED:
             self.faults.conflicts.append(conflict)
-        if self.on_skip and record[:2] not in rejected_rids:
-            rejected_rids.add(record[:2])
+        if self.on_skip and record[:2] not in self._rejected_rids:
+            self._rejected_rids.add(record[:2])
             reason = f"key {conflict.key} of the unique index {conflict.index} belongs to {conflict.holder}"
             self.on_skip(SkippedRecord("records", record.rid, record.offset, reason))
 

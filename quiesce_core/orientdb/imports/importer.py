@@ -11,14 +11,15 @@ for merges and dry runs.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress
+from itertools import chain, groupby
+from operator import attrgetter
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from quiesce import reasons
 from quiesce.errors import (
-    BatchTooLarge,
     DatabaseExists,
     DuplicateKey,
     FailedAfterChange,
@@ -28,43 +29,39 @@ from quiesce.errors import (
     UnknownDatabase,
     is_error,
 )
-from quiesce.limits import MEBIBYTE, RECORD_BYTES
+from quiesce.records.schema import Schema
 from quiesce.text import format_duration
-from quiesce.v1.database_pb2 import Database, DatabaseState, RecordCluster, SchemaChange
-from quiesce.v1.record_pb2 import Fill, Operation
+from quiesce.v1.database_pb2 import Database, DatabaseState, SchemaChange
 from quiesce_core.orientdb.imports.check import (
-    ClusterIndexes,
     ImportCheck,
     ImportFaults,
-    group_indexes_by_cluster,
     ignore_malformed_record,
 )
-from quiesce_core.orientdb.imports.merging import DatabaseMerge, discard_merge, has_unfinished_merge
+from quiesce_core.orientdb.imports.merging import DatabaseMerge
 from quiesce_core.orientdb.imports.plan import (
-    MAPPING_CLUSTER,
-    ImportClient,
     ImportPlan,
     RecordConverter,
     add_unknown_clusters,
     build_rid_map_for_new_database,
-    build_rid_mapping_class,
-    build_rid_mapping_index,
-    generate_rid_mapping_records,
     reserve_dangling_ids,
 )
 from quiesce_core.orientdb.imports.report import ImportProgress, ImportReport, build_import_report
+from quiesce_core.orientdb.imports.staging import StagedDatabase, StagedMerge
 from quiesce_core.orientdb.options import ImportOptions
 from quiesce_core.orientdb.reader import ExportReader
-from quiesce_core.orientdb.record_text import ExportedRecord
 from quiesce_core.orientdb.survey import ExportSurvey, SkippedRecord, select_for_import, survey_export_incrementally
+from quiesce_core.records.loader import RecordTuple, load_records
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.schema.patterns import check_pattern_steps, list_class_patterns
+
+if TYPE_CHECKING:
+    from quiesce.client import AsyncClient
 
 CLEANUP_TIMEOUT_S = 30.0
 
 
 async def import_database(
-    client: ImportClient | None,
+    client: AsyncClient | None,
     path: Path,
     database: str,
     options: ImportOptions | None = None,
@@ -95,7 +92,7 @@ async def import_database(
 
 class _Importer:
     def __init__(
-        self, client: ImportClient | None, path: Path, database: str, options: ImportOptions, progress: ImportProgress
+        self, client: AsyncClient | None, path: Path, database: str, options: ImportOptions, progress: ImportProgress
     ) -> None:
         self._client = client
         self.options = options
@@ -109,7 +106,7 @@ class _Importer:
         self._skipped_count = 0
 
     @property
-    def client(self) -> ImportClient:
+    def client(self) -> AsyncClient:
         assert self._client is not None  # noqa: S101 - only a dry run has no client, and it sends no requests
         return self._client
 
@@ -120,20 +117,10 @@ class _Importer:
         await self._survey_file()
         survey.target_classes = list(target.classes) if target is not None else []
         select_for_import(survey, options)
-        await asyncio.to_thread(check_pattern_steps, self._database, list_class_patterns(survey.schema.classes))
+        await asyncio.to_thread(check_pattern_steps, self._database, list_class_patterns(survey.classes))
         if target is not None:
             return await self._merge_into_database(target)
-        plan = ImportPlan(survey, options, build_rid_map_for_new_database(survey, options))
-        plan.check_section_sizes()
-        plan.check_definitions(self._database)
-        self._progress.on_survey_done(survey)
-        if options.dry_run or plan.skips_invalid_records or not plan.rid_map.is_identity:
-            check = self._create_import_check(plan, self._group_indexes_by_cluster())
-            converter = await self._run_check(check)
-            if options.dry_run:
-                return self._build_report(converter, check.faults)
-            plan.rid_map = add_unknown_clusters(plan.rid_map, converter.link_checker.max_dangling_positions, set())
-        return await self._import_into_new_database(plan)
+        return await self._import_into_new_database()
 
     # --- checks before anything is created
 
@@ -163,11 +150,13 @@ class _Importer:
         target = await self.client.database(self._database)
         if target.state == DatabaseState.DATABASE_STATE_IMPORTING:
             raise reasons.database_importing(database=self._database)
-        if has_unfinished_merge(target):
+        if unfinished := [
+            SchemaChange(discard_cluster=cluster.name) for cluster in target.clusters if cluster.importing
+        ]:
             if not self.options.discard_unfinished:
                 raise reasons.unfinished_import(database=self._database)
             if not self.options.dry_run:
-                target = await discard_merge(self.client, target)
+                target = await self.client.alter_schema(target.name, unfinished)
         return target
 
     async def _survey_file(self) -> None:
@@ -182,101 +171,98 @@ class _Importer:
             self._skipped.append(skipped)
         self._progress.on_record_skipped(skipped)
 
-    def _create_import_check(self, plan: ImportPlan, cluster_indexes: dict[int, ClusterIndexes]) -> ImportCheck:
-        return ImportCheck(
-            plan,
-            cluster_indexes,
-            on_skip=self._report_skipped_record if plan.skips_invalid_records else None,
-            on_progress=self._progress.on_check_progress,
-        )
-
-    def _group_indexes_by_cluster(self) -> dict[int, ClusterIndexes]:
-        return group_indexes_by_cluster(
-            self._survey.schema.classes, (index.definition for index in self._survey.indexes)
-        )
-
-    async def _run_check(self, check: ImportCheck) -> RecordConverter:
-        """Run the check and report duplicate keys.
+    async def _check_records(
+        self, plan: ImportPlan, merge: DatabaseMerge | None = None, *, skip: bool
+    ) -> tuple[RecordConverter, ImportFaults]:
+        """Find the records that the cluster would refuse, and report duplicate keys. With `skip`, exclude them.
 
         Raises:
             UnfitRecordInExport, DuplicateKeyInExport: there are such records, they are not skipped, and this is no dry
                 run.
         """
+        on_skip = self._report_skipped_record if skip else None
+        check = ImportCheck(plan, self._client, merge, on_skip, self._progress.on_check_progress)
         converter = await check.run()
         for conflict in check.faults.conflicts:
             self._progress.on_key_conflict(conflict)
         error = check.faults.build_error(self._survey.path)
-        if error and check.on_skip is None and not self.options.dry_run:
+        if error and not skip and not self.options.dry_run:
             raise error
-        return converter
+        return converter, check.faults
 
-    # --- a new database
+    # --- the load
 
-    async def _import_into_new_database(self, plan: ImportPlan) -> ImportReport:
-        hidden_database = await self.client.create_database(self._hidden_name, importing=True)
+    async def _import_into_new_database(self) -> ImportReport:
+        options, survey = self.options, self._survey
+        plan = ImportPlan(survey, options, build_rid_map_for_new_database(survey, options))
+        plan.check_section_sizes()
+        plan.check_definitions(self._database)
+        self._progress.on_survey_done(survey)
+        if options.dry_run or plan.skips_invalid_records or not plan.rid_map.is_identity:
+            converter, faults = await self._check_records(plan, skip=plan.skips_invalid_records)
+            if options.dry_run:
+                return self._build_report(converter, faults)
+            plan.rid_map = add_unknown_clusters(plan.rid_map, converter.link_checker.max_dangling_positions, set())
         try:
-            return await self._load_and_publish(plan, hidden_database)
-        except BaseException as error:
-            await self._roll_back(error, lambda: self._drop_unfinished_database(hidden_database))
+            return await self._load_and_publish(StagedDatabase(self.client, self._hidden_name, self._database, plan))
+        except QuiesceError as error:
+            if is_error(error, DuplicateKey, InvalidDocument, reasons.record_too_large):
+                # Find all records that the cluster refuses, because its error names only one, without its place.
+                await self._check_records(plan, skip=False)
             raise
 
-    async def _load_and_publish(self, plan: ImportPlan, hidden_database: Database) -> ImportReport:
-        for changes in plan.build_schema_changes():
-            await self.client.alter_schema(self._hidden_name, changes)
-        expected_counts = {
-            plan.rid_map.map_cluster_id(cluster.id): plan.survey.counts.get(cluster.id, 0)
-            for cluster in plan.survey.clusters
-        }
-        extra_records: Iterable[ExportedRecord] = ()
-        if not self.options.delete_rid_mapping and not plan.rid_map.is_identity:
-            mapping_cluster = max(expected_counts, default=0) + 1
-            await self.client.alter_schema(
-                self._hidden_name,
-                [
-                    SchemaChange(create_cluster=RecordCluster(id=mapping_cluster, name=MAPPING_CLUSTER)),
-                    SchemaChange(create_class=build_rid_mapping_class(mapping_cluster)),
-                    SchemaChange(create_index=build_rid_mapping_index()),
-                ],
-            )
-            expected_counts[mapping_cluster] = sum(
-                1 for _ in generate_rid_mapping_records(plan.survey, plan.rid_map, mapping_cluster)
-            )
-            extra_records = generate_rid_mapping_records(plan.survey, plan.rid_map, mapping_cluster)
-        converter = RecordConverter(plan)
+    async def _merge_into_database(self, target: Database) -> ImportReport:
+        merge = DatabaseMerge(self._survey, self.options, target)
+        merge.check_definitions()
+        merge.check_schema_changes()
+        plan = merge.predict_import_plan()
+        plan.check_section_sizes()
+        self._progress.on_survey_done(self._survey)
+        converter, faults = await self._check_records(plan, merge, skip=plan.skips_invalid_records)
+        if self.options.dry_run:
+            return self._build_report(converter, faults)
+        clusters = merge.plan_hidden_clusters(converter.link_checker.max_dangling_positions)
         try:
-            await RecordWriter(self.client, self._hidden_name, converter, self._progress).run(extra_records)
-        except QuiesceError as error:
-            if not is_error(error, DuplicateKey, InvalidDocument, reasons.record_too_large):
-                raise
-            await self._raise_with_all_faults(plan, error)
-        await check_record_counts(self.client, self._hidden_name, expected_counts)
-        reserved = reserve_dangling_ids(plan, converter.link_checker.max_dangling_positions)
-        if reserved:
-            await self.client.alter_schema(self._hidden_name, reserved)
-        replaces = self._database if self.options.replace_empty else ""
-        request = self.client.publish_database(self._hidden_name, replaces=replaces)
-        await self._publish(request, lambda: self._is_published(hidden_database))
+            return await self._load_and_publish(StagedMerge(self.client, self._database, merge, clusters))
+        except DuplicateKey as error:
+            # The key was written to the database in the meantime, or a new index also covers existing records.
+            raise reasons.duplicate_key_in_export(**{**error.fields, "file": self._survey.path, "count": 1}) from error
+
+    async def _load_and_publish(self, staged: StagedDatabase | StagedMerge) -> ImportReport:
+        try:
+            plan = await staged.create()
+            converter = RecordConverter(plan)
+            await self._load_records(staged.database, converter)
+            _check_record_counts(Schema(await self.client.database(staged.database)), plan)
+            reserved_ids = reserve_dangling_ids(plan, converter.link_checker.max_dangling_positions)
+            await self._publish(staged.publish(plan, reserved_ids), staged.is_published)
+        except BaseException as error:
+            await self._roll_back(error, staged.drop)
+            raise
         return self._build_report(converter)
 
-    async def _raise_with_all_faults(self, plan: ImportPlan, error: QuiesceError) -> None:
-        """Find all records that the cluster refuses, because its error names only one, without its place. Raises."""
-        await self._run_check(
-            ImportCheck(plan, self._group_indexes_by_cluster(), on_progress=self._progress.on_check_progress)
-        )
-        raise error
+    async def _load_records(self, database: str, converter: RecordConverter) -> None:
+        plan, total = converter.plan, self._survey.records
+        with self._survey.open_reader(ignore_malformed_record if plan.skips_invalid_records else None) as reader:
+            await load_records(
+                self.client,
+                database,
+                chain(self._convert_records(reader, converter), plan.generate_mapping_records()),
+                lambda written: self._progress.on_records_written(written, total),
+                ordered=any(index.definition.type.startswith("DICTIONARY") for index in self._survey.indexes),
+            )
 
-    async def _is_published(self, hidden_database: Database) -> bool:
-        current = await self.client.database(self._database)
-        return current.id == hidden_database.id and current.state == DatabaseState.DATABASE_STATE_ONLINE
-
-    async def _drop_unfinished_database(self, hidden_database: Database) -> None:
-        """Drop the unfinished database, which no client has seen.
-
-        Compare the id, not only the name: another import with --discard-unfinished may have dropped this database. The
-        database that has the name now then belongs to that import, and may be published.
-        """
-        if any(database.id == hidden_database.id for database in await self.client.list_databases(all=True)):
-            await self.client.drop_database(hidden_database.name)
+    def _convert_records(self, reader: ExportReader, converter: RecordConverter) -> Iterator[RecordTuple]:
+        """Yield the records of the file with their new ids, and report the end of each record cluster."""
+        plan, keeps_ids = converter.plan, converter.plan.rid_map.is_identity
+        names = {cluster.id: plan.get_cluster_name(cluster) for cluster in self._survey.clusters}
+        records = chain.from_iterable(converter.convert(part) for part in reader if isinstance(part, list))
+        for cluster_id, cluster_records in groupby(records, attrgetter("cluster")):
+            count = 0
+            for record in cluster_records:
+                count += 1
+                yield record if keeps_ids else plan.rid_map[record[:2]] + record[2:]
+            self._progress.on_cluster_done(names[cluster_id], count)
 
     # --- the last step, and the cleanup
 
@@ -326,205 +312,15 @@ class _Importer:
             cleanup = failure if isinstance(failure, QuiesceError) else timeout_detail
             raise reasons.import_left_behind(database=self._database, detail=detail, cleanup=cleanup) from error
 
-    # --- merge into an existing database
-
-    async def _merge_into_database(self, target: Database) -> ImportReport:
-        merge = DatabaseMerge(self._survey, self.options, target)
-        merge.check_definitions()
-        merge.check_schema_changes()
-        plan = merge.predict_import_plan()
-        plan.check_section_sizes()
-        self._progress.on_survey_done(self._survey)
-        check = self._create_import_check(plan, merge.group_indexes_by_cluster())
-        check.client, check.database, check.existing_unique_indexes = (
-            self.client,
-            self._database,
-            merge.list_existing_unique_indexes(),
-        )
-        check.check_record = merge.check_record
-        converter = await self._run_check(check)
-        if self.options.dry_run:
-            return self._build_report(converter, check.faults)
-        hidden_clusters = merge.plan_hidden_clusters(converter.link_checker.max_dangling_positions)
-        try:
-            plan = await merge.create_hidden_clusters(self.client, hidden_clusters)
-            converter = RecordConverter(plan)
-            extra_records = merge.generate_mapping_records(plan)
-            await RecordWriter(self.client, self._database, converter, self._progress).run(extra_records)
-            await check_record_counts(self.client, self._database, merge.compute_expected_counts(plan))
-            request = merge.publish(
-                self.client, plan, reserve_dangling_ids(plan, converter.link_checker.max_dangling_positions)
-            )
-            await self._publish(request, lambda: merge.is_published(self.client, plan))
-        except BaseException as error:
-            await self._roll_back(error, lambda: merge.drop_hidden_clusters(self.client))
-            if isinstance(error, DuplicateKey):
-                # The key was written to the database in the meantime, or a new index also covers existing records.
-                raise reasons.duplicate_key_in_export(
-                    **{**error.fields, "file": self._survey.path, "count": 1}
-                ) from error
-            raise
-        return self._build_report(converter)
-
     def _build_report(self, converter: RecordConverter, faults: ImportFaults | None = None) -> ImportReport:
         report = build_import_report(self._database, converter, faults or ImportFaults())
         report.skipped, report.skipped_listed = self._skipped_count, self._skipped
         return report
 
 
-async def check_record_counts(client: ImportClient, database: str, expected_by_cluster: dict[int, int]) -> None:
+def _check_record_counts(schema: Schema, plan: ImportPlan) -> None:
     """Check the number of records in each record cluster. Raises ImportIncomplete."""
-    clusters = {cluster.id: cluster for cluster in (await client.database(database)).clusters}
-    for cluster_id, count in expected_by_cluster.items():
-        actual = clusters[cluster_id].records if cluster_id in clusters else 0
-        if actual != count:
-            name = clusters[cluster_id].name if cluster_id in clusters else f"#{cluster_id}"
-            raise reasons.import_incomplete(database=database, cluster=name, actual=actual, expected=count)
-
-
-BATCH_RECORDS = 1_000
-BATCH_BYTES = MEBIBYTE
-# Enough to keep the leader's disk and two followers busy. Each batch needs memory on both sides.
-BATCHES_IN_FLIGHT = 8
-WRITE_TIMEOUT_S = 60.0
-
-
-def split_into_batches(records: Iterable[ExportedRecord]) -> Iterator[list[ExportedRecord]]:
-    """Split records into batches of at most BATCH_RECORDS and BATCH_BYTES. A larger record gets its own batch."""
-    batch: list[ExportedRecord] = []
-    size = 0
-    for record in records:
-        length = len(record.body)
-        if length > RECORD_BYTES:
-            raise reasons.record_too_large(size=length, limit=RECORD_BYTES)
-        if batch and (len(batch) >= BATCH_RECORDS or size + length > BATCH_BYTES):
-            yield batch
-            batch, size = [], 0
-        batch.append(record)
-        size += length
-    if batch:
-        yield batch
-
-
-class RecordWriter:
-    """Writes the records of a plan into hidden record clusters."""
-
-    def __init__(
-        self, client: ImportClient, database: str, converter: RecordConverter, progress: ImportProgress
-    ) -> None:
-        plan = converter.plan
-        self._client = client
-        self._database = database
-        self._plan = plan
-        self._converter = converter
-        self._progress = progress
-        self._written_count = 0
-        self._writes: set[asyncio.Task[None]] = set()
-        self._cluster_names = {
-            cluster.id: plan.renamed_clusters.get(cluster.id, cluster.name) for cluster in plan.survey.clusters
-        }
-        # In a dictionary index, the last record with a key wins. So the records must be written in the order of the
-        # file.
-        ordered = any(index.definition.type.startswith("DICTIONARY") for index in plan.survey.indexes)
-        self._max_in_flight = 1 if ordered else BATCHES_IN_FLIGHT
-        self._current_cluster, self._cluster_record_count = -1, 0
-
-    async def run(self, extra_records: Iterable[ExportedRecord] = ()) -> None:
-        """Write all records of the file, then the `extra_records` records, which already have their final ids.
-
-        Raises:
-            DuplicateKey, ...: the answer of the cluster. Other batches may have been written.
-        """
-        try:
-            with self._plan.survey.open_reader(
-                ignore_malformed_record if self._plan.skips_invalid_records else None
-            ) as reader:
-                for batch in split_into_batches(self._read_converted_records(reader)):
-                    await self._submit_batch(batch, self._converter.map_record_ids(batch))
-            for batch in split_into_batches(extra_records):
-                await self._submit_batch(batch, [record[:2] for record in batch])
-            await self._wait_for_writes(0)
-        finally:
-            for task in self._writes:
-                task.cancel()
-            await asyncio.gather(*self._writes, return_exceptions=True)
-        if self._cluster_record_count:
-            self._progress.on_cluster_done(self._cluster_names[self._current_cluster], self._cluster_record_count)
-
-    async def _submit_batch(self, batch: list[ExportedRecord], rids: Sequence[tuple[int, int]]) -> None:
-        """Start to write a batch as soon as fewer than `limit` others are being written."""
-        await self._wait_for_writes(self._max_in_flight - 1)
-        self._writes.add(asyncio.create_task(self._write_batch(batch, rids)))
-
-    async def _wait_for_writes(self, max_in_flight: int) -> None:
-        """Wait until at most `most` batches are being written. Raises the error of a failed one."""
-        while len(self._writes) > max_in_flight:
-            done, _ = await asyncio.wait(self._writes, return_when=asyncio.FIRST_COMPLETED)
-            for task in done:
-                self._writes.remove(task)
-                task.result()
-
-    def _read_converted_records(self, reader: ExportReader) -> Iterator[ExportedRecord]:
-        for part in reader:
-            if isinstance(part, list):
-                records = self._converter.convert(part)
-                yield from records
-                self._track_cluster_progress(records)
-
-    async def _write_batch(self, batch: list[ExportedRecord], rids: Sequence[tuple[int, int]]) -> None:
-        await load_records(self._client, self._database, batch, rids)
-        self._written_count += len(batch)
-        self._progress.on_records_written(self._written_count, self._plan.survey.records)
-
-    def _track_cluster_progress(self, records: list[ExportedRecord]) -> None:
-        for record in records:
-            if record.cluster != self._current_cluster:
-                if self._cluster_record_count:
-                    self._progress.on_cluster_done(
-                        self._cluster_names[self._current_cluster], self._cluster_record_count
-                    )
-                self._current_cluster, self._cluster_record_count = record.cluster, 0
-            self._cluster_record_count += 1
-
-
-async def load_records(
-    client: ImportClient, database: str, records: Sequence[ExportedRecord], rids: Sequence[tuple[int, int]]
-) -> None:
-    """Write records at the given ids, in their order. If they are above the budget of one write, use several."""
-    done, count = 0, len(records)
-    while done < len(records):
-        part = records[done : done + count]
-        try:
-            operations = build_bulk_load_operations(part, rids[done : done + count])
-            await client.write(database, operations, timeout_s=WRITE_TIMEOUT_S)
-        except BatchTooLarge:
-            if len(part) == 1:
-                raise
-            count = len(part) // 2
-        else:
-            done += len(part)
-
-
-def build_bulk_load_operations(records: Sequence[ExportedRecord], rids: Sequence[tuple[int, int]]) -> list[Operation]:
-    """Return the operations that write records at the given ids, one for each run of ascending positions."""
-    operations = []
-    run_start, (cluster, last_position), kind = 0, rids[0], records[0].kind
-    for index, ((record_cluster, position), record) in enumerate(zip(rids, records, strict=True)):
-        if index > run_start and (record_cluster != cluster or position <= last_position or record.kind != kind):
-            operations.append(_build_bulk_load_operation(records[run_start:index], rids[run_start:index]))
-            run_start = index
-        cluster, last_position, kind = record_cluster, position, record.kind
-    operations.append(_build_bulk_load_operation(records[run_start:], rids[run_start:]))
-    return operations
-
-
-def _build_bulk_load_operation(records: Sequence[ExportedRecord], rids: Sequence[tuple[int, int]]) -> Operation:
-    return Operation(
-        fill=Fill(
-            cluster=rids[0][0],
-            kind=records[0].kind,
-            positions=[position for _, position in rids],
-            versions=[record.version for record in records],
-            bodies=[record.body for record in records],
-        )
-    )
+    for cluster_id, expected in plan.count_expected_records().items():
+        if (actual := schema.count_records([cluster_id])) != expected:
+            name = schema.clusters[cluster_id].name if cluster_id in schema.clusters else f"#{cluster_id}"
+            raise reasons.import_incomplete(database=schema.name, cluster=name, actual=actual, expected=expected)

@@ -29,7 +29,7 @@ _TIME_TYPES = ("DATE", "DATETIME")
 
 def describe_inactive_features(plan: ImportPlan) -> list[str]:
     """Return a note for each feature of the file that works in OrientDB, and not or differently in Quiesce."""
-    schema = Schema(Database(classes=plan.survey.schema.classes))
+    schema = Schema(Database(classes=plan.survey.classes))
     return [
         *_describe_properties(schema),
         *_describe_classes(schema),

@@ -6,9 +6,10 @@ so that such a link never leads to an unrelated new record.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import itertools
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any
 
 import msgspec
 
@@ -19,7 +20,6 @@ from quiesce.records.types import MAX_CHOSEN_POSITION, MAX_CLUSTER_ID
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import (
     ClassDefinition,
-    Database,
     IndexDefinition,
     IndexField,
     PreserveSection,
@@ -28,42 +28,22 @@ from quiesce.v1.database_pb2 import (
     ReserveIds,
     SchemaChange,
 )
-from quiesce.v1.record_pb2 import Operation, RecordKind
 from quiesce_core.orientdb.dates import DateConverter
-from quiesce_core.orientdb.json_text import JsonNumber, JsonPairs, minimize_json_escapes, parse_json, to_json
-from quiesce_core.orientdb.links import LinkChecker, LinkTypeAnnotator, LinkWalker, collect_property_types
+from quiesce_core.orientdb.json_text import minimize_json_escapes
+from quiesce_core.orientdb.links import LinkTypeAnnotator, check_and_remap_links
 from quiesce_core.orientdb.options import BUILTIN_CLUSTER_IDS, ImportOptions, OnError
 from quiesce_core.orientdb.record_ids import FIRST_NEW_CLUSTER, RidMap
 from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord
 from quiesce_core.orientdb.sections import ExportedIndex, can_regenerate_index_json, copy_class_with_clusters
 from quiesce_core.orientdb.survey import ExportSurvey
+from quiesce_core.records.links import LinkChecker, LinkWalker, collect_property_types
+from quiesce_core.records.loader import RecordTuple
+from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, parse_json, to_json
 from quiesce_core.schema.changes import build_new_database, change_schema, check_definition_size
-
-if TYPE_CHECKING:
-    from quiesce.client.results import Matches
 
 # A section that Quiesce only stores is sent in one message.
 MAX_PRESERVED_BYTES = 8 * MEBIBYTE
 _RID_LIST_SECTIONS = frozenset({"brokenRids", "flatRecords"})
-
-
-class ImportClient(Protocol):
-    """The methods of quiesce.client.AsyncClient that an import uses."""
-
-    async def list_databases(self, *, all: bool = False) -> list[Database]: ...  # noqa: A002, D102
-    async def create_database(self, name: str, *, importing: bool = False) -> Database: ...  # noqa: D102
-    async def drop_database(self, name: str) -> None: ...  # noqa: D102
-    async def database(self, name: str) -> Database: ...  # noqa: D102
-    async def alter_schema(  # noqa: D102
-        self, name: str, changes: Sequence[SchemaChange], *, timeout_s: float | None = None
-    ) -> Database: ...
-    async def publish_database(self, name: str, *, replaces: str = "") -> Database: ...  # noqa: D102
-    async def write(  # noqa: D102
-        self, database: str, operations: Sequence[Operation], *, timeout_s: float | None = None
-    ) -> Sequence[object]: ...
-    async def lookup(  # noqa: D102
-        self, database: str, index_name: str, keys: Sequence[Sequence[Any]], *, limit: int = 0
-    ) -> Sequence[Matches]: ...
 
 
 @dataclass(slots=True)
@@ -73,27 +53,37 @@ class ImportPlan:
     survey: ExportSurvey
     options: ImportOptions
     rid_map: RidMap
-    # Names of record clusters that differ from the file, by the file's cluster id.
+    # For a merge: the names of the record clusters that it creates, by the file's cluster id.
     renamed_clusters: dict[int, str] = field(default_factory=dict)
-
-    @property
-    def remaps_links(self) -> bool:
-        """Whether links must change."""
-        return self.options.migrate_links and not self.rid_map.is_identity
+    # The new id of the record cluster for MAPPING_CLASS. None: the import writes no such records.
+    mapping_cluster: int | None = None
 
     @property
     def skips_invalid_records(self) -> bool:
         """Whether the import skips records that cannot be imported."""
         return self.options.on_error == OnError.SKIP
 
-    def build_clusters(self) -> list[RecordCluster]:
-        """Return the record clusters with their new ids."""
-        return [
-            RecordCluster(
-                id=self.rid_map.map_cluster_id(cluster.id), name=self.renamed_clusters.get(cluster.id, cluster.name)
-            )
-            for cluster in self.survey.clusters
-        ]
+    def get_cluster_name(self, cluster: RecordCluster) -> str:
+        """Return the new name of a record cluster of the file."""
+        return self.renamed_clusters.get(cluster.id, cluster.name)
+
+    def count_expected_records(self) -> dict[int, int]:
+        """Return the number of records in each record cluster that the import creates, by its new id."""
+        old_ids = self.renamed_clusters if self.options.merge else [cluster.id for cluster in self.survey.clusters]
+        counts = {self.rid_map.map_cluster_id(old_id): self.survey.counts.get(old_id, 0) for old_id in old_ids}
+        if self.mapping_cluster is not None:
+            counts[self.mapping_cluster] = sum(1 for _ in self.generate_mapping_records())
+        return counts
+
+    def generate_mapping_records(self) -> Iterator[RecordTuple]:
+        """Yield a record of MAPPING_CLASS for each record of the file whose id changes."""
+        if self.mapping_cluster is None:
+            return
+        positions = itertools.count()
+        for old, new in self.rid_map.iter_changed_rids():
+            if self.survey.is_imported(old) and old[0] < FIRST_NEW_CLUSTER:
+                body = _MAPPING_BODY % (MAPPING_CLASS.encode(), *old, *new)
+                yield self.mapping_cluster, next(positions), 1, DOCUMENT, body
 
     def remap_class_clusters(self, original: ClassDefinition) -> ClassDefinition:
         """Return a class with the new ids of its record clusters."""
@@ -108,8 +98,11 @@ class ImportPlan:
         Indexes are created before the records, so each batch updates them, and a duplicate key is reported with its
         record.
         """
-        classes = [self.remap_class_clusters(definition) for definition in self.survey.schema.classes]
-        changes = [SchemaChange(create_cluster=cluster) for cluster in self.build_clusters()]
+        classes = [self.remap_class_clusters(definition) for definition in self.survey.classes]
+        changes = [
+            SchemaChange(create_cluster=RecordCluster(id=self.rid_map.map_cluster_id(cluster.id), name=cluster.name))
+            for cluster in self.survey.clusters
+        ]
         changes += [SchemaChange(create_class=definition) for definition in classes]
         changes += [SchemaChange(create_index=index.definition) for index in self.survey.indexes]
         yield changes
@@ -118,12 +111,11 @@ class ImportPlan:
 
     def build_preserved_sections(self) -> dict[str, bytes]:
         """Return the sections that Quiesce only stores, as JSON by name, with the new ids."""
-        classes = {to_lower_case(definition.name): definition for definition in self.survey.schema.classes}
-        clusters = {cluster.id: cluster for cluster in self.survey.clusters}
+        schema = self.survey.build_schema()
         raw_indexes = {
             index.definition.name: msgspec.Raw(self._rename_index_clusters(index))
             for index in self.survey.indexes
-            if not can_regenerate_index_json(index, classes, clusters)
+            if not can_regenerate_index_json(index, schema)
         }
         sections = dict(self.survey.preserved)
         # Without the option, an export of Quiesce keeps the time zone that it names.
@@ -138,9 +130,7 @@ class ImportPlan:
     def _rename_index_clusters(self, index: ExportedIndex) -> bytes:
         if not self.renamed_clusters:
             return index.raw
-        new_names = {
-            cluster.name: self.renamed_clusters.get(cluster.id, cluster.name) for cluster in self.survey.clusters
-        }
+        new_names = {cluster.name: self.get_cluster_name(cluster) for cluster in self.survey.clusters}
         document: dict[str, Any] = dict(parse_json(index.raw))
         if "clustersToIndex" in document:
             document["clustersToIndex"] = [new_names.get(name, name) for name in document["clustersToIndex"]]
@@ -232,20 +222,19 @@ class RecordConverter:
     def __init__(self, plan: ImportPlan, *, remap_links: bool = True) -> None:
         survey, options = plan.survey, plan.options
         types = collect_property_types(survey.record_classes)
-        map_rid = plan.rid_map.__getitem__ if plan.remaps_links and remap_links else None
+        remaps_links = remap_links and options.migrate_links and not plan.rid_map.is_identity
+        map_rid = plan.rid_map.__getitem__ if remaps_links else None
         self.plan = plan
-        self._rid_map: RidMap | None = None if plan.rid_map.is_identity else plan.rid_map
-        self.link_checker = LinkChecker(survey.is_imported, LinkWalker(types), map_rid, survey.build_known_records())
+        self.link_checker = LinkChecker(survey.is_imported, LinkWalker(types), map_rid)
+        self._known_records = survey.build_known_records()
         self.link_annotator = LinkTypeAnnotator(survey.record_classes, survey.info)
         self.dates = DateConverter(types, load_time_zone(options.time_zone), survey.info.exporter_version)
 
     def convert(self, records: list[ExportedRecord]) -> list[ExportedRecord]:
         """Return the records to import, converted. They still have their ids from the file."""
-        converted = self.link_checker.check_and_remap_links(
-            self.link_annotator.add_link_types(
-                self.dates.convert_dates(self.plan.survey.filter_imported_records(records))
-            )
-        )
+        converted = self.dates.convert_dates(self.plan.survey.filter_imported_records(records))
+        converted = self.link_annotator.add_link_types(converted)
+        converted = check_and_remap_links(converted, self.link_checker, self._known_records)
         # An export escapes every character that is not ASCII. So a record that a node has accepted may be too large.
         return [
             record._replace(body=minimize_json_escapes(record.body))
@@ -253,11 +242,6 @@ class RecordConverter:
             else record
             for record in converted
         ]
-
-    def map_record_ids(self, records: Sequence[ExportedRecord]) -> list[tuple[int, int]]:
-        """Return the new ids of records."""
-        rid_map = self._rid_map
-        return [rid_map[record[:2]] for record in records] if rid_map else [record[:2] for record in records]
 
 
 def build_rid_map_for_new_database(survey: ExportSurvey, options: ImportOptions) -> RidMap:
@@ -312,6 +296,7 @@ def reserve_dangling_ids(plan: ImportPlan, max_dangling_positions: Mapping[int, 
 MAPPING_CLASS = "___exportImportRIDMap"
 MAPPING_CLUSTER = "___exportimportridmap"
 MAPPING_INDEX = "___exportImportRIDMapIndex"
+_MAPPING_BODY = b'{"@class":"%b","key":"#%d:%d","value":"#%d:%d","@fieldTypes":"value=x"}'
 
 
 def build_rid_mapping_class(cluster_id: int) -> ClassDefinition:
@@ -330,16 +315,3 @@ def build_rid_mapping_index() -> IndexDefinition:
     return IndexDefinition(
         name=MAPPING_INDEX, type="DICTIONARY", class_name=MAPPING_CLASS, fields=[field], maintained=True
     )
-
-
-def generate_rid_mapping_records(survey: ExportSurvey, rid_map: RidMap, cluster: int) -> Iterator[ExportedRecord]:
-    """Yield a mapping record for each record of the file whose id changes."""
-    position = 0
-    for old, new in rid_map.iter_changed_rids():
-        if not survey.is_imported(old) or old[0] >= FIRST_NEW_CLUSTER:
-            continue
-        text = '{{"@class":"{}","key":"#{}:{}","value":"#{}:{}","@fieldTypes":"value=x"}}'.format(
-            MAPPING_CLASS, *old, *new
-        )
-        yield ExportedRecord(cluster, position, 1, RecordKind.RECORD_KIND_DOCUMENT, text.encode("ascii"), offset=0)
-        position += 1

@@ -9,9 +9,9 @@ from quiesce.text import format_amount
 from quiesce_core.orientdb.imports.check import ImportFaults, KeyConflict
 from quiesce_core.orientdb.imports.inactive_features import describe_inactive_features
 from quiesce_core.orientdb.imports.plan import RecordConverter
-from quiesce_core.orientdb.links import DanglingLink
 from quiesce_core.orientdb.record_ids import FIRST_NEW_CLUSTER
 from quiesce_core.orientdb.survey import ExportSurvey, SkippedRecord
+from quiesce_core.records.links import DanglingLink
 
 
 class ImportProgress:
@@ -95,11 +95,11 @@ def build_import_report(database: str, converter: RecordConverter, faults: Impor
         exporter_version=survey.info.exporter_version,
         engine_version=survey.info.engine_version,
         clusters={
-            plan.renamed_clusters.get(cluster.id, cluster.name): survey.counts[cluster.id]
+            plan.get_cluster_name(cluster): survey.counts[cluster.id]
             for cluster in survey.clusters
             if survey.counts.get(cluster.id)
         },
-        classes=len(survey.schema.classes),
+        classes=len(survey.classes),
         indexes=len(survey.indexes),
         unmaintained_indexes=[index.definition.name for index in survey.indexes if not index.definition.maintained],
         records=survey.records,

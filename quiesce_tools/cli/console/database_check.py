@@ -14,8 +14,8 @@ from quiesce import reasons
 from quiesce.errors import InvalidDocument
 from quiesce.records import RID, Document, Record, RecordKind
 from quiesce.records.schema import Schema
+from quiesce.sql.database_access import fetch_records
 from quiesce.sql.expressions.conversion import is_collection
-from quiesce.sql.expressions.link_cache import fetch_records
 from quiesce.text import format_amount
 from quiesce.v1.database_pb2 import IndexDefinition
 from quiesce_core.orientdb.record_ids import RidSet

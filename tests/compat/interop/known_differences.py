@@ -12,10 +12,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import dropwhile
 
-from quiesce_core.orientdb import Difference, ExportSurvey
+from quiesce_core.orientdb import ExportSurvey
 from quiesce_core.orientdb.json_text import escape_double_quotes_in_regexp, replace_double_quotes_in_default
 from quiesce_core.orientdb.links import FIRST_TYPED_LINKS_VERSION
 from quiesce_core.orientdb.options import DEFAULT_ENGINE
+from quiesce_core.records.differences import Difference
 
 _LINK = r'"#-?\d+:-?\d+"'
 _LINK_LIST = re.compile(rf"\[(?:(?:{_LINK}|null)(?:,(?:{_LINK}|null))*)?\]")
@@ -52,7 +53,7 @@ class ExportContext:
     @property
     def has_policies(self) -> bool:
         """Whether the file is of an engine with security policies, 3.1 or later."""
-        return any(one.name == "OSecurityPolicy" for one in self.survey.schema.classes)
+        return any(one.name == "OSecurityPolicy" for one in self.survey.classes)
 
 
 @dataclass(frozen=True, slots=True)

@@ -56,7 +56,7 @@ class DatabasePair:
         engine.export_file(name, directory / "schema.json.gz")
         survey = survey_export(directory / "schema.json.gz")
         self.memory = SqlDatabase()
-        self.memory.load_records({}, Database(clusters=survey.clusters, classes=survey.schema.classes))
+        self.memory.load_records({}, Database(clusters=survey.clusters, classes=survey.classes))
         self.memory.run(UPSERT_INDEX)
 
     def read_engine_records(self) -> dict[RID, Record]:

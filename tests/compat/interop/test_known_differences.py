@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from quiesce_core.orientdb import Difference, Differences, compare_exports, survey_export
+from quiesce_core.orientdb import Differences, compare_exports, survey_export
+from quiesce_core.records.differences import Difference
 from tests.compat.interop.known_differences import LIMITS, ExportContext, explain_difference
 
 RECORDS: list[dict[str, Any]] = [

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from quiesce_core.orientdb import Difference
+from quiesce_core.records.differences import Difference
 from tests.compat.interop.report import render_page
 from tests.compat.interop.round_trip import RoundTripResult
 

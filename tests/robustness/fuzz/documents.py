@@ -14,8 +14,8 @@ from quiesce.v1.database_pb2 import IndexDefinition, IndexField
 from quiesce.v1.record_pb2 import Record, ScanResponse
 from quiesce_core import _native
 from quiesce_core.orientdb.export_text import ClusterIdMapper, format_record
-from quiesce_core.orientdb.json_text import parse_json
 from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord, parse_record
+from quiesce_core.records.lossless_json import parse_json
 from quiesce_core.schema.bodies import validate_and_read_class, validate_strictly_and_read_class
 from tests.robustness.simulation.engine import SimulatedIterator, Table
 from tests.support.core.reference_parser import RECORD, normalize_document

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -47,7 +47,7 @@ class ScannedDatabase:
         )
         return cluster
 
-    async def scan_packed(self, database: str) -> AsyncIterator[bytes]:
+    async def scan_packed(self, database: str) -> AsyncGenerator[bytes]:
         yield ScanResponse(index=7, database=self.definition).SerializeToString()
         for record in self.records:
             yield ScanResponse(index=7, records=[record]).SerializeToString()

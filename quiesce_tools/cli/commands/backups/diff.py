@@ -13,9 +13,10 @@ from quiesce import reasons
 from quiesce.client import Client
 from quiesce.errors import UnknownDatabase
 from quiesce.sql.database_access import DatabaseView
+from quiesce.sql.point_queries import PointView
 from quiesce.text import escape_to_single_line, format_amount
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
-from quiesce_core.orientdb import Difference
+from quiesce_core.records.differences import Difference
 from quiesce_core.recovery.diff import ChangeKind, DatabaseDiff, RecordDifference, classify_difference, field_to_json
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.options import (
@@ -91,14 +92,14 @@ def run_diff(
             name, target = (before.name, before.target) if sides[0] == sides[1] else sides[1]
             after = stack.enter_context(open_snapshot(source, name, database, target))
             print_point(output, after.point)
-            diff = DatabaseDiff.between_points(before.database, after.database, classes)
+            diff = DatabaseDiff(PointView(before.database), PointView(after.database), classes)
             after_text, after_json, after_cluster_id = str(after), after.to_json(), after.cluster_id
         else:
             # With the address of a repository, the option has not looked for a cluster.
             cluster = cluster or resolve_addresses(click.get_current_context(), "cluster")
             client = stack.enter_context(Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)))
             view = _open_live_view(stack, client, database)
-            diff = DatabaseDiff.with_live_database(before.database, view, classes)
+            diff = DatabaseDiff(PointView(before.database), view, classes)
             after_text, after_cluster_id = "now", client.cluster_id or ""
             after_json = {"snapshot": None, "cluster_id": after_cluster_id, "exists": view is not None}
         output.print_message(f"Database `{database}`, from {before} to {after_text}.")

@@ -28,8 +28,8 @@ from quiesce_core.orientdb import (
     export_database,
     parse_export_options,
 )
-from quiesce_core.orientdb.exporter import ExportClient, PointExportClient
 from quiesce_core.orientdb.options import SECTIONS, parse_name_list
+from quiesce_core.records.scans import ExportClient, PointExportClient
 from quiesce_tools.cli.completion import complete_databases, complete_files
 from quiesce_tools.cli.options import (
     LONG_TIMEOUT_S,

@@ -9,7 +9,8 @@ import click
 
 from quiesce import reasons
 from quiesce.text import format_amount
-from quiesce_core.orientdb import Difference, Differences, compare_exports
+from quiesce_core.orientdb import Differences, compare_exports
+from quiesce_core.records.differences import Difference
 from quiesce_tools.cli.output import Output, pass_output
 
 

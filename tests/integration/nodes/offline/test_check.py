@@ -23,8 +23,8 @@ from quiesce import reasons
 from quiesce.errors import DamagedStore, FileUnusable, QuiesceError, Scope
 from quiesce.v1.database_pb2 import ClassDefinition, Database, RecordCluster
 from quiesce.v1.record_pb2 import RecordKind
-from quiesce_core.orientdb.links import collect_property_types
 from quiesce_core.orientdb.sections import sort_super_classes_first
+from quiesce_core.records.links import collect_property_types
 from quiesce_core.snapshot import MalformedObject
 from scripts.harness.reference_segments import encode_segments
 from tests.support.errors import raises_error

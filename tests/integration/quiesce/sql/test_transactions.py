@@ -236,7 +236,7 @@ def test_a_view_of_a_transaction_does_not_see_later_changes(bank: SqlDatabase) -
         def read_all() -> list[Any]:
             records = [record for batch in view.scan(class_name="Account") for record in batch]
             lookups = [view.look_up("Account.balance", [[balance]]) for balance in (1, 2, 100)]
-            return [records, view.get([record.rid for record in records]), lookups]
+            return [records, list(view.get([record.rid for record in records])), lookups]
 
         before = read_all()
         for text in ("insert into Account set balance = 1", "update Account set balance = 2"):

@@ -32,9 +32,10 @@ from quiesce_core.orientdb import (
 )
 from quiesce_core.orientdb.export_file import ExportFile
 from quiesce_core.orientdb.export_text import format_record
-from quiesce_core.orientdb.json_text import quote_json_string, to_ascii_json
+from quiesce_core.orientdb.json_text import to_ascii_json
 from quiesce_core.orientdb.options import ENGINES, parse_engine_version, parse_export_options
 from quiesce_core.orientdb.reader import ByteSource
+from quiesce_core.records.lossless_json import quote_json_string
 from quiesce_tools.cli.commands.data.export import build_export_options
 from scripts.harness.paths import EXAMPLES, SMALL_EXPORTS
 from tests.support.cluster import InProcessCluster

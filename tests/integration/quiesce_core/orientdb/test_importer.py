@@ -24,8 +24,8 @@ from quiesce.v1.database_pb2 import (
 )
 from quiesce.v1.record_pb2 import Operation, RecordKind
 from quiesce_core.orientdb import ExportSurvey, ImportOptions, ImportProgress, OnError, import_database
-from quiesce_core.orientdb.imports import importer
 from quiesce_core.orientdb.imports import plan as import_plan
+from quiesce_core.records import loader
 from scripts.harness.paths import EXAMPLES, SMALL_EXPORTS, WORLD
 from tests.support.cluster import InProcessCluster
 from tests.support.comparison import compare_with_database
@@ -158,7 +158,7 @@ async def test_discarded_import_does_not_drop_successors_database(
     class Overtaken(ImportProgress):
         """Another import replaces the database of this one before it is published."""
 
-        def on_cluster_done(self, name: str, records: int) -> None:
+        def on_records_written(self, records: int, total: int) -> None:
             cluster.drop_database("x")
             cluster.apply(entries.new_database("x", importing=not published))
 
@@ -170,7 +170,7 @@ async def test_discarded_import_does_not_drop_successors_database(
 
 async def test_import_reports_that_its_database_was_dropped(cluster: InProcessCluster, tmp_path: Path) -> None:
     class Dropped(ImportProgress):
-        def on_cluster_done(self, name: str, records: int) -> None:
+        def on_records_written(self, records: int, total: int) -> None:
             cluster.drop_database("x")
 
     with pytest.raises(UnknownDatabase):
@@ -217,14 +217,14 @@ async def test_batches_are_bounded(cluster: InProcessCluster, tmp_path: Path) ->
 
     cluster.hooks["write"] = write_slowly
     await import_database(cluster.async_client, path, "x")
-    assert max(sizes) <= importer.BATCH_BYTES
-    assert 1 < max(in_flight) <= importer.BATCHES_IN_FLIGHT < len(sizes)
+    assert max(sizes) <= loader.BATCH_BYTES
+    assert 1 < max(in_flight) <= loader.BATCHES_IN_FLIGHT < len(sizes)
 
 
 async def test_oversized_record_is_rejected(
     cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(importer, "RECORD_BYTES", 100)
+    monkeypatch.setattr(loader, "RECORD_BYTES", 100)
     with raises_error(reasons.record_too_large):
         await import_database(
             cluster.async_client, write_export(tmp_path / "x.json", build_record_json(14, 0, text="x" * 101)), "x"

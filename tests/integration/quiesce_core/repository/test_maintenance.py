@@ -9,7 +9,7 @@ import pytest
 from quiesce.errors import DamagedObject, RepositoryFull, RepositoryUnusable, UnknownDatabase
 from quiesce.v1.record_pb2 import ScanResponse
 from quiesce_core.base.throttle import Throttle
-from quiesce_core.orientdb.exporter import PointExportClient
+from quiesce_core.records.scans import PointExportClient
 from quiesce_core.repository import Repository, open_repository, verify_snapshot
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.removal import remove_snapshot

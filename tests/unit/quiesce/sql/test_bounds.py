@@ -8,7 +8,7 @@ from quiesce import reasons
 from quiesce.errors import InvalidStatement
 from quiesce.sql import rows
 from quiesce.sql.expressions import link_cache
-from quiesce.sql.expressions.link_cache import LinkCache
+from quiesce.sql.expressions.link_cache import LinkCache, find_no_records
 from quiesce.sql.parsing.parser import parse_script, parse_statement
 from quiesce.sql.reads.queries import MemoryLimits, QueryExecutor
 from quiesce.sql.scripts import run_script
@@ -58,7 +58,7 @@ def test_each_row_has_its_own_limit(memory: SqlDatabase) -> None:
 @pytest.mark.usefixtures("memory")
 def test_large_results_are_delivered_before_the_batch_is_complete() -> None:
     meter = rows.SizeMeter()
-    links, computed_items = LinkCache(lambda _: [], meter), []
+    links, computed_items = LinkCache(find_no_records, meter), []
 
     def compute_text(item: int) -> str:
         computed_items.append(item)

@@ -14,7 +14,7 @@ from quiesce.records import RID, Float, Long
 from quiesce.records.schema import Schema
 from quiesce.sql.database_access import decode_index_key
 from quiesce.sql.expressions.evaluation import EvaluationContext, compile_expression
-from quiesce.sql.expressions.link_cache import LinkCache
+from quiesce.sql.expressions.link_cache import LinkCache, find_no_records
 from quiesce.sql.formatting import format_select
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.rows import ComputedRow, SizeMeter
@@ -231,7 +231,7 @@ conditions = st.recursive(
     ),
     max_leaves=6,
 )
-CONTEXT = EvaluationContext(LinkCache(lambda _: [], SizeMeter()), SizeMeter(), Schema(Database()))
+CONTEXT = EvaluationContext(LinkCache(find_no_records, SizeMeter()), SizeMeter(), Schema(Database()))
 
 
 @given(conditions, st.fixed_dictionaries({}, optional={"x": values, "y": values, "z": values}))

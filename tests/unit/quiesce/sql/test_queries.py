@@ -160,7 +160,7 @@ def test_row_whose_links_exceed_the_cache_reads_through() -> None:
     memory.run("create class A")
     rows = ", ".join(f"('{'x' * 2000}')" for _ in range(50))
     memory.run(f"insert into A (text) values {rows}")
-    links = LinkCache(memory.hold_view().get, SizeMeter(), cache_bytes=1000)
+    links = LinkCache(memory.hold_view().get_batches, SizeMeter(), cache_bytes=1000)
     rids = [RID(6, position) for position in (*range(50), 99, 0)]
     records = links.compute_with_links(lambda: list(map(links.get, links.prefetch(rids))))
     assert [record and record.rid for record in records] == [*rids[:50], None, rids[0]]

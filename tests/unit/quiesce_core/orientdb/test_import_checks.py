@@ -27,9 +27,9 @@ from quiesce_core.orientdb import (
 )
 from quiesce_core.orientdb.export_text import format_record
 from quiesce_core.orientdb.imports import check as import_check
-from quiesce_core.orientdb.imports import importer
 from quiesce_core.orientdb.json_text import mask_unsafe_byte_fields, unmask_unsafe_byte_fields
 from quiesce_core.orientdb.record_text import parse_record
+from quiesce_core.records import loader
 from quiesce_tools.cli.main import run
 from scripts.harness.paths import ROOT
 from tests.support.client.strategies import documents, typed
@@ -121,7 +121,7 @@ async def test_dry_run_reports_same_error_as_import(
     cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     monkeypatch.setattr(import_check, "RECORD_BYTES", 2_000)
-    monkeypatch.setattr(importer, "RECORD_BYTES", 2_000)
+    monkeypatch.setattr(loader, "RECORD_BYTES", 2_000)
     bad = {"key": {"code": "x"}, "value": {"code": ["no text"]}, "size": {"text": "x" * 3_000}}[fault]
     path = write_export(tmp_path / "x.json", build_record_json(14, 0, code="x"), build_record_json(14, 7, **bad))
     if fault == "value":

@@ -18,13 +18,14 @@ from quiesce.v1.database_pb2 import ClassDefinition, PropertyDefinition, RecordC
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core._native import KnownRecords
 from quiesce_core.orientdb import ExportOptions, ImportOptions, export_database, import_database
-from quiesce_core.orientdb.json_text import parse_json, to_json
-from quiesce_core.orientdb.links import LinkChecker, LinkTypeAnnotator, LinkWalker
+from quiesce_core.orientdb.links import LinkTypeAnnotator, check_and_remap_links
 from quiesce_core.orientdb.options import ENGINES
 from quiesce_core.orientdb.reader import ExportReader
 from quiesce_core.orientdb.record_ids import RidMap, RidSet
 from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord
 from quiesce_core.orientdb.sections import ExportInfo
+from quiesce_core.records.links import LinkChecker, LinkWalker
+from quiesce_core.records.lossless_json import parse_json, to_json
 from scripts.harness.paths import EXAMPLES, ROOT
 from tests.support.cluster import InProcessCluster
 from tests.support.comparison import compare_with_database
@@ -253,11 +254,10 @@ def test_byte_replacement_and_parsed_remapping_agree(document: dict[str, Any], e
     def moved(rid: tuple[int, int]) -> tuple[int, int]:
         return rid[0] + 100, rid[1] + 1
 
-    record = ExportedRecord(14, 0, 1, RecordKind.RECORD_KIND_DOCUMENT, body, 0)
-    [quick] = LinkChecker(lambda _: True, walk, moved).check_and_remap_links([record])
+    quick = LinkChecker(lambda _: True, walk, moved).check_document(body)
     checker = LinkChecker(lambda _: True, walk, moved)
     careful = walk.visit_document_links(parse_json(body), lambda _, target: checker.remap_rid_text(target))
-    assert json.loads(quick.body) == json.loads(to_json(careful))
+    assert json.loads(quick) == json.loads(to_json(careful))
 
 
 DOCUMENT_KIND, BLOB = RecordKind.RECORD_KIND_DOCUMENT, RecordKind.RECORD_KIND_BLOB
@@ -315,8 +315,11 @@ def test_native_and_python_link_checks_agree(
     later |= skipped
     records = [ExportedRecord(14, at, 1, kind, raw, at) for at, (kind, raw) in enumerate(bodies)]
     careful = LinkChecker(resolves, WALK, moved if moving else None)
-    quick = LinkChecker(resolves, WALK, moved if moving else None, known)
-    assert quick.check_and_remap_links(records) == careful.check_and_remap_links(records)
+    quick = LinkChecker(resolves, WALK, moved if moving else None)
+    assert check_and_remap_links(records, quick, known) == [
+        record if record.kind == BLOB else record._replace(body=careful.check_document(record.body, record.rid))
+        for record in records
+    ]
     assert (quick.resolved, quick.dangling) == (careful.resolved, careful.dangling)
     assert (quick.dangling_listed, quick.max_dangling_positions) == (
         careful.dangling_listed,

@@ -22,8 +22,8 @@ from quiesce_core._native import RecordTexts, cut_records, maybe_dated, maybe_un
 from quiesce_core.orientdb import ImportOptions, ImportReport, import_database
 from quiesce_core.orientdb.dates import parse_date_ms
 from quiesce_core.orientdb.export_text import ENGINE_RECORD_STUBS, ClusterIdMapper, format_record
-from quiesce_core.orientdb.json_text import parse_json
 from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord, RecordParseError, parse_record
+from quiesce_core.records.lossless_json import parse_json
 from scripts.harness.paths import EXAMPLES
 from tests.support.client.strategies import documents
 from tests.support.cluster import InProcessCluster

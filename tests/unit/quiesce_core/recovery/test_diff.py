@@ -96,9 +96,9 @@ def test_diff_equals_a_naive_diff(
         for number, side in enumerate(sides)
     )
     if is_live:
-        diff = DatabaseDiff.with_live_database(before, PointView(after), classes)
+        diff = DatabaseDiff(PointView(before), PointView(after), classes)
     else:
-        diff = DatabaseDiff.between_points(before, after, classes)
+        diff = DatabaseDiff(PointView(before), PointView(after), classes)
     found = list(diff.iter_records())
 
     old, new = (index_naively(owners[number], side, classes) for number, side in enumerate(sides))
@@ -143,7 +143,7 @@ def test_diff_equals_a_naive_diff(
 def test_diff_and_recovery_agree_about_numbers(old: str, new: str, differs: bool) -> None:
     records = [Record(RID(1, 0), 1, RecordKind.DOCUMENT, f"{{{fields}}}".encode()) for fields in (old, new)]
     before, after = (MemoryPointDatabase(build_definition({1: "A"}), [record]) for record in records)
-    diff = DatabaseDiff.with_live_database(before, PointView(after))
+    diff = DatabaseDiff(PointView(before), PointView(after))
     assert [len(record.list_fields()) for record in diff.iter_records()] == [1] * differs
     assert len(list(compare_fields(records[0], records[1]))) == differs
 
@@ -152,7 +152,7 @@ def test_schema_changes_are_named_without_the_clusters_of_their_classes() -> Non
     old, new = build_definition({1: "A", 2: "B"}), build_definition({1: "A", 3: None})
     old.indexes.append(IndexDefinition(name="B.n", class_name="B", id=1))
     new.classes[0].properties.append(PropertyDefinition(name="n", type="LONG"))
-    diff = DatabaseDiff.between_points(MemoryPointDatabase(old, []), MemoryPointDatabase(new, []))
+    diff = DatabaseDiff(PointView(MemoryPointDatabase(old, [])), PointView(MemoryPointDatabase(new, [])))
     assert [(change["change"], change["what"], change["name"]) for change in diff.summarize()["schema"]] == [
         ("added", "cluster", "c3"),
         ("changed", "class", "A"),
@@ -164,6 +164,6 @@ def test_schema_changes_are_named_without_the_clusters_of_their_classes() -> Non
 
 def test_missing_live_database_has_lost_all_records() -> None:
     before = MemoryPointDatabase(build_definition({1: "A"}), [build_record(RID(1, 0), {}, rewritten=False)])
-    assert [record.change for record in DatabaseDiff.with_live_database(before, None).iter_records()] == ["removed"]
+    assert [record.change for record in DatabaseDiff(PointView(before), None).iter_records()] == ["removed"]
     with pytest.raises(UnknownClass):
-        DatabaseDiff.with_live_database(before, None, ["Z"])
+        DatabaseDiff(PointView(before), None, ["Z"])

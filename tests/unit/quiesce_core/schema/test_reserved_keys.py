@@ -24,9 +24,9 @@ from quiesce.v1 import record_pb2
 from quiesce.v1.database_pb2 import PreserveSection, RecordCluster, SchemaChange
 from quiesce_core._native import remove_invalid_keys, reserved_key_error
 from quiesce_core.orientdb import ExportReport, ImportOptions, export_database, import_database
-from quiesce_core.orientdb.imports import importer
 from quiesce_core.orientdb.imports import plan as import_plan
 from quiesce_core.orientdb.options import ExportOptions, parse_engine_version
+from quiesce_core.records import loader
 from quiesce_core.schema.bodies import MAX_NESTING, validate_and_read_class, validate_strictly_and_read_class
 from quiesce_tools.web.record_json import row_to_json
 from quiesce_tools.web.requests import encode_json
@@ -257,7 +257,7 @@ async def test_an_export_names_the_records_whose_keys_it_leaves_out(tmp_path: Pa
 async def test_a_record_whose_escapes_exceed_the_size_limit_is_imported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (import_plan, importer):
+    for module in (import_plan, loader):
         monkeypatch.setattr(module, "RECORD_BYTES", 1_000)
     body = '{{"a":"{}\\n\\"😀\\\\u0041"}}'.format("é" * 400).encode()
     cluster = database_with(body)

@@ -1,0 +1,131 @@
+"""The bulk loader of imports, merges and recoveries. Records keep their ids and versions.
+
+The nodes accept this only for hidden databases and record clusters. The caller creates and publishes those.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from quiesce import reasons
+from quiesce.errors import BatchTooLarge
+from quiesce.limits import MEBIBYTE, RECORD_BYTES
+from quiesce.v1.record_pb2 import Fill, Operation, RecordKind
+
+if TYPE_CHECKING:
+    from quiesce.client import AsyncClient
+
+BATCH_RECORDS = 1_000
+BATCH_BYTES = MEBIBYTE
+# Enough to keep the leader's disk and two followers busy. Each batch needs memory on both sides.
+BATCHES_IN_FLIGHT = 8
+WRITE_TIMEOUT_S = 60.0
+
+# Record cluster, position, version, kind and body. A tuple, because a `Record` takes longer to create than to load.
+RecordTuple: TypeAlias = tuple[int, int, int, RecordKind.ValueType, bytes, *tuple[Any, ...]]
+_BODY: Final = 4
+
+
+async def load_records(
+    client: AsyncClient,
+    database: str,
+    records: Iterable[RecordTuple],
+    on_progress: Callable[[int], None],
+    *,
+    ordered: bool,
+    read_in_thread: bool = False,
+) -> None:
+    """Write records in batches, several at a time.
+
+    Args:
+        client: the client of the cluster.
+        database: the name of the database.
+        records: the records, with their final ids.
+        on_progress: gets the number of records that are written so far.
+        ordered: write one batch at a time. In a DICTIONARY index, the last record that is written owns a key.
+        read_in_thread: `records` may wait for a repository, and must not block the event loop.
+
+    Raises:
+        DuplicateKey, ...: the answer of the cluster. Other batches may have been written.
+    """
+    writes: set[asyncio.Task[None]] = set()
+    written_count = 0
+
+    async def write_and_report(batch: list[RecordTuple]) -> None:
+        nonlocal written_count
+        await _write_batch(client, database, batch)
+        written_count += len(batch)
+        on_progress(written_count)
+
+    batches = _split_into_batches(records)
+    try:
+        while batch := await asyncio.to_thread(next, batches, None) if read_in_thread else next(batches, None):
+            await _wait_for_writes(writes, 0 if ordered else BATCHES_IN_FLIGHT - 1)
+            writes.add(asyncio.create_task(write_and_report(batch)))
+        await _wait_for_writes(writes, 0)
+    finally:
+        for write in writes:
+            write.cancel()
+        await asyncio.gather(*writes, return_exceptions=True)
+
+
+async def _wait_for_writes(writes: set[asyncio.Task[None]], max_in_flight: int) -> None:
+    """Remove finished writes until at most `max_in_flight` are left. Raises the error of a failed write."""
+    while len(writes) > max_in_flight:
+        done, _ = await asyncio.wait(writes, return_when=asyncio.FIRST_COMPLETED)
+        for write in done:
+            writes.remove(write)
+            write.result()
+
+
+def _split_into_batches(records: Iterable[RecordTuple]) -> Iterator[list[RecordTuple]]:
+    """Split records into batches of at most BATCH_RECORDS and BATCH_BYTES. A larger record gets its own batch."""
+    batch: list[RecordTuple] = []
+    size = 0
+    for record in records:
+        length = len(record[_BODY])
+        if length > RECORD_BYTES:
+            raise reasons.record_too_large(size=length, limit=RECORD_BYTES)
+        if batch and (len(batch) >= BATCH_RECORDS or size + length > BATCH_BYTES):
+            yield batch
+            batch, size = [], 0
+        batch.append(record)
+        size += length
+    if batch:
+        yield batch
+
+
+async def _write_batch(client: AsyncClient, database: str, records: Sequence[RecordTuple]) -> None:
+    """Write records in their order. If they are above the budget of one write, use several."""
+    done, count = 0, len(records)
+    while part := records[done : done + count]:
+        try:
+            await client.write(database, list(_build_operations(part)), timeout_s=WRITE_TIMEOUT_S)
+        except BatchTooLarge:
+            if len(part) == 1:
+                raise
+            count = len(part) // 2
+        else:
+            done += len(part)
+
+
+def _build_operations(records: Sequence[RecordTuple]) -> Iterator[Operation]:
+    """Yield one operation for each run of records with the same record cluster and kind, and ascending positions."""
+    clusters, positions, versions, kinds, bodies, *_ = zip(*records, strict=False)
+    run_starts = [
+        i
+        for i in range(1, len(records))
+        if clusters[i] != clusters[i - 1] or kinds[i] != kinds[i - 1] or positions[i] <= positions[i - 1]
+    ]
+    for start, end in pairwise([0, *run_starts, len(records)]):
+        fill = Fill(
+            cluster=clusters[start],
+            kind=kinds[start],
+            positions=positions[start:end],
+            versions=versions[start:end],
+            bodies=bodies[start:end],
+        )
+        yield Operation(fill=fill)
