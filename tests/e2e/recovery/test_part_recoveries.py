@@ -96,7 +96,8 @@ def check_deleted_vertex(site: Production, client: Client, hub: RID, cities: lis
     assert site.run(*RECOVER, "--record", str(hub), "--dry-run").count("\nrelink ") == EDGES
     with keep_adding_edges(client, cities[0], cities[1]) as newer_edges:
         result = site.run_json(*RECOVER, "--record", str(hub).removeprefix("#"), "--yes")
-    assert (result["put_back"], result["relinked"], result["atomic"]) == (EDGES + 1, EDGES, True)
+    part = result["recovery"]["report"]["part"]
+    assert (part["put_back"], part["relinked"], part["atomic"]) == (EDGES + 1, EDGES, True)
     assert client.get(DATABASE, [hub])[hub].body == old_hub.body
     newer_ids = [edge.rid for edge in newer_edges]
     assert read_documents(client, "Road").keys() == {*old_roads, *newer_ids}
@@ -129,7 +130,7 @@ def check_wrong_update(site: Production, client: Client) -> None:
         client.write(DATABASE, [Operation(put=put)])
 
     def list_audited_puts() -> set[str]:
-        entries = json.loads(site.run("audit", "--output", "json"))["entries"]
+        entries = json.loads(site.run("users", "audit", "--output", "json"))["entries"]
         return {entry["result"] for entry in entries if entry["call"] == "Records/Put"}
 
     # A write that met a newer edge has the result STALE_VERSION, and was planned again.

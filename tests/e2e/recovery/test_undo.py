@@ -56,7 +56,7 @@ def test_statements_are_found_and_undone_while_others_serve(production: Producti
 def check_wrong_update(site: Production, client: Client) -> None:
     operator = create_token(site, "olga", "operator")
     site.run("users", "create", "pat", "--no-password", "--role=operator", "--role=reader", "--database=people")
-    stranger = {"QUIESCE_TOKEN": site.run("users", "token", "pat").strip()}
+    stranger = {"QUIESCE_TOKEN": site.run("users", "tokens", "create", "pat").strip()}
     expected = read_documents(client, "Person")
     first, second, *_ = expected
     client.command(DATABASE, "UPDATE Person SET name = 'secret'")
@@ -88,7 +88,7 @@ def check_wrong_update(site: Production, client: Client) -> None:
     assert (own["id"], own["user"], own["updated"]) == (answer.output.split()[-1], "olga", PEOPLE - 1)
 
     def list_audited_jobs() -> list[tuple[str, str]]:
-        entries = json.loads(site.run("audit", "--call", "Recoveries/Job", "--output", "json"))["entries"]
+        entries = json.loads(site.run("users", "audit", "--call", "Recoveries/Job", "--output", "json"))["entries"]
         return [(entry["user"], entry["subject"]["undo"]) for entry in entries]
 
     until(lambda: list_audited_jobs() == [("olga", wrong["id"])], 30, "the audit log has the undo")
@@ -98,10 +98,10 @@ def check_script(site: Production, client: Client) -> None:
     """The application also writes to another database meanwhile."""
     old = read_documents(client, "Person")
     client.command(DATABASE, "UPDATE Person SET name = 'wrong' WHERE number < 5")
-    undo = ("undo", "--user", "application", "--since", find_last_statement(site)["first"]["time"], "--yes")
+    undo = ("undo", "--user", "application", "--since", f"@{find_last_statement(site)['first_ms'] / 1000:.3f}", "--yes")
     client.command(DATABASE, "DELETE FROM Person WHERE number < 3")
     refused(site.try_run(*undo), InvalidRequest, "--database")
-    assert len(site.run_json(*undo, "--database", DATABASE)["statements"]) == 2
+    assert len(site.run_json(*undo, "--database", DATABASE)["recovery"]["request"]["undo"]["resolved"]["ids"]) == 2
     assert read_documents(client, "Person") == old
 
 
@@ -128,9 +128,9 @@ def check_takeover(site: Production, client: Client) -> None:
     assert job["state"] == "succeeded"
     assert job["attempts"] >= 2
     assert read_documents(client, "Person") == old
-    redo = site.run_json("undo", job["statement"], "--yes")
+    redo = site.run_json("undo", job["recovery"]["report"]["statement_id"], "--yes")
     assert not read_documents(client, "Person")
-    site.run("undo", redo["statement"], "--yes")
+    site.run("undo", redo["recovery"]["report"]["statement_id"], "--yes")
     assert read_documents(client, "Person") == old
 
 

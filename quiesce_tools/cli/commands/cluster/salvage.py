@@ -1,4 +1,4 @@
-"""The command `quiesce salvage`: creates a new cluster from a surviving node of a lost majority."""
+"""The command `quiesce nodes salvage`: creates a new cluster from a surviving node of a lost majority."""
 
 from __future__ import annotations
 
@@ -46,13 +46,13 @@ def salvage_data(
     node_id: int | None,
     dry_run: bool,
 ) -> None:
-    """Create a new cluster of one node from DIRECTORY, the data of a stopped node whose cluster lost its majority.
+    """Create a new cluster after the loss of quorum. DIRECTORY is the data of a stopped node.
 
-    $ quiesce salvage node-1 --data salvaged
+    $ quiesce nodes salvage node-1 --data salvaged
 
-    The new cluster keeps the whole log, including entries that no majority had. Writes that never reached this node are
-    lost. DIRECTORY does not change. If several nodes are left, use --dry-run on each, and salvage the one whose log has
-    the greatest term and index.
+    The new cluster has one node. It keeps the whole log, including entries that no majority had. Writes that never
+    reached this node are lost. DIRECTORY does not change. If several nodes are left, use --dry-run on each, and salvage
+    the one whose log has the greatest term and index.
     """
     from nodes.data_directory import DataDirectory, require_identity
     from nodes.offline.salvage import probe_peers, read_survivor
@@ -110,6 +110,7 @@ def _validate_options(address: str | None, cluster_name: str | None) -> None:
 
 
 def _survivor_to_json(survivor: Survivor) -> dict[str, Any]:
+    """Return a summary, because the survivor itself has the entries of its log."""
     identity, last = survivor.identity, survivor.last
     return {
         "cluster_id": identity.cluster_id,
@@ -163,16 +164,6 @@ def _format_data_loss_warning(survivor: Survivor) -> str:
 def _print_report(output: Output, survivor: Survivor, report: SalvageReport, path: Path) -> None:
     identity = report.identity
     address = identity.members[identity.node_id]
-    result_json = {
-        "cluster_id": identity.cluster_id,
-        "cluster_name": identity.cluster_name,
-        "node_id": identity.node_id,
-        "address": address,
-        "data": str(path),
-        "index": report.index,
-        "term": report.term,
-        "salvaged": _survivor_to_json(survivor),
-    }
     text = (
         f"Cluster {identity.cluster_name} has one node, {identity.node_id}, in {path}. Start it:\n"
         f"quiesce node --node-id {identity.node_id} --data {path} --listen {address}\n"
@@ -180,4 +171,4 @@ def _print_report(output: Output, survivor: Survivor, report: SalvageReport, pat
         "Policies keep the snapshots of the old cluster for ever. To apply their rules to them, run later:\n"
         f"quiesce snapshots hand-over --source-cluster id:{survivor.identity.cluster_id}"
     )
-    output.print_result(result_json, text)
+    output.print_result(report, text, data=path, salvaged=_survivor_to_json(survivor))

@@ -36,7 +36,7 @@ from quiesce_core.server.daemon_certificate import AUTHORITY, allow_plain_text, 
 from quiesce_core.server.server import open_listening_socket
 from quiesce_tools.cli.child_command import QUIESCE_COMMAND
 from quiesce_tools.cli.formatting import get_os_user_name
-from quiesce_tools.cli.options import DIRECTORY, FIRST_PORT, REPOSITORY, resolve_addresses
+from quiesce_tools.cli.options import DIRECTORY, FIRST_PORT, NEW_REPOSITORY, resolve_addresses
 from quiesce_tools.cli.output import Output
 from quiesce_tools.cli.supervisor import COORDINATOR, Supervisor
 
@@ -73,7 +73,7 @@ _DEFAULT_PORT = 7100
 )
 @click.option(
     "--repository",
-    type=REPOSITORY,
+    type=NEW_REPOSITORY,
     metavar="ADDRESS",
     help="Repository for snapshots (default: the last one, or one in the directory of the cluster).",
 )
@@ -257,7 +257,7 @@ async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certifi
             token = previous.token if previous is not None else ""
             has_valid_token = any(hash_token(token).startswith(tuple(ids)) for ids in token_ids_by_user.values())
             if not has_valid_token and _ADMIN_USER not in token_ids_by_user:
-                access["login"] = f"quiesce login NAME --context {name}"
+                access["login"] = f"quiesce users login NAME --context {name}"
             elif not has_valid_token:
                 token = (
                     await client.users.create_token(_ADMIN_USER, description=f"quiesce up, {get_os_user_name()}")

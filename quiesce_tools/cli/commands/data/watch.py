@@ -1,4 +1,4 @@
-"""quiesce watch: the changes of a database, as they are committed."""
+"""quiesce databases watch: the changes of a database, as they are committed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from quiesce.client import WatchedRecord, WatchEvent
 from quiesce.records import RecordKind
 from quiesce.records.changes import describe_schema_change, format_statement_id
 from quiesce.text import escape_to_single_line, format_rfc3339, format_size, format_time
-from quiesce.v1.change_pb2 import DefinitionChange
 from quiesce_tools.cli.clients import connect_cluster
 from quiesce_tools.cli.options import LONG_TIMEOUT_S, cluster_option
 from quiesce_tools.cli.output import Output, pass_output
@@ -28,7 +27,7 @@ _MAX_BODY_CHARACTERS = 200
 def watch_database(output: Output, database: str, after: str | None, limit: int | None, cluster: str) -> None:
     """Print the committed changes of a database, until Ctrl-C.
 
-    $ quiesce watch --database shop --output json
+    $ quiesce databases watch --database shop --output json
 
     Each transaction comes once, in order, with a token. If a node fails, the watch continues on another one. The change
     log must be on: a policy with --continuous turns it on. Long records are cut, except as JSON or with --output wide.
@@ -77,7 +76,6 @@ def _describe_record(changed: WatchedRecord, *, is_wide: bool) -> str:
 
 
 def _event_to_json(event: WatchEvent) -> dict[str, Any]:
-    schema = event.schema
     return {
         "token": str(event.token),
         "position": str(event.token.position),
@@ -85,10 +83,10 @@ def _event_to_json(event: WatchEvent) -> dict[str, Any]:
         "time": format_rfc3339(event.time_ms),
         "database_id": event.database_id,
         "user": event.user,
-        "statement": format_statement_id(event.statement_id),
+        "statement_id": format_statement_id(event.statement_id),
         "records": list(map(_record_to_json, event.records)),
         "rescan": event.rescan,
-        "schema": None if schema is None else _schema_change_to_json(schema),
+        "schema": event.schema,
     }
 
 
@@ -100,14 +98,3 @@ def _record_to_json(changed: WatchedRecord) -> dict[str, Any]:
         return {**json_form, "version": record.version, "blob": base64.b64encode(record.body).decode()}
     # As a text, because not every reader of JSON keeps all digits of a number.
     return {**json_form, "version": record.version, "body": record.body.decode(errors="replace")}
-
-
-def _schema_change_to_json(schema: DefinitionChange) -> dict[str, Any]:
-    return {
-        "created": schema.created,
-        "dropped": schema.dropped,
-        "published": schema.published,
-        "former_name": schema.former_name or None,
-        "dropped_clusters": list(schema.dropped_clusters),
-        "published_clusters": list(schema.published_clusters),
-    }
