@@ -55,7 +55,7 @@ EXEMPT = {
     "nodes/state/replicated_state.py": "only for the names of its own directories",
 }
 # Modules of the client whose texts are no names and no values: bytes, keywords, HTTP headers, error messages.
-EXEMPT_IN_CLIENT = {"orientdb/json_text.py", "orientdb/reader.py", "sql/parsing/console_statements.py", "web/server.py"}
+EXEMPT_IN_CLIENT = {"orientdb/json_text.py", "orientdb/reader.py", "parsing/console_statements.py", "web/server.py"}
 
 
 def replicated_modules() -> dict[str, ast.Module]:
