@@ -45,8 +45,8 @@ from quiesce_core.repository.removal import (
     copy_pins,
     read_pin_reasons,
     remove_snapshot,
-    select_intact_snapshots,
 )
+from quiesce_core.repository.repository import ObjectListing
 from quiesce_core.repository.upkeep.archive_upkeep import (
     delete_abandoned_archives,
     find_first_needed_group,
@@ -138,7 +138,7 @@ def _plan_from_manifests(
     upcoming: RetentionCandidate | None = None,
 ) -> list[RetentionDecision]:
     own_manifests = [manifest for manifest in manifests if owner.owns_snapshot(manifest)]
-    intact_ids = {manifest.snapshot_id for manifest in select_intact_snapshots(repository, own_manifests)}
+    intact_ids = {manifest.snapshot_id for manifest in filter(ObjectListing(repository).is_intact, own_manifests)}
     verified = read_verified_times(repository, intact_ids)
     window_starts = owner.find_window_starts(compute_window(repository)) if owner.spec.continuous_ms else {}
 
@@ -297,6 +297,12 @@ class Pruner:
         policy = (await self._policies.find_policy(policy_name)).value
         if not (await self._build_owner(policy)).owns_snapshot(manifest):
             return None
+        find_location = self._context.repositories.find_location
+        if find_location(repository) not in map(find_location, policy.retention_repositories):
+            reason = f"its policy {policy_name} deletes nothing in this repository"
+            return RetentionDecision(
+                snapshot_id=manifest.snapshot_id, at_ms=manifest.log_position.time_ms, keep=True, reasons=[reason]
+            )
         decisions = await self._plan_repository(repository, policy, await self._read_retention_clock_ms())
         return next((decision for decision in decisions if decision.snapshot_id == manifest.snapshot_id), None)
 

@@ -113,6 +113,13 @@ class MarkerStore(Generic[Marker]):
         self._objects.put_if_absent(name, seal_json(marker))
         return name
 
+    def replace(self, subject: str, marker: Marker) -> None:
+        """Write a note, and then remove the earlier notes about its subject."""
+        old_names = self.list_names(subject)
+        self.add(subject, marker)
+        for name, _ in old_names:
+            self.remove(name)
+
     def list_names(self, subject: str = "") -> list[tuple[str, str]]:
         """Return (name, subject) of all notes, or only of those about `subject`. This reads no notes."""
         names = []
