@@ -19,6 +19,7 @@ from hypothesis import strategies as st
 import quiesce.client
 import quiesce.sql
 import quiesce_core.orientdb
+import quiesce_core.records
 import quiesce_tools.web
 from quiesce import unicode, unicode_tables
 from quiesce.indexing import InvalidKeyValue, KeyField, encode_value
@@ -54,7 +55,7 @@ EXEMPT = {
     "nodes/state/replicated_state.py": "only for the names of its own directories",
 }
 # Modules of the client whose texts are no names and no values: bytes, keywords, HTTP headers, error messages.
-EXEMPT_IN_CLIENT = {"orientdb/json_text.py", "orientdb/reader.py", "sql/parsing/console_statements.py", "web/server.py"}
+EXEMPT_IN_CLIENT = {"orientdb/json_text.py", "orientdb/reader.py", "parsing/console_statements.py", "web/server.py"}
 
 
 def replicated_modules() -> dict[str, ast.Module]:
@@ -117,8 +118,8 @@ def test_static_check_finds_table_use(code):
 def test_client_compares_names_and_values_with_the_tables_of_the_nodes():
     uses = [
         f"{path}:{node.lineno}"
-        for package in (quiesce.client, quiesce.sql, quiesce_core.orientdb, quiesce_tools.web)
-        for path in Path(package.__path__[0]).glob("*.py")
+        for package in (quiesce.client, quiesce.sql, quiesce_core.orientdb, quiesce_core.records, quiesce_tools.web)
+        for path in Path(package.__path__[0]).rglob("*.py")
         if f"{path.parent.name}/{path.name}" not in EXEMPT_IN_CLIENT
         for node in ast.walk(parse(path))
         if isinstance(node, ast.Attribute) and node.attr in CASE_METHODS

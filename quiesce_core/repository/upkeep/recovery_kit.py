@@ -87,7 +87,7 @@ class KitWriteReport(NamedTuple):
 
 def format_write_command(file: str, repositories: Iterable[str] = (), key_files: Iterable[Path] = ()) -> str:
     """Return the command that writes a kit. Without `file`, it has the usual name."""
-    arguments = ["quiesce", "kit", "write", file or DEFAULT_KIT_FILE]
+    arguments = ["quiesce", "repository", "kit", "write", file or DEFAULT_KIT_FILE]
     arguments += [argument for repository in repositories for argument in ("--repository", repository)]
     arguments += [argument for key_file in key_files for argument in ("--key-file", str(key_file))]
     return shlex.join(arguments)

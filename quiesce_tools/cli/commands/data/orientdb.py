@@ -35,7 +35,8 @@ def diff_export_files(output: Output, left: Path, right: Path, ignore_versions: 
     records of OrientDB are ignored.
     """
     # Imported here, so that the other commands of `databases` start quickly.
-    from quiesce_core.orientdb import Difference, Differences, compare_exports
+    from quiesce_core.orientdb import Differences, compare_exports
+    from quiesce_core.records.differences import Difference
 
     printed_count = 0
 
