@@ -27,6 +27,7 @@ from quiesce.errors import (
     DamagedStore,
     DiskFailed,
     ErrorKind,
+    QuiesceError,
     RepositoryMissing,
     Unavailable,
     UnknownSnapshot,
@@ -360,13 +361,13 @@ def test_restore_command_refuses_invalid_usage(
     repository: Repository,
     tmp_path: Path,
     arguments: list[str],
-    error: ErrorKind,
+    error: ErrorKind | type[click.UsageError],
 ) -> None:
     monkeypatch.setattr("quiesce_tools.cli.commands.backups.restore.LONG_TIMEOUT_S", 0.2)
     given = [argument.format(r=repository.location, d=tmp_path / "new") for argument in arguments]
-    with raises_error(error) as caught:
+    with pytest.raises((QuiesceError, click.UsageError)) as caught:
         cli.main(["restore", *given], obj=Output(), standalone_mode=False)
-    assert caught.value.kind is error
+    assert (caught.value.kind if isinstance(caught.value, QuiesceError) else caught.type) is error
     assert not (tmp_path / "new").exists()
 
 
