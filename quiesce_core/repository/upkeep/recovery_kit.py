@@ -56,8 +56,8 @@ from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.repository.storage.storage import ObjectStore
 from quiesce_core.server.certificates import compute_fingerprints, export_authority, import_authority
 from quiesce_core.server.signed_tokens import compute_authority_fingerprints
-from quiesce_core.snapshot import Manifest
 from quiesce_core.snapshot.containers import compute_digest
+from quiesce_core.snapshot.manifest import Manifest
 
 DEFAULT_KIT_FILE = "recovery-kit.toml"
 # Each cluster that uses a repository has one receipt there. The coordinator reads no more than these.
@@ -87,7 +87,7 @@ class KitWriteReport(NamedTuple):
 
 def format_write_command(file: str, repositories: Iterable[str] = (), key_files: Iterable[Path] = ()) -> str:
     """Return the command that writes a kit. Without `file`, it has the usual name."""
-    arguments = ["quiesce", "kit", "write", file or DEFAULT_KIT_FILE]
+    arguments = ["quiesce", "repository", "kit", "write", file or DEFAULT_KIT_FILE]
     arguments += [argument for repository in repositories for argument in ("--repository", repository)]
     arguments += [argument for key_file in key_files for argument in ("--key-file", str(key_file))]
     return shlex.join(arguments)

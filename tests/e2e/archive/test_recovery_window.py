@@ -36,7 +36,7 @@ true_ns = time.time_ns
 time.time_ns = lambda: true_ns() + 10**9 * int(pathlib.Path({file!r}).read_text())
 time.time = lambda: time.time_ns() / 1e9
 """
-_SMALL_GROUPS = "from quiesce_core.repository import archive_format; archive_format.GROUP_FILES = 3"
+_SMALL_GROUPS = "from quiesce_core.repository.archive import archive_format; archive_format.GROUP_FILES = 3"
 
 
 def customize_python(monkeypatch: pytest.MonkeyPatch, directory: Path, code: str) -> None:
