@@ -165,7 +165,7 @@ def init_repository(
 @_read_data_option
 @pass_output
 def run_repository_check(output: Output, repository: str, read_fraction: float) -> None:
-    """Check that no object is missing, and show the size and the savings.
+    """Check that no object is missing, and show size and savings.
 
     $ quiesce repository check s3://backups/shop --read-data 5%
 

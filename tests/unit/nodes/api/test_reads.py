@@ -78,7 +78,7 @@ async def test_oversized_response_names_its_limit(
 ) -> None:
     with raises_error(error) as caught:
         await node.read_sizes(*[LARGE] * (limit // MEBIBYTE + 2), max_bytes=max_bytes)
-    assert (caught.type, caught.value.fields["limit"]) == (error, str(limit))
+    assert (caught.value.kind, caught.value.fields["limit"]) == (error, str(limit))
 
 
 async def test_read_cancelled_before_start_closes_its_view(node: ViewTrackingNode) -> None:
