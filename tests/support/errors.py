@@ -2,18 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterator
-
 import pytest
 
 from quiesce.errors import ErrorKind, QuiesceError, is_error
 
 
-@contextlib.contextmanager
-def raises_error(*kinds: ErrorKind, match: str | None = None) -> Iterator[pytest.ExceptionInfo[QuiesceError]]:
+def raises_error(*kinds: ErrorKind, match: str | None = None) -> pytest.RaisesExc[QuiesceError]:
     """Expect an error of one of these classes or rows."""
-    with pytest.raises(QuiesceError, match=match) as raised:
-        yield raised
-    if not is_error(raised.value, *kinds):
-        raise raised.value
+    return pytest.RaisesExc(QuiesceError, match=match, check=lambda error: is_error(error, *kinds))

@@ -185,7 +185,7 @@ def recover_and_check(site: Site, point: RecoveryPoint, old: Records, case: Case
     assert recover(dry_run=False) == planned
     after = site.read_all()
     if isinstance(planned, tuple):
-        event(planned[0].__name__)
+        event(planned[0].name)
         assert (after, site.schema.definition) == (before, definition)
         return
     event(
