@@ -23,7 +23,7 @@ from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_core.server.server import RpcServer
 from quiesce_tools.cli import main
-from quiesce_tools.cli.commands.backups import policies, snapshots
+from quiesce_tools.cli.commands.backups import policies
 from quiesce_tools.cli.formatting import build_snapshot_properties
 from quiesce_tools.cli.main import run
 from quiesce_tools.cli.options import cluster_option
@@ -216,7 +216,7 @@ def test_snapshot_time_is_that_of_its_log_position(
     long_upload = SnapshotSummary(
         id="slow", log_position=position, started_ms=taken_ms + 1000, ended_ms=taken_ms + 7_200_000
     )
-    monkeypatch.setattr(snapshots, "summarise_all_snapshots", lambda *_: [long_upload])
+    monkeypatch.setattr("quiesce_tools.cli.source.routes.summarise_all_snapshots", lambda *_: [long_upload])
     assert run(["snapshots", "list", shared]) == 0
     assert f"slow  {format_time(taken_ms)}  " in capsys.readouterr().out
     assert build_snapshot_properties(long_upload)["Taken"] == f"{format_time(taken_ms)}, stored 2 h later"
