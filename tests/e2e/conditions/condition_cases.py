@@ -297,9 +297,12 @@ while "nodes.scrub.worker" in sys.orig_argv and os.path.exists({flag!r}):
 @provokes(ConditionKind.NODE_DAMAGED, "2")
 def remove_page_stamp(site: Production) -> Case:
     host, stamps = get_host(site, 2), dict[bytes, bytes | None]()
+    # Not in `system`: the next write of a coordinator would stamp the page again.
+    with site.connect_application() as client:
+        key_range = keys.get_database_range(client.database("people").id)
 
     def remove_stamp(engine: Engine) -> None:
-        stamps.update([next(engine.scan(PAGES, b"", keys.get_prefix_end(b"")))])
+        stamps.update([next(engine.scan(PAGES, *key_range))])
         write_to_store(engine, PAGES, dict.fromkeys(stamps))
 
     edit_stores(site, [host], remove_stamp)
