@@ -24,7 +24,7 @@ ROOT = Path(__file__).resolve().parent.parent
 # Lower a bound with each deletion. To raise one, give the reason in the commit message.
 MAX_CODE_LINES = {
     "quiesce_tools": 13_755,
-    "nodes": 17_108,
+    "nodes": 17_112,
     "coordinator": 10_764,
     "quiesce_core": 20_705,
     "quiesce": 15_178,

@@ -164,10 +164,16 @@ class FreeSpaceMonitor:
         voters = self._leadership.get_voter_progress()
         reachable = {node for node, voter in voters.items() if voter.active}
         full_voters = reachable & full_peers
+        # They answer, but store no entries. If they counted, no full follower would use its reserve, and the log
+        # would stand still for as long as the transfer lacks free space.
+        transfers = self._consensus.state_transfers.pacer.list_transfers()
+        receivers = {transfer.node_id for transfer in transfers} & (reachable - full_voters)
         majority = len(voters) // 2 + 1
-        if not len(reachable) - len(full_voters) < majority <= len(reachable):
+        if not full_voters or not len(reachable - full_voters - receivers) < majority <= len(reachable):
             return ""
         location = f"{format_node_ids(full_voters)}, which a majority needs"
+        if receivers:
+            location += f" during the state transfer to {format_node_ids(receivers)}"
         if unreachable := voters.keys() - reachable:
             location += f" while {format_node_ids(unreachable)} cannot be reached"
         return f"{location},"

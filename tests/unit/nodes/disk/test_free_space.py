@@ -18,7 +18,9 @@ from nodes.disk.ballast import wait_for_free_space
 from nodes.disk.free_space import FreeSpaceMonitor
 from nodes.disk.watermark import SMALL_APPEND_BYTES, Watermark
 from nodes.raft import PeerProgress
+from nodes.raft.options import ConsensusOptions
 from nodes.raft.peers import DiskState
+from nodes.raft.transfer_pacing import StateTransferPacer
 from nodes.serving.proposals import Proposer
 from quiesce.errors import DeadlineExceeded, DiskFull, InvalidConfiguration, NotLeader
 from quiesce.records import create_blob
@@ -40,6 +42,7 @@ class FakeNode(ScriptedConsensus):
         super().__init__(voters)
         self.progress |= dict.fromkeys(down, PeerProgress(0, active=False))
         self.state_transfers = self
+        self.pacer = StateTransferPacer(ConsensusOptions(), get_match_index=lambda _: 0)
         self.behind = False
         self.fallen: list[str] = []
         self.proposed: list[str] = []
@@ -196,6 +199,16 @@ def test_leader_refuses_writes_that_no_majority_can_store(
     # The refusal ends with its cause.
     node.report_disks(DiskState(), *full)
     assert find_refusal(watch) is None
+
+
+def test_follower_that_awaits_a_state_transfer_does_not_replace_a_full_one() -> None:
+    node, _, watch = make_monitor(5000)
+    node.pacer.record_failure(2, DiskFull(node_id=2, path="/data", free=1, reserve=2))
+    assert find_refusal(watch) is None
+    node.report_disks(FULL, 3)
+    assert "node 3, which a majority needs during the state transfer to node 2" in str(find_refusal(watch))
+    # Only then does node 3 use its reserve, so that a drop can be committed.
+    assert node.peers.disk_state.refuses_writes
 
 
 def test_leader_refuses_a_session_only_if_a_majority_has_no_reserve() -> None:
