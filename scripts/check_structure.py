@@ -23,11 +23,11 @@ ROOT = Path(__file__).resolve().parent.parent
 
 # Lower a bound with each deletion. To raise one, give the reason in the commit message.
 MAX_CODE_LINES = {
-    "quiesce_tools": 13_755,
-    "nodes": 17_112,
-    "coordinator": 10_764,
-    "quiesce_core": 20_705,
-    "quiesce": 15_178,
+    "quiesce_tools": 13_566,
+    "nodes": 16_986,
+    "coordinator": 10_676,
+    "quiesce_core": 19_808,
+    "quiesce": 14_945,
 }
 PACKAGES = tuple(MAX_CODE_LINES)
 GENERATED = ("quiesce/v1/", "quiesce/rpc/methods_pb2.py")

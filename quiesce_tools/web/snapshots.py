@@ -72,10 +72,10 @@ class SnapshotPath(NamedTuple):
         return self._replace(snapshot_id=point.snapshot_id, at=str(ChangePosition.from_message(point.position)))
 
     def format_command(self, command: str, *options: str) -> str:
-        """Return `quiesce diff` or `quiesce recover` for this database, as a shell takes it."""
+        """Return `quiesce snapshots diff` or `quiesce recover` for this database, as a shell takes it."""
         repository = () if self.repository == DEFAULT_REPOSITORY else ("--repository", self.repository)
         state = ("--at", self.at) if self.at else (self.snapshot_id,)
-        return shlex.join(("quiesce", command, *state, *repository, "--database", self.database, *options))
+        return shlex.join(("quiesce", *command.split(), *state, *repository, "--database", self.database, *options))
 
 
 async def list_readable_snapshots(records: AsyncSnapshotRecords) -> dict[str, Any]:
@@ -165,7 +165,7 @@ async def compare_with_now(
         return await request.run_in_thread(compare)
     except DeadlineExceeded:
         text = f"The comparison takes more than {HTTP_STATEMENT_S} s. Run it in a shell."
-        command = {"title": "Compare it", "text": path.format_command("diff")}
+        command = {"title": "Compare it", "text": path.format_command("snapshots diff")}
         return {"answer": Headline(Urgency.NOTE, (text,)), "classes": [], "schema": [], "commands": [command]}
 
 
@@ -200,7 +200,7 @@ def _build_commands(path: SnapshotPath, *, exists: bool) -> list[dict[str, str]]
     if not exists:
         return [{"title": "Recover it", "text": path.format_command("recover")}]
     return [
-        {"title": "List all differences", "text": path.format_command("diff", "--fields")},
+        {"title": "List all differences", "text": path.format_command("snapshots diff", "--fields")},
         {
             "title": "Recover the whole database. The present one stays under another name",
             "text": path.format_command("recover", "--replace"),

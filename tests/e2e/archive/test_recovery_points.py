@@ -49,7 +49,7 @@ def test_commands_and_page_read_a_time_between_snapshots(site: Production, page:
     for target, count in ((("--at", good_time), 5), (("--before", statement), 5), (("--at", "end"), 0)):
         assert f'"good":{count}' in site.run("console", *target, *query, "--output", "json").replace(" ", "")
     refused(site.try_run("console", "--at", "1 day ago", *query), reasons.outside_recovery_window)
-    refused(site.try_run("diff", "--at", good_time, "--database", DATABASE), reasons.databases_differ)
+    refused(site.try_run("snapshots", "diff", "--at", good_time, "--database", DATABASE), reasons.databases_differ)
     site.run("export", DATABASE, "good.json", "--plain", "--before", statement)
     assert (site.operator / "good.json").read_text().count('"Good"') == 5
     site.run("users", "create", "clerk", "--role", "reader", "--database", "orders", "--no-password")
@@ -69,7 +69,7 @@ def test_commands_and_page_read_a_time_between_snapshots(site: Production, page:
     part = ("--class", "Person", "--on-conflict", "overwrite", "--yes")
     job = site.run_json("recover", "--before", statement, "--database", DATABASE, *part)
     assert job["recovery"]["report"]["records"] == 20
-    site.run("diff", "--at", good_time, "--database", DATABASE)
+    site.run("snapshots", "diff", "--at", good_time, "--database", DATABASE)
     with site.connect_application() as client:
         assert contents(client, "copy") == good
         first, second = site.run_json("snapshots", "show", "latest")["id"], site.back_up()
@@ -134,8 +134,8 @@ def test_loss_of_all_machines_under_load_costs_only_seconds(site: Production) ->
         wait_for_site_archive(site)
         client.write(DATABASE, [create(person(999), class_name="Person")])
     wait_for_site_archive(site)
-    site.run("diff", "--at", "end", "--database", DATABASE)
-    old_end = site.try_run("diff", "--at", result["point"]["position"], "--database", DATABASE)
+    site.run("snapshots", "diff", "--at", "end", "--database", DATABASE)
+    old_end = site.try_run("snapshots", "diff", "--at", result["point"]["position"], "--database", DATABASE)
     assert "1 added, 0 removed, 0 changed" in old_end.output
     options = ("--repository", site.repository, "--data", "again", "--nodes", "1", "--output", "json")
     assert f"{result['records'] + 1}" in site.run("restore", "--at", "end", *options, QUIESCE_KEY_FILE=str(site.kit))

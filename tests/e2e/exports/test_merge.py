@@ -96,7 +96,7 @@ def test_a_merge_that_is_killed_is_undone_by_one_command(cluster: Cluster, tmp_p
         # The unfinished records are hidden, and another merge is refused.
         assert contents(client) == before
         assert merged(cluster, WORLD, "--include-class=Country").failure is reasons.unfinished_import
-        left = ("databases", "drop", "--unfinished", DATABASE, "--yes", "--cluster", cluster.addresses)
+        left = ("databases", "discard-import", DATABASE, "--yes", "--cluster", cluster.addresses)
         assert quiesce(*left).code == 0
         after = client.database(DATABASE)
         assert (list(after.clusters), list(after.classes)) == (list(definition.clusters), list(definition.classes))

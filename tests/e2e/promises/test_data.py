@@ -47,7 +47,9 @@ def test_time_between_two_writes_restores_exactly(site: Production, application:
 
     site.run("recover", "--at", good_time, "--database", database, "--as", "past", "--yes")
     assert contents(application, "past") == good_records
-    refused(site.try_run("diff", "--at", "1 day ago", "--database", database), reasons.outside_recovery_window)
+    refused(
+        site.try_run("snapshots", "diff", "--at", "1 day ago", "--database", database), reasons.outside_recovery_window
+    )
 
 
 @pytest.mark.promise("P20")

@@ -1,4 +1,4 @@
-"""Queries on snapshots and `quiesce diff`, with real daemons: the same rows as after a restore, and the rights."""
+"""Queries on snapshots and their diff, with real daemons: the same rows as after a restore, and the rights."""
 
 from __future__ import annotations
 
@@ -123,17 +123,17 @@ def test_users_read_only_their_databases_and_are_audited(production: Production)
     refused(site.try_run(*query, "orders", QUIESCE_TOKEN=tokens["night"]), NotAllowed, "read")
     second_id = site.back_up()
     for other in ((), (second_id,)):
-        answer = site.try_run("diff", first_id, *other, "--database", "orders", "--fields", **analyst)
+        answer = site.try_run("snapshots", "diff", first_id, *other, "--database", "orders", "--fields", **analyst)
         assert 'name: "Person 15000" -> "Oops"' in answer.output, answer.error
         assert "0 added, 0 removed, 2 changed, 19,998 unchanged" in answer.output
-    assert site.try_run("diff", "latest", "--database", "orders", **analyst).code == 0
+    assert site.try_run("snapshots", "diff", "latest", "--database", "orders", **analyst).code == 0
 
     save = ("snapshots", "save", first_id, "orders.snapshot")
     refused(site.try_run(*save, **analyst), reasons.passphrase_required, "--plain")
     refused(site.try_run(*save, "--plain", "--database", "people", **analyst), NotAllowed, "people")
     refused(site.try_run(*save, "--plain", QUIESCE_TOKEN=tokens["night"]), NotAllowed, "read")
     assert "Databases: orders. 20,000 records" in site.run(*save, "--plain", **analyst)
-    assert site.try_run("diff", "orders.snapshot", first_id, "--database", "orders", **analyst).code == 0
+    assert site.try_run("snapshots", "diff", "orders.snapshot", first_id, "--database", "orders", **analyst).code == 0
     assert site.run_json(*save, "--plain", "--overwrite")["databases"] == ["orders", "people"]
     restored = site.run_json("restore", "orders.snapshot", "--data", "copy", "--nodes", "1")
     original = site.run_json("snapshots", "show", first_id)["manifest"]

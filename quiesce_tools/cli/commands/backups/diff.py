@@ -1,4 +1,4 @@
-"""quiesce diff."""
+"""quiesce snapshots diff."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def run_diff(
 ) -> None:
     """Show what has changed in a database since a snapshot or a time.
 
-    $ quiesce diff latest --database shop
+    $ quiesce snapshots diff latest --database shop
 
     SNAPSHOT is an id, `latest`, or a file. It is compared with the snapshot OTHER, or else with the database as it is
     now. Records are paired by id. A record that differs only in its version is equal.

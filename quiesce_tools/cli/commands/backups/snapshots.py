@@ -26,6 +26,7 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import LATEST, decode_manifest
 from quiesce_core.snapshot.omissions import describe_omissions
 from quiesce_tools.cli.clients import connect_coordinator
+from quiesce_tools.cli.commands.backups.diff import run_diff
 from quiesce_tools.cli.commands.backups.snapshot_save import save_snapshot_command
 from quiesce_tools.cli.completion import complete_policies, complete_snapshots
 from quiesce_tools.cli.formatting import (
@@ -73,6 +74,7 @@ def snapshots_group(ctx: click.Context, source: Source) -> None:
 
 
 snapshots_group.add_command(save_snapshot_command)
+snapshots_group.add_command(run_diff)
 
 
 @snapshots_group.command(name="list")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import click
 
 from quiesce import reasons
-from quiesce.client import Client
 from quiesce.text import format_amount
 from quiesce.v1.database_pb2 import Database, DatabaseState, SchemaChange
 from quiesce_tools.cli.clients import connect_cluster
@@ -79,19 +78,15 @@ def create_database(output: Output, name: str, cluster: str) -> None:
 
 @databases_group.command("drop", cls=MutatingCommand)
 @click.argument("name", shell_complete=complete_databases)
-@click.option("--unfinished", is_flag=True, help="Delete only the remains of an interrupted import into NAME.")
 @add_yes_option
 @cluster_option
 @pass_output
-def drop_database(output: Output, name: str, unfinished: bool, cluster: str) -> None:
-    """Delete a database with its records, or an unfinished import.
+def drop_database(output: Output, name: str, cluster: str) -> None:
+    """Delete a database with its records.
 
     $ quiesce databases drop shop
     """
     client = connect_cluster(cluster)
-    if unfinished:
-        _discard_import(output, client, name)
-        return
     output.confirm_change(lambda: describe_database_loss(client.database(name)))
     client.drop_database(name)
     output.print_result({"name": name}, f"Database `{name}` dropped.")
@@ -104,19 +99,29 @@ def describe_database_loss(database: Database) -> str:
     return f"This deletes database `{database.name}` with {records} in {classes}."
 
 
-def _discard_import(output: Output, client: Client, name: str) -> None:
-    """Delete a database that is being imported, or the record clusters that are being merged into it."""
+# Not an option of `drop`, because a forgotten option would delete the whole database.
+@databases_group.command("discard-import", cls=MutatingCommand)
+@click.argument("name", shell_complete=complete_databases)
+@add_yes_option
+@cluster_option
+@pass_output
+def discard_import(output: Output, name: str, cluster: str) -> None:
+    """Delete the remains of an interrupted import.
+
+    $ quiesce databases discard-import shop
+    """
+    client = connect_cluster(cluster)
     database = client.database(name)
     is_whole = database.state == DatabaseState.DATABASE_STATE_IMPORTING
-    unfinished = [cluster for cluster in database.clusters if is_whole or cluster.importing]
+    unfinished = [record_cluster for record_cluster in database.clusters if is_whole or record_cluster.importing]
     if not is_whole and not unfinished:
         raise reasons.database_not_importing(database=name)
-    records = format_amount(sum(cluster.records for cluster in unfinished), "records")
+    records = format_amount(sum(record_cluster.records for record_cluster in unfinished), "records")
     output.confirm_change(lambda: f"This deletes {records} of an unfinished import into `{name}`.")
     if is_whole:
         client.drop_database(name)
     else:
-        client.alter_schema(name, [SchemaChange(discard_cluster=cluster.name) for cluster in unfinished])
+        client.alter_schema(name, [SchemaChange(discard_cluster=record_cluster.name) for record_cluster in unfinished])
     output.print_result({"name": name, "clusters": unfinished}, f"Remains of the import into `{name}` deleted.")
 
 

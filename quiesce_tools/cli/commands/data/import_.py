@@ -307,7 +307,7 @@ def import_in_process(
 def _describe_interrupted_import(published: bool | None, database: str) -> str:
     if published is None:
         return (
-            "The import may be complete. Check this before you repeat it: `quiesce databases drop --unfinished "
+            "The import may be complete. Check this before you repeat it: `quiesce databases discard-import "
             f"{database}` removes an unfinished import, but not a complete one."
         )
     return f"The import into `{database}` is complete." if published else "Nothing was imported."

@@ -111,7 +111,9 @@ def test_commands_read_the_state_at_a_target(
         assert f"'n': {number}" in query("--at", format_exact_time(START_MS + round(seconds * 1000)))
     assert "'n': 0" in query("--before", WRONG)
     assert "'n': 3" in query("--at", "end")
-    diff = run_json(capsys, source, "diff", "--before", WRONG, "--at=end", "--database=people", "--fields", code=11)
+    diff = run_json(
+        capsys, source, "snapshots", "diff", "--before", WRONG, "--at=end", "--database=people", "--fields", code=11
+    )
     assert "'before': '0', 'after': '3'" in str(diff)
     run_json(capsys, source, "export", "people", str(tmp_path / "people.json"), "--plain", "--at", "end")
     assert re.search(r'"n": ?3', (tmp_path / "people.json").read_text())

@@ -53,14 +53,17 @@ def test_file_is_saved_queried_compared_and_restored(capsys: Capture, monkeypatc
     result = run_json(capsys, *SAVE, "s1", "old", *SECRET)[1][-1]
     assert (result["databases"], result["records"], result["encrypted"]) == (["blog", "people"], 3, True)
     assert run_json(capsys, *SAVE, "latest", "new.snapshot", "--database", "people", *SECRET)[0] == 0
-    assert run_json(capsys, "diff", "old", "s1", "--database=people", "--repository=./repository", *SECRET)[0] == 0
+    assert (
+        run_json(capsys, "snapshots", "diff", "old", "s1", "--database=people", "--repository=./repository", *SECRET)[0]
+        == 0
+    )
 
     monkeypatch.delenv("QUIESCE_KEY_FILE")
     assert run_for_reason(capsys, "console", "--snapshot", "old", *QUERY) == "SNAPSHOT_FILE_LOCKED"
     monkeypatch.setenv("QUIESCE_PASSPHRASE_FILE", "passphrase")
     _, lines = run_json(capsys, "console", "--snapshot", "old", *QUERY, "-c", "CONNECT blog; SELECT FROM Post")
     assert [line["fields"] for line in lines if line["type"] == "row"] == [{"n": 2}, {}]
-    assert run_json(capsys, "diff", "old", "new.snapshot", "--database", "people")[1][-2]["removed"] == 1
+    assert run_json(capsys, "snapshots", "diff", "old", "new.snapshot", "--database", "people")[1][-2]["removed"] == 1
     assert run_json(capsys, "export", "people", "people.json.gz", "--snapshot", "old")[1][-1]["records"] == 2
 
     code, lines = run_json(capsys, "restore", "new.snapshot", "--data", "restored", "--nodes", "1")

@@ -1,4 +1,4 @@
-"""`quiesce console --snapshot` and `quiesce diff` on a repository, without any cluster."""
+"""`quiesce console --snapshot` and `quiesce snapshots diff` on a repository, without any cluster."""
 
 from __future__ import annotations
 
@@ -113,7 +113,9 @@ def test_console_without_a_pin_names_the_deletion_of_its_snapshot(
 
 
 def test_diff_shows_counts_schema_records_and_fields(repository: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["diff", "s1", "latest", "--repository", repository, "--database", "shop", "--fields"]) == 11
+    assert (
+        run(["snapshots", "diff", "s1", "latest", "--repository", repository, "--database", "shop", "--fields"]) == 11
+    )
     assert capsys.readouterr().out.splitlines() == [
         "~ #6:0 City",
         '    size: 1 -> "\\u001b[2J"',
@@ -132,7 +134,7 @@ def test_diff_shows_counts_schema_records_and_fields(repository: str, capsys: py
 def test_diff_streams_json_and_its_exit_code_says_whether_anything_differs(
     repository: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    arguments = ("diff", "s1", "s2", "--repository", repository, "--records", "--database")
+    arguments = ("snapshots", "diff", "s1", "s2", "--repository", repository, "--records", "--database")
     code, lines = run_json(capsys, *arguments, "shop")
     assert code == ExitCode.DIFFERENT
     assert [(line["change"], line["rid"]) for line in lines if line["type"] == "record"] == [
