@@ -204,7 +204,7 @@ async def test_only_a_large_index_is_built_in_steps(records: int, in_steps: bool
 def test_full_disk_accepts_drops_that_write_no_index_entries(change: dict[str, Any], frees_space: bool) -> None:
     classes = [new_class("Plain"), new_class("Indexed"), new_class("Child", super_classes=["Indexed"])]
     changes = [*classes, new_index("Indexed", "k")]
-    database = change_schema(make_schema(0).message, changes, next_cluster=20, next_index=20).message
+    database = change_schema(make_schema(0).definition, changes, next_cluster=20, next_index=20).message
     request = db.AlterSchemaRequest(changes=[db.SchemaChange(drop_index="other"), db.SchemaChange(**change)])
     assert only_frees_space(request, CompiledSchema(database)) is frees_space
 
