@@ -30,7 +30,7 @@ from quiesce_core.repository.archive.archive_format import IDLE_FILE_INTERVAL_S
 from quiesce_core.repository.archive.outline import summarize_full_groups
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
 from quiesce_core.repository.storage.storage import ObjectInfo
-from quiesce_core.repository.upkeep.check import scrub_repository
+from quiesce_core.repository.upkeep.damage import scrub_repository
 from scripts.harness.archives import START_MS, MemoryObjects, get_position, make_change, publish_empty_snapshot
 
 _WEEK_MS, _CLUSTER_ID = 7 * DAY_MS, "bench"

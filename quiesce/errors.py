@@ -166,6 +166,8 @@ class Reason(Generic[_Fields, _Error_co]):
     name: str
     reason: str
     template: str
+    # The end of the template, which says what to do.
+    remedy: str
     status: Status
     exit_code: ExitCode
     scope: Scope

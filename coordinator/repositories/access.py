@@ -44,8 +44,9 @@ from quiesce_core.base.paths import (
     resolve_shared_repository,
     strip_profile,
 )
-from quiesce_core.repository import Repository, open_repository, verify_snapshot
+from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.archive import list_archived_timelines
+from quiesce_core.repository.check import Depth, check_repository
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage.protection import (
@@ -547,9 +548,11 @@ class RepositoryHandle:
         """
 
         def pin_and_verify(repository: Repository) -> None:
-            resolved_id = find_snapshot(repository, snapshot_id).snapshot_id
-            with pin_while_reading(repository, resolved_id, "it is being checked", on_pin_failure=_warn_unpinned):
-                verify_snapshot(repository, resolved_id, on_progress)
+            manifest = find_snapshot(repository, snapshot_id)
+            with pin_while_reading(
+                repository, manifest.snapshot_id, "it is being checked", on_pin_failure=_warn_unpinned
+            ):
+                check_repository(repository, Depth.RECORDS, [manifest], on_page=on_progress)
 
         await self.run(pin_and_verify)
 

@@ -48,8 +48,8 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.archive.archive_format import GROUP_FILES, ChangeFileHeader
 from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, compute_window
-from quiesce_core.repository.upkeep.check import scrub_repository
 from quiesce_core.repository.upkeep.copying import heal_copy
+from quiesce_core.repository.upkeep.damage import scrub_repository
 
 log = structlog.get_logger("check")
 

@@ -16,6 +16,7 @@ import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import groupby, islice
 from operator import attrgetter
 from pathlib import Path
@@ -48,9 +49,8 @@ from quiesce_core._native import merge_segments
 from quiesce_core.base.durable_files import sync_directory, sync_path
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.window import compute_window
-from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.snapshots.pack_reads import Segment
-from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase, pin_base_snapshot
 from quiesce_core.repository.snapshots.restore_check import check_exclusions, read_restored_accounts
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage import storage
@@ -152,10 +152,9 @@ def restore_node(
         data_directory.mkdir(parents=True, exist_ok=True)
         data.begin_initialization()
         try:
-            with pin_while_reading(
-                opened_repository, manifest.snapshot_id, f"node {node_id} loads it", on_pin_failure=_warn_unpinned
-            ):
-                load = SnapshotLoad(opened_repository, manifest, progress, exclusions, until, data_directory)
+            with pin_base_snapshot(opened_repository, manifest, f"node {node_id} loads it", _warn_unpinned) as open_at:
+                open_point = partial(open_at, until=until, temporary_directory=data_directory)
+                load = SnapshotLoad(open_point, progress, exclusions)
                 report = load_store(data, load, node_id, with_users=with_users, workers=workers)
             write_log_and_identity(data, report.manifest, NodeIdentity.from_lineage(node_id, lineage, members, members))
         except BaseException:
@@ -254,7 +253,7 @@ def write_log_and_identity(data: DataDirectory, manifest: Manifest, identity: No
 class SnapshotLoad:
     """Loads one recovery point. `progress` is called after every segment, and may raise an error to stop the load.
 
-    `until` and `temporary_directory` are as in `RecoveryPoint`.
+    `open_point` is called with `on_progress`, so that the load also reports while the changes are read.
 
     Raises:
         The errors of `RecoveryPoint` and of its `list_rows`.
@@ -263,19 +262,14 @@ class SnapshotLoad:
 
     def __init__(
         self,
-        repository: Repository,
-        manifest: Manifest,
+        open_point: Callable[..., RecoveryPoint],
         progress: Callable[[RestoreProgress], None] | None = None,
         exclusions: RestoreExclusions | None = None,
-        until: ChangePosition | None = None,
-        temporary_directory: Path | None = None,
     ) -> None:
         self._exclusions = exclusions = exclusions or RestoreExclusions()
         self._on_progress = progress
         self.progress = RestoreProgress(step=RestoreStep.RESTORE_STEP_LOAD, exclusions=exclusions)
-        self.point = RecoveryPoint(
-            repository, manifest, until=until, on_progress=self.report_progress, temporary_directory=temporary_directory
-        )
+        self.point = open_point(on_progress=self.report_progress)
         check_exclusions(self.point, exclusions)
         # A drill loads no users, but must notice if a restore could not.
         self.accounts, self.manifest = read_restored_accounts(self.point, exclusions)

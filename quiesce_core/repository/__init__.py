@@ -1,7 +1,7 @@
 """Repositories store snapshots. They can be used without a cluster. docs/formats/repository.md describes the format.
 
 `open_repository` returns a Repository, which lists and publishes snapshots. `RecoveryPoint` reads one, and
-`verify_snapshot` checks one. Objects are never overwritten, and nothing is removed without the markers of `markers.py`,
+`check.py` checks them. Objects are never overwritten, and nothing is removed without the markers of `markers.py`,
 because other processes may use it.
 
 The folders, from the bottom up: storage/, keys/, archive/, snapshots/, upkeep/.
@@ -9,7 +9,6 @@ The folders, from the bottom up: storage/, keys/, archive/, snapshots/, upkeep/.
 
 from quiesce_core.repository.repository import Repository, open_repository
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
-from quiesce_core.repository.snapshots.verification import verify_snapshot
 from quiesce_core.repository.storage.storage import DirectoryStore, ObjectInfo, ObjectStore
 
 __all__ = [
@@ -19,5 +18,4 @@ __all__ = [
     "RecoveryPoint",
     "Repository",
     "open_repository",
-    "verify_snapshot",
 ]

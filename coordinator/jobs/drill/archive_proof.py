@@ -21,8 +21,7 @@ from quiesce_core.daemon.children import ChildProgram
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import compute_window, get_snapshot_position
-from quiesce_core.repository.removal import pin_while_reading
-from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, read_checked_table
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, pin_base_snapshot, read_checked_table
 from quiesce_core.repository.snapshots.targets import resolve_target
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.snapshot.lineage import build_exact_selector
@@ -73,10 +72,10 @@ def prove_snapshot(repository: Repository, snapshot: Manifest, on_progress: Call
 
     # If the cluster is idle, its archive has all changes long before it has the position. So an earlier one is tried.
     until, deadline_s = min(part.end, position), time.monotonic() + ARCHIVE_WAIT_S
-    with pin_while_reading(repository, base.snapshot_id, "a drill reads it", on_pin_failure=lambda _: None):
+    with pin_base_snapshot(repository, base, "a drill reads it") as open_at:
         while True:
             try:
-                _compare_with_snapshot(RecoveryPoint(repository, base, until=until, on_progress=on_progress), snapshot)
+                _compare_with_snapshot(open_at(until=until, on_progress=on_progress), snapshot)
             except QuiesceError as error:
                 if not is_error(error, reasons.changes_do_not_fit) or until == position:
                     raise

@@ -14,8 +14,8 @@ import threading
 from bisect import bisect_left, bisect_right
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing
-from functools import cached_property
+from contextlib import closing, contextmanager
+from functools import cached_property, partial
 from itertools import chain, groupby, islice, tee
 from operator import attrgetter
 from pathlib import Path
@@ -23,7 +23,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from quiesce import reasons
-from quiesce.errors import DamagedObject, InvalidRequest
+from quiesce.errors import DamagedObject, InvalidRequest, QuiesceError
 from quiesce.records.changes import ChangePosition
 from quiesce.records.point_database import PageSummary
 from quiesce.records.schema import Schema
@@ -31,7 +31,7 @@ from quiesce.v1.database_pb2 import Database
 from quiesce.v1.record_pb2 import Record
 from quiesce_core._native import segment_checksum, segment_rows
 from quiesce_core.repository.archive.archive import Archive
-from quiesce_core.repository.removal import has_snapshot
+from quiesce_core.repository.removal import has_snapshot, pin_while_reading
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.snapshots.changed_pages import ChangedPages
 from quiesce_core.repository.snapshots.pack_reads import PackFetcher, Segment
@@ -79,7 +79,7 @@ class RecoveryPoint:
         repository: has the snapshot and the changes.
         manifest: the snapshot.
         until: the position, from `resolve_target`. The constructor reads all changes up to it. None: no changes.
-        is_pinned: the caller pins the snapshot while it reads: see `pin_while_reading`. That also holds the changes.
+        is_pinned: the caller pins the snapshot while it reads: see `pin_base_snapshot`. That also holds the changes.
             Otherwise reads raise SnapshotDeleted instead of DamagedObject if the snapshot is gone.
         on_progress: is called often while changes are read or merged. It may raise an error to stop that.
         temporary_directory: for the changed records. None: the default directory for temporary files.
@@ -553,6 +553,24 @@ class _SegmentCache:
     @staticmethod
     def _estimate_bytes(row: SegmentRow) -> int:
         return row.raw_length + row.records * _CACHED_RECORD_BYTES
+
+
+@contextmanager
+def pin_base_snapshot(
+    repository: Repository,
+    snapshot: Manifest,
+    reason: str,
+    on_pin_failure: Callable[[QuiesceError], None] = lambda _: None,
+) -> Iterator[Callable[..., RecoveryPoint]]:
+    """Pin a snapshot, and yield a function that opens its recovery points, with the options of `RecoveryPoint`.
+
+    A read-only repository is read without a pin. Raises the errors of `pin_while_reading`.
+    """
+    failures: list[QuiesceError] = []
+    with pin_while_reading(repository, snapshot.snapshot_id, reason, on_pin_failure=failures.append):
+        if failures:
+            on_pin_failure(failures[0])
+        yield partial(RecoveryPoint, repository, snapshot, is_pinned=not failures)
 
 
 def read_checked_table(repository: Repository, manifest: SnapshotContent) -> PageTable:

@@ -17,11 +17,11 @@ from quiesce import reasons
 from quiesce.errors import FileUnusable, QuiesceError
 from quiesce.text import clock_ms
 from quiesce_core.base.durable_files import OutputFile
+from quiesce_core.repository.check import Depth, check_repository
 from quiesce_core.repository.keys.encrypted import EncryptedStore, Keyring
 from quiesce_core.repository.keys.keys import add_key, generate_master_key, open_key_slots, read_key_slots
 from quiesce_core.repository.repository import Repository, list_snapshot_objects
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
-from quiesce_core.repository.snapshots.verification import verify_snapshot
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.file_store import FileStore
 from quiesce_core.repository.storage.format_file import FormatFile, encode_format_file, parse_format_file
@@ -99,7 +99,7 @@ def save_snapshot_file(
         manifest = _build_manifest([database.manifest for database in databases], table, summary, packs)
         repository.objects.put_if_absent(storage.format_manifest_name(manifest.snapshot_id), encode_manifest(manifest))
         store.write_directory()
-        verify_snapshot(repository, manifest.snapshot_id)
+        check_repository(repository, Depth.RECORDS, [repository.read_manifest(manifest.snapshot_id)])
         output.publish()
     finally:
         output.discard()

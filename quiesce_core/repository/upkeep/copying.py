@@ -18,9 +18,9 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import RecoveryWindow
+from quiesce_core.repository.check import Depth, check_repository
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.repository import (
-    ObjectListing,
     Repository,
     list_snapshot_objects,
     list_snapshot_tables,
@@ -99,7 +99,7 @@ def copy_snapshot(
     manifest = target.adapt_manifest(manifest)
     try:
         if _is_same_snapshot(existing := target.read_manifest(snapshot_id), manifest):
-            if ObjectListing(target).is_intact(existing):
+            if not check_repository(target, Depth.LISTING, [existing]).missing_names:
                 _copy_drills(source, target, snapshot_id)
                 return False
             manifest, is_published = existing, True
@@ -174,7 +174,7 @@ def _copy_objects(
     *,
     is_repair: bool,
 ) -> None:
-    missing_names = ObjectListing(target).find_missing(manifest)
+    missing_names = check_repository(target, Depth.LISTING, [manifest]).missing_names
     archived_names = target.list_archived_objects()
 
     def copy_object(name: str, digest: str, size: int) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from quiesce.errors import DamagedObject, QuiesceError, UnknownSnapshot
+from quiesce.errors import DamagedObject, UnknownSnapshot
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
@@ -21,7 +21,9 @@ from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce.v1.retention_pb2 import CollectGarbageResponse
 from quiesce.v1.snapshot_pb2 import SnapshotDetails, SnapshotSummary, VerifyProgress
 from quiesce_core.recovery.history import open_only_archive, read_history
-from quiesce_core.repository import RecoveryPoint, open_repository, removal, verify_snapshot
+from quiesce_core.repository import RecoveryPoint, open_repository, removal
+from quiesce_core.repository.check import Depth, check_repository
+from quiesce_core.repository.snapshots.recovery_point import pin_base_snapshot
 from quiesce_core.repository.snapshots.targets import find_point, find_snapshot
 from quiesce_core.repository.upkeep.garbage import GRACE_MS, collect_garbage
 from quiesce_core.repository.upkeep.summary import read_snapshot_details, summarise_all_snapshots, summarise_for_reader
@@ -80,9 +82,8 @@ class DirectRoute:
         """Open the source's recovery point. Its snapshot is pinned meanwhile, if the repository is writable."""
         manifest, resolved = self.find_point(database)
         until = resolved and ChangePosition.from_message(resolved.position)
-        reason, errors = "its records are being read", list[QuiesceError]()
-        with removal.pin_while_reading(self.repository, manifest.snapshot_id, reason, on_pin_failure=errors.append):
-            yield RecoveryPoint(self.repository, manifest, until=until, is_pinned=not errors), resolved
+        with pin_base_snapshot(self.repository, manifest, "its records are being read") as open_at:
+            yield open_at(until=until), resolved
 
     def find_point(self, database: str = "") -> tuple[Manifest, ResolvedTarget | None]:
         """Return the source's snapshot, and what its target means. With `database`, only its statements count."""
@@ -107,11 +108,14 @@ class DirectRoute:
         """Check every object of a snapshot. `on_progress` gets the pages that are done, and their total."""
         # A repository without write permission can be checked as well.
         with removal.pin_while_reading(self.repository, snapshot_id, "verification", on_pin_failure=lambda _: None):
-            report = verify_snapshot(
-                self.repository, snapshot_id, lambda step: on_progress(step.pages_done, step.pages_total)
+            findings = check_repository(
+                self.repository,
+                Depth.RECORDS,
+                [find_snapshot(self.repository, snapshot_id)],
+                on_page=lambda step: on_progress(step.pages_done, step.pages_total),
             )
         return VerifyProgress(
-            pages_total=report.segments, pages_done=report.segments, bytes_read=report.bytes_read, done=True
+            pages_total=findings.pages, pages_done=findings.pages, bytes_read=findings.page_bytes, done=True
         )
 
     def delete(self, snapshot_id: str, *, force: bool) -> None:

@@ -17,7 +17,7 @@ from quiesce import reasons
 from quiesce.client import Coordinator
 from quiesce.errors import DamagedObject, ErrorKind
 from quiesce.records import create
-from quiesce_core.repository import open_repository, verify_snapshot
+from quiesce_core.repository import open_repository
 from quiesce_core.repository.removal import list_active_pins
 from quiesce_core.repository.storage import storage
 from scripts.harness.cli import Answer, quiesce
@@ -25,6 +25,7 @@ from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.paths import ROOT
 from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, contents, make_database, person
+from tests.support.repository.verification import verify_snapshot
 
 PEOPLE = 2_000
 # No run is due during a test.

@@ -10,9 +10,10 @@ from pathlib import Path
 from quiesce import RID, Client
 from quiesce.errors import OutcomeUnknown, QuiesceError
 from quiesce.records import create, update
-from quiesce_core.repository import RecoveryPoint, open_repository, verify_snapshot
+from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.snapshot.manifest import Manifest
 from tests.support.e2e.people import DATABASE, person
+from tests.support.repository.verification import verify_snapshot
 
 
 @dataclass(eq=False)
@@ -69,7 +70,7 @@ def contents(repository: Path, snapshot_id: str) -> tuple[Manifest, dict[RID, in
         QuiesceError: it does not restore.
     """
     opened = open_repository(repository)
-    verify_snapshot(opened, snapshot_id, lambda _: None)
+    verify_snapshot(opened, snapshot_id)
     manifest = opened.read_manifest(snapshot_id)
     database = RecoveryPoint(opened, manifest).open_database(DATABASE)
     records = (record for page in database.read_pages(database.list_pages()) for record in page)

@@ -10,9 +10,10 @@ from quiesce.client import Coordinator
 from quiesce.errors import QuiesceError, is_error
 from quiesce.v1 import policy_pb2
 from quiesce.v1.drill_pb2 import Assertion
-from quiesce_core.repository import open_repository, verify_snapshot
+from quiesce_core.repository import open_repository
 from tests.robustness.deaths.harness import CrashHarness
 from tests.support.e2e.people import DATABASE
+from tests.support.repository.verification import verify_snapshot
 
 POLICY, KEPT = "kept", 2
 RUN_S = 60.0
@@ -89,7 +90,7 @@ class MaintenanceCrashes:
         if len(mine) != KEPT:
             return False
         for snapshot_id in mine:
-            verify_snapshot(repository, snapshot_id, lambda _: None)
+            verify_snapshot(repository, snapshot_id)
         return True
 
     def _drill(self) -> None:

@@ -33,8 +33,8 @@ from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.repository import list_snapshot_objects
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
-from quiesce_core.repository.upkeep.check import scrub_repository
 from quiesce_core.repository.upkeep.copying import copy_snapshot, heal_copy
+from quiesce_core.repository.upkeep.damage import scrub_repository
 from quiesce_core.snapshot.checksums import RecordTally
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import ManifestPosition, build_snapshot_id

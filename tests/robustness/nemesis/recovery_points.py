@@ -31,8 +31,8 @@ from quiesce_core.repository.archive.window import RecoveryRange
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.snapshots.targets import resolve_target
 from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
-from quiesce_core.repository.upkeep.check import check_repository
 from quiesce_core.repository.upkeep.copying import copy_snapshot
+from quiesce_core.repository.upkeep.damage import report_damage
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.daemon_client import DaemonClient
 from scripts.harness.archives import read_timeline
@@ -151,7 +151,7 @@ class RecoveryPointCheck:
     def _copy_repository(self) -> Archive:
         """Check the bucket, and return a copy of it in a directory. Hundreds of points are read faster from there."""
         source = open_repository(self._bucket.direct_address)
-        for damage in check_repository(source, 1, clock_ms()).damages:
+        for damage in report_damage(source, 1, clock_ms()).damages:
             self._world.recorder.violate(damage.error.message())
         [cluster_id] = list_archived_timelines(source)
         copy = Archive(open_repository(self._directory / "copy", create=True), cluster_id)

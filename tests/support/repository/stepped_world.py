@@ -15,7 +15,7 @@ from quiesce import reasons
 from quiesce.errors import DamagedObject, ErrorKind, QuiesceError, UnknownSnapshot, is_error, suppress_errors
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce_core.base.throttle import Throttle
-from quiesce_core.repository import Repository, markers, open_repository, verify_snapshot
+from quiesce_core.repository import Repository, markers, open_repository
 from quiesce_core.repository.removal import (
     READER_PIN_TTL_MS,
     RemovalContext,
@@ -35,6 +35,7 @@ from quiesce_core.snapshot.manifest import ManifestPosition
 from scripts.harness.reference_segments import PAGE_POSITIONS
 from tests.support.nodes.snapshots import MemoryStore
 from tests.support.repository.stepped_actors import Actor
+from tests.support.repository.verification import verify_snapshot
 
 HOUR = 3_600_000
 

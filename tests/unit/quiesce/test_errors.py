@@ -47,6 +47,16 @@ def test_message_is_whole_sentences() -> None:
         assert "  " not in template
 
 
+def test_every_row_has_a_remedy() -> None:
+    rows = [kind for kind in list_error_kinds() if isinstance(kind, errors.Reason)]
+    assert rows
+    for row in rows:
+        # `{detail}` is no remedy, because nothing makes each caller put one there.
+        words = re.sub(r"\{.*?\}", "", row.remedy).strip(" .")
+        assert words or "{remedy}" in row.remedy, f"{row.name} needs a second paragraph that says what to do"
+        assert row.template.endswith(row.remedy)
+
+
 def test_error_round_trips_over_the_wire() -> None:
     for error in list_error_kinds():
         sent = error(**{name: f"the {name}" for name in field_names(error)})

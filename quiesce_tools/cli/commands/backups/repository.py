@@ -40,8 +40,8 @@ from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, Protection, format_repair_command
 from quiesce_core.repository.storage.storage import KEYS
 from quiesce_core.repository.upkeep.archive_upkeep import copy_archive, fill_holes
-from quiesce_core.repository.upkeep.check import ObjectDamage, check_repository, repair_repository
 from quiesce_core.repository.upkeep.copying import copy_snapshot, open_copy_target
+from quiesce_core.repository.upkeep.damage import ObjectDamage, repair_repository, report_damage
 from quiesce_core.repository.upkeep.recovery_kit import (
     format_write_command,
     has_current_master_keys,
@@ -173,7 +173,7 @@ def run_repository_check(output: Output, repository: str, read_fraction: float) 
     """
     opened_repository = open_repository(repository)
     with output.show_progress("Check", unit="bytes") as bar:
-        report = check_repository(opened_repository, read_fraction, clock_ms(), bar.update)
+        report = report_damage(opened_repository, read_fraction, clock_ms(), bar.update)
     protection, compression = opened_repository.protection, opened_repository.compression
     lines = {
         "Snapshots": f"{report.snapshots:,}, {format_size(report.raw_bytes)} of records",

@@ -22,7 +22,7 @@ from quiesce_core.repository.archive.history import StatementFilter, list_statem
 from quiesce_core.repository.archive.outline import summarize_full_groups
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
-from quiesce_core.repository.upkeep.check import check_repository, repair_repository
+from quiesce_core.repository.upkeep.damage import repair_repository, report_damage
 from quiesce_core.snapshot.manifest import encode_manifest
 from quiesce_tools.cli.main import run
 from scripts.harness.archives import read_plain_text, read_timeline, write_archive
@@ -146,7 +146,7 @@ def test_plain_copy_has_the_same_chain_and_lengths_but_no_hashes(source: Archive
     assert not has_hashes(read_plain_text(plain.repository))
     assert plain.read_file(1).header == source.archive.read_file(1).header
     assert plain.list_files(0) == source.archive.list_files(0)
-    assert not check_repository(plain.repository, 1, 1).damages
+    assert not report_damage(plain.repository, 1, 1).damages
 
 
 def test_plain_archive_drops_the_hashes_that_it_is_given(source: ArchivedReplica, plain: Archive) -> None:

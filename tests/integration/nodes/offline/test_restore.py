@@ -7,6 +7,7 @@ import json
 import os
 import subprocess
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +34,7 @@ from quiesce.errors import (
     UnknownSnapshot,
 )
 from quiesce.v1.node_pb2 import RestoreProgress, RestoreStep
-from quiesce_core.repository import Repository, open_repository, verify_snapshot
+from quiesce_core.repository import RecoveryPoint, Repository, open_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
 from quiesce_tools.cli.commands.backups.restore import restore_snapshot
@@ -48,6 +49,7 @@ from tests.support.nodes.snapshots import (
     take_snapshot,
     take_snapshot_with_delta,
 )
+from tests.support.repository.verification import verify_snapshot
 
 MEMBERS = {1: "127.0.0.1:7101", 2: "127.0.0.1:7102"}
 
@@ -412,7 +414,7 @@ def load_into_memory(root: Path, progress: list[RestoreProgress] | None = None) 
             kept.CopyFrom(report)
             progress.append(kept)
 
-    SnapshotLoad(repository, find_snapshot(repository, "latest"), tell).run(store)
+    SnapshotLoad(partial(RecoveryPoint, repository, find_snapshot(repository, "latest")), tell).run(store)
     return store
 
 
@@ -446,7 +448,7 @@ def test_load_from_many_increments_in_many_packs(tmp_path: Path, monkeypatch: py
     restored = load_into_memory(tmp_path)
     assert compute_store_content_id(restored) == manifest.content_id
     assert len(restored.records) == len(store.records)
-    assert verify_snapshot(open_repository(tmp_path), "s99").records == len(store.records)
+    assert verify_snapshot(open_repository(tmp_path), "s99").totals.records == len(store.records)
 
 
 def test_changed_byte_is_found_and_named_unless_the_restore_does_not_need_it(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from quiesce import reasons
 from quiesce.errors import ExitCode, InvalidRequest
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.node_pb2 import RestoreExclusions
-from quiesce_core.repository import Repository, open_repository, verify_snapshot
+from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import Manifest
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED
@@ -29,6 +29,7 @@ from tests.support.nodes import entries
 from tests.support.nodes.directories import list_open_files
 from tests.support.nodes.entries import Replica, alter, body, command, create, new_class, new_database, new_index
 from tests.support.nodes.restored import back_up, new_replica, restore_replica
+from tests.support.repository.verification import verify_snapshot
 
 Capture = pytest.CaptureFixture[str]
 

@@ -16,13 +16,13 @@ from quiesce import reasons
 from quiesce.errors import DamagedObject, ExitCode
 from quiesce.v1.node_pb2 import NodeStatus, RestoreExclusions
 from quiesce.v1.snapshot_pb2 import RestoreSnapshotRequest
-from quiesce_core.repository import Repository, open_repository, verify_snapshot
+from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import generate_key, rotate_keys
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.repository import ObjectListing
 from quiesce_core.repository.snapshots.users import put_user_table, read_user_table
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.check import check_repository, repair_repository
+from quiesce_core.repository.upkeep.damage import repair_repository, report_damage
 from quiesce_core.repository.upkeep.garbage import collect_garbage, find_unreusable_objects
 from quiesce_core.snapshot.manifest import Manifest, encode_manifest
 from quiesce_tools.cli.main import run
@@ -38,6 +38,7 @@ from tests.support.nodes.accounts import (
 from tests.support.nodes.directories import make_survivor_node, read_tree
 from tests.support.nodes.entries import Replica, alter, create, new_class, new_database
 from tests.support.nodes.restored import back_up, new_replica
+from tests.support.repository.verification import verify_snapshot
 
 Capture = pytest.CaptureFixture[str]
 
@@ -183,7 +184,7 @@ def test_a_damaged_user_table_is_found_and_repaired(
     else:
         path.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
 
-    assert [damage.snapshots for damage in check_repository(encrypted, 0, 1).damages] == [["s1"]]
+    assert [damage.snapshots for damage in report_damage(encrypted, 0, 1).damages] == [["s1"]]
     with pytest.raises(DamagedObject):
         verify_snapshot(encrypted, "s1")
     with pytest.raises(DamagedObject):

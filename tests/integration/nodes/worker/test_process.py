@@ -32,7 +32,7 @@ from quiesce.errors import (
 from quiesce.v1.node_pb2 import ReplicaLease, SnapshotProgress
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_core.base.throttle import Throttle
-from quiesce_core.repository import RecoveryPoint, open_repository, verify_snapshot
+from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.snapshot.checksums import digest_definitions
 from quiesce_core.snapshot.manifest import ManifestPosition, decode_manifest
 from scripts.harness.paths import ROOT
@@ -41,6 +41,7 @@ from scripts.harness.waiting import until
 from tests.support.children import is_dead
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_worker_task, list_object_files, make_checkpoint
+from tests.support.repository.verification import verify_snapshot
 
 _RECORDS = 3000
 _DEADLINE_S = 60.0
@@ -90,7 +91,7 @@ async def test_worker_produces_a_draft_whose_pages_the_next_worker_reuses(checkp
     assert manifest.started_ms <= manifest.ended_ms
     assert open_repository(repository).list_snapshots() == []
     open_repository(repository).publish_manifest(manifest)
-    assert verify_snapshot(open_repository(repository), "s1").records == _RECORDS
+    assert verify_snapshot(open_repository(repository), "s1").totals.records == _RECORDS
 
     point = RecoveryPoint(open_repository(repository), manifest)
     [(row, _, segment)] = point.read_segments([point.table.rows[2]])

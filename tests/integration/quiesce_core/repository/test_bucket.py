@@ -13,19 +13,20 @@ import pytest
 from quiesce.errors import ObjectArchived, QuiesceError, RepositoryFull, RepositoryUnusable
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.base.paths import parse_repository_address
-from quiesce_core.repository import ObjectStore, Repository, open_repository, verify_snapshot
+from quiesce_core.repository import ObjectStore, Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.repository import list_snapshot_objects
 from quiesce_core.repository.storage import bucket, s3_connection, storage
 from quiesce_core.repository.storage.format_file import open_store
-from quiesce_core.repository.upkeep.check import check_repository
 from quiesce_core.repository.upkeep.copying import copy_snapshot
+from quiesce_core.repository.upkeep.damage import report_damage
 from quiesce_core.repository.upkeep.garbage import WriterLease, collect_garbage
 from scripts.harness.s3_proxy import Fault, Proxy
 from scripts.harness.s3_server import S3Server
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import Bodies, read_live_records, read_snapshot_records
+from tests.support.repository.verification import verify_snapshot
 
 pytestmark = pytest.mark.xdist_group("s3")
 
@@ -189,7 +190,7 @@ def test_backups_restores_and_garbage_collection_survive_faults(address: str, pr
     there = [manifest.snapshot_id for manifest in repository.list_snapshots()]
     assert set(kept) <= set(there)
     assert all(read_snapshot_records(repository, snapshot_id) == right[snapshot_id] for snapshot_id in there)
-    report = check_repository(repository, 1, now_ms)
+    report = report_damage(repository, 1, now_ms)
     assert (report.garbage_bytes, report.damages) == (0, [])
     # Nothing of the failed attempts is left for ever.
     collect_garbage(repository, now_ms + 40 * DAY_MS)
@@ -241,12 +242,12 @@ def test_check_and_restore_name_the_objects_to_thaw(address: str, proxy: Proxy) 
     archived_names = archive_packs_and_tables(repository, proxy)
     with pytest.raises(ObjectArchived, match=r"aws s3api restore-object --bucket backups --key \w+/tables/"):
         read_snapshot_records(repository, "s1")
-    damages = check_repository(repository, 0, 1).damages
+    damages = report_damage(repository, 0, 1).damages
     assert {(damage.name, type(damage.error)) for damage in damages} == {
         (name, ObjectArchived) for name in archived_names
     }
     proxy.thawed = archived_names
-    assert check_repository(repository, 1, 1).damages == []
+    assert report_damage(repository, 1, 1).damages == []
 
 
 def test_archived_marker_does_not_count_as_damaged(store: ObjectStore, proxy: Proxy) -> None:

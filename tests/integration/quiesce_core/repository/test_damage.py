@@ -16,7 +16,7 @@ import pytest
 from nodes.offline.restore import restore_node
 from quiesce.errors import DamagedObject, QuiesceError, RepositoryUnusable
 from quiesce.text import clock_ms
-from quiesce_core.repository import RecoveryPoint, Repository, open_repository, verify_snapshot
+from quiesce_core.repository import RecoveryPoint, Repository, open_repository
 from quiesce_core.repository.removal import pin_snapshot, pin_while_reading, read_pin_reasons, remove_snapshot
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.garbage import collect_garbage
@@ -25,6 +25,7 @@ from quiesce_core.snapshot.containers import compute_digest, seal_json
 from quiesce_core.snapshot.manifest import Manifest, encode_manifest
 from quiesce_core.snapshot.pages import MAX_TABLE_BYTES, DeltaBase, PageTable
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot, take_snapshot_with_delta
+from tests.support.repository.verification import verify_snapshot
 
 GIBIBYTE = 1 << 30
 pytestmark = pytest.mark.usefixtures("no_power_is_lost")

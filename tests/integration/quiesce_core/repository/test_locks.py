@@ -18,7 +18,7 @@ from quiesce.errors import QuiesceError, RepositoryUnusable, UnsupportedAddress
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce_core.base.paths import build_past_address
-from quiesce_core.repository import Repository, open_repository, verify_snapshot
+from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository import repository as repository_module
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.outline import describe_archive, summarize_full_groups
@@ -40,6 +40,7 @@ from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import overwrite_object
 from tests.support.repository.locked import back_up, capture_time_between_changes
+from tests.support.repository.verification import verify_snapshot
 
 pytestmark = pytest.mark.xdist_group("s3")
 

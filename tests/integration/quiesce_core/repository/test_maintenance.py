@@ -11,19 +11,20 @@ from quiesce.errors import DamagedObject, RepositoryFull, RepositoryUnusable, Un
 from quiesce.v1.record_pb2 import ScanResponse
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.records.scans import PointExportClient
-from quiesce_core.repository import Repository, open_repository, verify_snapshot
+from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.check import check_repository
 from quiesce_core.repository.upkeep.copying import copy_snapshot
+from quiesce_core.repository.upkeep.damage import report_damage
 from quiesce_core.repository.upkeep.garbage import collect_garbage
 from quiesce_core.repository.upkeep.summary import measure_stored_bytes
 from quiesce_tools.cli.main import run
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import list_object_names, overwrite_object
 from tests.support.repository.fixtures import LOCAL_STORAGE_KINDS
+from tests.support.repository.verification import verify_snapshot
 
 DAY_MS = 24 * 3_600_000
 
@@ -49,33 +50,33 @@ def repository(address: str) -> Repository:
 
 def test_intact_repository_is_checked_incrementally(repository: Repository, monkeypatch: pytest.MonkeyPatch) -> None:
     packs, pack_bytes = len(repository.list_packs()), sum(repository.list_pack_sizes().values())
-    read = [check_repository(repository, 0.0001, now_ms) for now_ms in range(1, packs + 1)]
+    read = [report_damage(repository, 0.0001, now_ms) for now_ms in range(1, packs + 1)]
     assert not any(report.damages for report in read)
     assert read[0].snapshots == 5
     assert read[0].unused_bytes == 0
     # Each run has read another pack.
     assert sum(report.read_bytes for report in read) == pack_bytes
-    assert check_repository(repository, 1, 99).read_bytes == pack_bytes
-    assert check_repository(repository, 0, 99).read_bytes == 0
+    assert report_damage(repository, 1, 99).read_bytes == pack_bytes
+    assert report_damage(repository, 0, 99).read_bytes == 0
 
     def refuse(*_: object) -> None:
         raise RepositoryUnusable(repository=repository.location, detail="it is read-only")
 
     monkeypatch.setattr(repository.objects, "put_if_absent", refuse)
-    assert check_repository(repository, 1, 99).read_bytes == pack_bytes
+    assert report_damage(repository, 1, 99).read_bytes == pack_bytes
 
 
 def test_statistics_report_saved_and_unused_bytes(repository: Repository) -> None:
-    before = check_repository(repository, 0, 1)
+    before = report_damage(repository, 0, 1)
     assert (before.snapshots, before.unused_bytes) == (5, 0)
     assert before.raw_bytes > 2 * before.unique_bytes > 4 * before.compressed_bytes
     assert before.compressed_bytes < before.stored_bytes == measure_stored_bytes(repository)
     assert before.objects == len(list_object_names(repository))
     # The first snapshot has nothing of its own: its changed page is the base of deltas.
     remove_snapshot(repository, "s0", lambda _: None, now_ms=1)
-    assert check_repository(repository, 0, 1).unused_bytes == 0
+    assert report_damage(repository, 0, 1).unused_bytes == 0
     remove_snapshot(repository, "s1", lambda _: None, now_ms=1)
-    after = check_repository(repository, 0, 1)
+    after = report_damage(repository, 0, 1)
     lost = before.compressed_bytes - after.compressed_bytes
     assert 0 < lost < after.unused_bytes < lost + 1_000
 
@@ -88,13 +89,13 @@ def test_each_damage_is_reported_with_the_snapshots_that_need_the_object(reposit
     overwrite_object(repository, storage.format_pack_name(last), None)
     overwrite_object(repository, storage.format_manifest_name("s2"), b"{}")
     # Without reading data, the missing pack is found, but not the changed byte.
-    assert len(check_repository(repository, 0, 1).damages) == 2
-    found = {damage.error.fields["object"]: damage.snapshots for damage in check_repository(repository, 1, 1).damages}
+    assert len(report_damage(repository, 0, 1).damages) == 2
+    found = {damage.error.fields["object"]: damage.snapshots for damage in report_damage(repository, 1, 1).damages}
     assert found[repository.objects.to_stored_name(storage.format_pack_name(first))] == ["s0", "s1", "s3", "s4"]
     assert found[repository.objects.to_stored_name(storage.format_pack_name(last))][-1] == "s4"
     assert found[storage.format_manifest_name("s2")] == []
     # Known damage is always read again.
-    assert len(check_repository(repository, 0, 2).damages) == len(found) == 3
+    assert len(report_damage(repository, 0, 2).damages) == len(found) == 3
 
 
 def test_copy_transfers_only_missing_objects_and_restores_standalone(repository: Repository, tmp_path: Path) -> None:
@@ -113,7 +114,7 @@ def test_copy_transfers_only_missing_objects_and_restores_standalone(repository:
         one.content_id for one in repository.list_snapshots()
     ]
     remove_snapshot(target, "s0", lambda _: None, now_ms=1)
-    assert not check_repository(target, 1, 1).damages
+    assert not report_damage(target, 1, 1).damages
 
 
 def test_a_copy_that_fails_leaves_no_snapshot_and_can_be_repeated(
@@ -165,7 +166,7 @@ def test_progress_of_a_check_ends_at_its_total(tmp_path: Path) -> None:
     take_snapshot(build_sample_store(pages=1), repository, "s1")
     steps = []
     # A pack is read as a whole, and this one is more than the part that is asked for.
-    report = check_repository(repository, 0.05, 1, lambda done, total: steps.append((done, total)))
+    report = report_damage(repository, 0.05, 1, lambda done, total: steps.append((done, total)))
     assert steps == [(report.read_bytes, report.read_bytes)]
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from quiesce import reasons
 from quiesce.errors import DamagedObject, RepositoryMissing
-from quiesce_core.repository import open_repository, verify_snapshot
+from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage import storage
@@ -23,6 +23,7 @@ from quiesce_tools.cli.main import run
 from scripts.harness.s3_server import LOCKED_BUCKET, S3Server
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
+from tests.support.repository.verification import verify_snapshot
 
 Capture = pytest.CaptureFixture[str]
 pytestmark = pytest.mark.usefixtures("no_power_is_lost")

@@ -16,7 +16,7 @@ from coordinator.health.state import HealthState
 from quiesce import reasons
 from quiesce.errors import DamagedObject, ExitCode, FileUnusable, RepositoryUnusable
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
-from quiesce_core.repository import open_repository, verify_snapshot
+from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import read_key_file, read_kit
 from quiesce_core.repository.keys.keys import create_repository
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE
@@ -31,6 +31,7 @@ from quiesce_tools.cli.main import run
 from scripts.harness.s3_server import LOCKED_BUCKET, S3Server
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
+from tests.support.repository.verification import verify_snapshot
 from tests.support.sampling import sample
 
 Capture = pytest.CaptureFixture[str]

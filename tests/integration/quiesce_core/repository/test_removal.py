@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quiesce.errors import DamagedObject
-from quiesce_core.repository import Repository, open_repository, verify_snapshot
+from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import (
     list_active_pins,
     pin_snapshot,
@@ -35,6 +35,7 @@ from tests.support.repository.contents import overwrite_object
 from tests.support.repository.fixtures import LOCAL_STORAGE_KINDS, build_long_param
 from tests.support.repository.stepped_actors import Actor
 from tests.support.repository.stepped_world import HOUR, Addresses, World, is_slow, keep_policy_snapshot
+from tests.support.repository.verification import verify_snapshot
 from tests.support.sampling import examples
 
 names = st.sets(st.sampled_from("abcdef"))

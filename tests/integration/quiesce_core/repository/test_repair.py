@@ -11,12 +11,12 @@ from quiesce import reasons
 from quiesce.errors import DamagedObject
 from quiesce.text import clock_ms
 from quiesce_core.base.paths import build_past_address
-from quiesce_core.repository import Repository, markers, open_repository, verify_snapshot
+from quiesce_core.repository import Repository, markers, open_repository
 from quiesce_core.repository.keys.keys import create_repository
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.check import RepairReport, check_repository, repair_repository
 from quiesce_core.repository.upkeep.copying import copy_snapshot
+from quiesce_core.repository.upkeep.damage import RepairReport, repair_repository, report_damage
 from quiesce_core.repository.upkeep.garbage import collect_garbage
 from quiesce_core.repository.upkeep.lock_check import check_locks
 from quiesce_core.snapshot.containers import COMPRESSIONS, Compression
@@ -27,6 +27,7 @@ from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_
 from tests.support.repository.contents import list_object_names, overwrite_object
 from tests.support.repository.fixtures import LOCAL_STORAGE_KINDS
 from tests.support.repository.locked import back_up, capture_time_between_changes
+from tests.support.repository.verification import verify_snapshot
 
 SNAPSHOTS = ("s1", "s2", "s3")
 
@@ -141,12 +142,12 @@ def test_no_snapshot_is_published_with_a_pack_that_is_known_to_be_damaged(
     late, _ = take_snapshot(store, repository, "late", publish=False)
     pack = storage.format_pack_name(late.packs[0].digest)
     corrupt_object(repository, pack)
-    assert len(check_repository(repository, 1, 1).damages) == 1
+    assert len(report_damage(repository, 1, 1).damages) == 1
     with raises_error(reasons.snapshot_object_gone, match=pack):
         repository.publish_manifest(late)
     # A copy of another snapshot that needs the pack replaces it.
     assert copy_snapshot(other, repository, other.read_manifest("s4"), lambda _done, _total: None)
-    assert check_repository(repository, 1, 1).damages == []
+    assert report_damage(repository, 1, 1).damages == []
 
 
 @pytest.mark.xdist_group("s3")

@@ -17,8 +17,10 @@ from quiesce.errors import (
     UnknownSnapshot,
 )
 from quiesce.v1.snapshot_pb2 import VerifyProgress
-from quiesce_core.repository import RecoveryPoint, Repository, open_repository, verify_snapshot
+from quiesce_core.repository import RecoveryPoint, Repository, open_repository
+from quiesce_core.repository.check import Depth, check_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.summary import DrillError, DrillRecord, put_drill_record, read_verified_times
 from quiesce_core.snapshot.containers import MalformedObject, compute_digest, seal_json, unseal_json_as
 from tests.support.errors import raises_error
@@ -29,6 +31,7 @@ from tests.support.nodes.snapshots import (
     take_snapshot_with_delta,
 )
 from tests.support.repository.contents import list_object_names, overwrite_object
+from tests.support.repository.verification import verify_snapshot
 
 
 def test_a_repository_is_created_once(new_address: str) -> None:
@@ -170,15 +173,34 @@ def test_a_manifest_with_the_name_of_another_is_refused(address: str) -> None:
         repository.read_manifest("s2")
 
 
+def test_depths_find_damage_without_writing(tmp_path: Path) -> None:
+    repository = open_repository(tmp_path, create=True)
+    manifest = take_snapshot_with_delta(build_sample_store(), repository, "s1")
+    name = storage.format_pack_name(manifest.packs[0].digest)
+    repository.objects.replace(name, bytes(manifest.packs[0].size))
+    files = set(tmp_path.rglob("*"))
+
+    shallow = check_repository(repository, Depth.LISTING | Depth.METADATA, [manifest])
+    assert not shallow.errors
+    assert not shallow.missing_names
+    assert check_repository(repository, Depth.DATA, [manifest]).errors.keys() == {name}
+    with pytest.raises(DamagedObject, match=name):
+        check_repository(repository, Depth.RECORDS, [manifest])
+    assert set(tmp_path.rglob("*")) == files
+
+    repository.objects.delete(name)
+    assert check_repository(repository, Depth.LISTING, [manifest]).missing_names == {name}
+
+
 def test_verify_reads_everything_and_reports_progress(address: str) -> None:
     store = build_sample_store()
     manifest = take_snapshot_with_delta(store, open_repository(address, create=True), "s1")
     steps: list[VerifyProgress] = []
-    report = verify_snapshot(open_repository(address), "latest", steps.append)
-    assert report.manifest == manifest
-    assert report.records == len(store.records) == 321
-    assert report.segments == 2 * (1 + 2 * 4)
-    assert report.bytes_read >= sum(pack.size for pack in manifest.packs)
+    findings = check_repository(open_repository(address), Depth.RECORDS, [manifest], on_page=steps.append)
+    assert verify_snapshot(open_repository(address), "latest") == manifest
+    assert manifest.totals.records == len(store.records) == 321
+    assert findings.pages == 2 * (1 + 2 * 4)
+    assert findings.page_bytes >= sum(pack.size for pack in manifest.packs)
     assert [step.pages_done for step in steps] == list(range(1, steps[-1].pages_total + 1))
 
 

@@ -24,7 +24,7 @@ from quiesce.errors import DamagedObject, FileUnusable, InvalidRequest, QuiesceE
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database
 from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce_core.daemon.children import run_child
-from quiesce_core.repository import RecoveryPoint, open_repository, verify_snapshot
+from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.repository.keys import keys
 from quiesce_core.repository.snapshots.snapshot_file import (
     open_snapshot_file,
@@ -36,6 +36,7 @@ from quiesce_core.snapshot.pages import SegmentRow
 from tests.support.errors import raises_error
 from tests.support.nodes.restored import restore_replica
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot, take_snapshot_with_delta
+from tests.support.repository.verification import verify_snapshot
 from tests.support.sampling import sample
 
 PASSPHRASE = "correct horse battery"  # noqa: S105
@@ -113,8 +114,8 @@ def test_objects_of_a_file_are_a_repository(point: RecoveryPoint, tmp_path: Path
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_bytes(data[offset : offset + entry["size"]])
         offset += entry["size"]
-    report = verify_snapshot(open_repository(tmp_path / "unpacked", key=passphrase), "s1")
-    assert report.manifest.content_id == point.manifest.content_id
+    manifest = verify_snapshot(open_repository(tmp_path / "unpacked", key=passphrase), "s1")
+    assert manifest.content_id == point.manifest.content_id
 
 
 def damage(data: bytes) -> Iterator[bytes]:

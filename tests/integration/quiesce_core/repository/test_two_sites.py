@@ -12,8 +12,8 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.check import check_repository, repair_repository
 from quiesce_core.repository.upkeep.copying import copy_snapshot
+from quiesce_core.repository.upkeep.damage import repair_repository, report_damage
 from quiesce_core.repository.upkeep.garbage import collect_garbage
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.contents import Bodies, overwrite_object, read_live_records, read_snapshot_records
@@ -64,7 +64,7 @@ def test_each_snapshot_that_remains_restores_on_both_sites(tmp_path: Path, seed:
         assert any(manifest.totals.delta_pages for manifest in manifests)
         for manifest in manifests:
             assert read_snapshot_records(site, manifest.snapshot_id) == right[manifest.snapshot_id]
-        report = check_repository(site, 1, now_ms)
+        report = report_damage(site, 1, now_ms)
         assert (report.garbage_bytes, report.damages) == (0, [])
         # Parts of packs that are in use: docs/guide/retention.md, "Free space in the repository".
         assert report.unused_bytes < 0.75 * sum(site.list_pack_sizes().values())

@@ -113,7 +113,8 @@ def test_cluster_address_comes_from_environment(probe: list[str], monkeypatch: p
 def test_typed_error_sets_message_and_exit_code(probe: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main.run(["probe", "fail"]) == reasons.unknown_node.exit_code
     assert (
-        capsys.readouterr().err == "quiesce: UnknownNode: There is no node 9 in this cluster. Its nodes are 1, 2, 3.\n"
+        capsys.readouterr().err
+        == "quiesce: UnknownNode: There is no node 9 in this cluster. Its nodes are 1, 2, 3. Choose one of them.\n"
     )
     assert main.run(["probe", "fail", "--output", "json"]) == reasons.unknown_node.exit_code
     assert json.loads(capsys.readouterr().err)["reason"] == "UNKNOWN_NODE"

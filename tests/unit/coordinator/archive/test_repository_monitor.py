@@ -22,8 +22,8 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.check import check_repository, repair_repository
 from quiesce_core.repository.upkeep.copying import copy_snapshot
+from quiesce_core.repository.upkeep.damage import repair_repository, report_damage
 from quiesce_core.repository.upkeep.garbage import ABANDONED_MS, collect_garbage
 from quiesce_core.snapshot.manifest import decode_manifest
 from tests.support.cluster import InProcessCluster
@@ -140,7 +140,7 @@ async def test_damaged_snapshot_counts_until_it_is_repaired_or_deleted(
         store.put(1, 3, 0, b"{}")
         take_snapshot(store, repository, "s2")
         assert await count_damaged() == 1
-    check_repository(repository, 0, START)
+    report_damage(repository, 0, START)
     assert await count_damaged() == 1, "a check that reads no other data must keep the note"
     if finder == "backup":
         remove_snapshot(repository, "s1", lambda _: None, now_ms=START)

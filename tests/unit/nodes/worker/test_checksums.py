@@ -15,7 +15,7 @@ from nodes.offline.restore import restore_node
 from nodes.store import CheckpointReader
 from nodes.worker.walk import TallyMismatch, compute_store_content_id
 from quiesce.errors import DamagedObject
-from quiesce_core.repository import Repository, open_repository, verify_snapshot
+from quiesce_core.repository import Repository, open_repository
 from quiesce_core.snapshot.manifest import Manifest, TableSummary
 from quiesce_core.snapshot.pages import SegmentRow
 from tests.support.nodes.snapshots import (
@@ -26,6 +26,7 @@ from tests.support.nodes.snapshots import (
     make_checkpoint,
     take_snapshot,
 )
+from tests.support.repository.verification import verify_snapshot
 from tests.support.sampling import examples
 
 

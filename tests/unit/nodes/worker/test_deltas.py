@@ -10,7 +10,7 @@ import pytest
 from nodes.worker import deltas
 from nodes.worker import snapshot as snapshot_module
 from quiesce.errors import RepositoryUnusable
-from quiesce_core.repository import DirectoryStore, markers, open_repository, verify_snapshot
+from quiesce_core.repository import DirectoryStore, markers, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import Manifest
@@ -18,6 +18,7 @@ from quiesce_core.snapshot.pages import PAGE_POSITIONS
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.contents import read_live_records, read_snapshot_records
 from tests.support.repository.stores import WatchedStore
+from tests.support.repository.verification import verify_snapshot
 
 PAGES = 16
 

@@ -16,7 +16,7 @@ from nodes.worker.walk import SnapshotCounts
 from quiesce.errors import DamagedStore, RepositoryFull, UnknownDatabase
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce_core.base.throttle import Throttle
-from quiesce_core.repository import RecoveryPoint, open_repository, verify_snapshot
+from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.upkeep.garbage import StoredPack
 from quiesce_core.snapshot import containers
@@ -31,6 +31,7 @@ from tests.support.nodes.snapshots import (
     compute_verified_content_id,
     take_snapshot,
 )
+from tests.support.repository.verification import verify_snapshot
 from tests.support.sampling import examples
 
 _PAGES = 2 * 2 * 4
@@ -84,7 +85,7 @@ def test_only_what_changed_is_read_and_uploaded(tmp_path: Path) -> None:
     assert manifest.totals.pages_uploaded == 2
     assert manifest.totals.pages_reused == _PAGES - 1
     assert manifest.base == "s1"
-    assert verify_snapshot(open_repository(tmp_path), "s2").records == len(store.records)
+    assert verify_snapshot(open_repository(tmp_path), "s2").totals.records == len(store.records)
 
 
 @pytest.mark.parametrize(("compression", "magic"), [("zstd", "28b52ffd"), ("lz4", "04224d18")])
@@ -189,7 +190,7 @@ def test_missing_or_truncated_pack_is_rewritten(tmp_path: Path) -> None:
     manifest, counts = take_snapshot(store, tmp_path, "s2", warnings=warnings)
     assert counts.pages_uploaded == _PAGES + 2
     assert len(warnings) == 1
-    assert verify_snapshot(open_repository(tmp_path), "s2").manifest == manifest
+    assert verify_snapshot(open_repository(tmp_path), "s2") == manifest
     with pack.open("r+b") as file:
         file.truncate(pack.stat().st_size - 1)
     take_snapshot(store, tmp_path, "s3")
@@ -221,7 +222,7 @@ def test_sparse_packs_are_repacked(tmp_path: Path) -> None:
             remove_snapshot(repository, f"s{day - 1}", lambda _: None, now_ms=day)
     used = sum(row.stored_length for row in repository.read_table(manifest).rows)
     assert used > SPARSE_FRACTION * sum(pack.size for pack in manifest.packs)
-    assert verify_snapshot(repository, "s39").records == 49
+    assert verify_snapshot(repository, "s39").totals.records == 49
 
 
 def test_damaged_base_is_reported_and_previous_is_used(tmp_path: Path) -> None:
@@ -237,7 +238,7 @@ def test_damaged_base_is_reported_and_previous_is_used(tmp_path: Path) -> None:
     assert third.base == "s1"
     assert (counts.pages_reused, counts.pages_uploaded) == (_PAGES - 2, 2)
     assert any(second.table.digest in warning for warning in warnings)
-    assert verify_snapshot(open_repository(tmp_path), "s3").records == len(store.records)
+    assert verify_snapshot(open_repository(tmp_path), "s3").totals.records == len(store.records)
 
 
 def test_uploads_of_crashed_worker_are_reused(tmp_path: Path) -> None:
@@ -272,7 +273,7 @@ def test_equal_pages_are_stored_once(tmp_path: Path) -> None:
         store.put(1, 3, page * 1024 + 5, b"the same" * 1000)
     manifest, counts = take_snapshot(store, tmp_path, "s1")
     assert counts.pages_uploaded == 2
-    assert verify_snapshot(open_repository(tmp_path), "s1").records == 50
+    assert verify_snapshot(open_repository(tmp_path), "s1").totals.records == 50
     assert manifest.totals.bytes_uploaded < 10_000
 
 
@@ -285,7 +286,7 @@ def test_large_pages_and_many_packs(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     manifest, _ = take_snapshot(store, tmp_path, "s1")
     assert manifest.table.rows > 40
     assert len(manifest.packs) == len(packs(tmp_path)) >= 1
-    assert verify_snapshot(open_repository(tmp_path), "s1").records == len(store.records)
+    assert verify_snapshot(open_repository(tmp_path), "s1").totals.records == len(store.records)
 
 
 def test_slow_repository_applies_backpressure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -367,7 +368,7 @@ def test_crash_between_puts_leaves_no_snapshot_and_next_run_resumes(
     assert repository.list_snapshots() == []
     manifest, counts = take_snapshot(build_sample_store(), repository, "s1")
     assert counts.pages_matched >= crash_at
-    assert verify_snapshot(repository, "s1").manifest == manifest
+    assert verify_snapshot(repository, "s1") == manifest
     assert manifest.content_id == take_snapshot(build_sample_store(), tmp_path / "other", "s1")[0].content_id
 
 
@@ -425,7 +426,7 @@ def test_page_with_different_stamp_is_read_at_any_log_position(tmp_path: Path) -
     manifest, counts = take_snapshot(other, tmp_path, "s2")
     assert other.pages_read == [(1, 3, 0)]
     assert counts.pages_uploaded == 1
-    assert verify_snapshot(open_repository(tmp_path), "s2").manifest == manifest
+    assert verify_snapshot(open_repository(tmp_path), "s2") == manifest
 
 
 @settings(max_examples=examples(100), deadline=None)

@@ -25,7 +25,7 @@ from quiesce_core.repository.removal import pin_snapshot, pin_while_reading
 from quiesce_core.repository.snapshots.targets import resolve_target
 from quiesce_core.repository.upkeep import archive_upkeep
 from quiesce_core.repository.upkeep.archive_upkeep import copy_archive, find_first_needed_group, prune_archive
-from quiesce_core.repository.upkeep.check import check_repository, repair_repository
+from quiesce_core.repository.upkeep.damage import repair_repository, report_damage
 from quiesce_core.repository.upkeep.garbage import collect_garbage
 from quiesce_tools.cli.main import run
 from scripts.harness.archives import START_MS, make_change, publish_empty_snapshot, read_timeline, write_archive
@@ -50,7 +50,7 @@ def fill(repository: Repository) -> Archive:
 
 
 def list_damaged(repository: Repository, read_fraction: float = 0) -> list[str]:
-    return [damage.name for damage in check_repository(repository, read_fraction, clock_ms()).damages]
+    return [damage.name for damage in report_damage(repository, read_fraction, clock_ms()).damages]
 
 
 def swap(path: Path, other: Path) -> None:

@@ -16,15 +16,16 @@ from hypothesis import strategies as st
 
 from quiesce import reasons
 from quiesce.errors import DamagedObject, InvalidRequest, RepositoryUnusable, UnknownSnapshot, suppress_errors
-from quiesce_core.repository import DirectoryStore, Repository, open_repository, verify_snapshot
+from quiesce_core.repository import DirectoryStore, Repository, open_repository
 from quiesce_core.repository.keys import keys as repository_keys
 from quiesce_core.repository.keys.encrypted import EncryptedStore, Keyring, MasterKey
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
-from quiesce_core.repository.upkeep.check import check_repository
+from quiesce_core.repository.upkeep.damage import report_damage
 from quiesce_tools.cli.main import run
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
+from tests.support.repository.verification import verify_snapshot
 from tests.support.sampling import sample
 
 CLUSTER, RECOVERY = generate_key(), generate_key()
@@ -105,14 +106,14 @@ def test_each_change_of_an_object_is_found_and_no_wrong_data_is_restored(root: P
             with pytest.raises((DamagedObject, RepositoryUnusable)):
                 open_as_new_process(root)
         else:
-            named = {damage.error.fields["object"] for damage in check_repository(opened(root), 1, 1).damages}
+            named = {damage.error.fields["object"] for damage in report_damage(opened(root), 1, 1).damages}
             # Nothing in the repository says which snapshots and which keys there should be.
             unknown = {"snapshots": [None], "keys": [None, *keys]}.get(path.parent.name, ())
             assert named == (set() if data in unknown else {name}), data
             left = restored(root)
             assert all(left[snapshot_id] == right[snapshot_id] for snapshot_id in left)
         path.write_bytes(objects[path])
-    assert check_repository(opened(root), 1, 1).damages == []
+    assert report_damage(opened(root), 1, 1).damages == []
 
 
 def test_replayed_key_slots_are_unused_and_insufficient(root: Path) -> None:
@@ -131,7 +132,7 @@ def test_replayed_key_slots_are_unused_and_insufficient(root: Path) -> None:
     for path in new:
         path.unlink()
     check_all(root)
-    assert "snapshots/s3.manifest" in {damage.name for damage in check_repository(opened(root), 1, 1).damages}
+    assert "snapshots/s3.manifest" in {damage.name for damage in report_damage(opened(root), 1, 1).damages}
 
 
 def test_a_damaged_key_does_not_affect_the_others(root: Path) -> None:

@@ -19,7 +19,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quiesce.errors import DamagedObject, RepositoryUnusable, UnknownDatabase
-from quiesce_core.repository import open_repository, verify_snapshot
+from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.snapshots import pack_reads, recovery_point
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
@@ -30,6 +30,7 @@ from scripts.harness.waiting import until
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.points import build_point
 from tests.support.repository.stores import WatchedStore
+from tests.support.repository.verification import verify_snapshot
 
 KEY = generate_key()
 BACKUPS, PAGES, PAGE_BYTES = 6, 120, 10_000

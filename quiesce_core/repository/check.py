@@ -1,0 +1,230 @@
+"""The check of a repository. It follows manifests to tables and packs, and never writes.
+
+| caller                                  | depth                                    |
+|-----------------------------------------|------------------------------------------|
+| a copy, for its target                  | LISTING                                  |
+| `repository check`, `repository repair` | LISTING, METADATA and DATA               |
+| the coordinator's scheduled check       | DATA; its recovery window has a listing  |
+| `snapshots verify`, a new snapshot file | RECORDS                                  |
+
+upkeep/damage.py notes and repairs what a check has found.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
+from itertools import chain
+from typing import NamedTuple
+
+from quiesce import reasons
+from quiesce.errors import (
+    DamagedObject,
+    suppress_errors,
+)
+from quiesce.v1.snapshot_pb2 import VerifyProgress
+from quiesce_core.repository.archive import archive_format
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.archive_format import SummaryHeader
+from quiesce_core.repository.archive.clocks import subtract_intervals
+from quiesce_core.repository.archive.outline import describe_archive
+from quiesce_core.repository.archive.window import Timeline
+from quiesce_core.repository.repository import ObjectListing, Repository, list_snapshot_objects
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
+from quiesce_core.repository.snapshots.users import read_user_table
+from quiesce_core.repository.storage import storage
+from quiesce_core.snapshot.manifest import Manifest
+from quiesce_core.snapshot.pages import DATABASE_PAGE, PageTable
+
+
+class Depth(enum.Flag):
+    """How deep a check reads, the cheapest first.
+
+    Depths are combined with `|`. None implies LISTING, which costs as much for one snapshot as for all of them.
+    """
+
+    # Each pack and table exists with the right length, and has no damage note.
+    LISTING = enum.auto()
+    # The tables fit their manifests, and the headers of the change files form a chain.
+    METADATA = enum.auto()
+    # The bytes of an object fit its digest.
+    DATA = enum.auto()
+    # Each byte of the tables and packs is read, even if unused, and each page is decoded and fits its checksum.
+    RECORDS = enum.auto()
+
+
+class NeededObject(NamedTuple):
+    """An object that a restore may need. `read` reads and checks all its bytes, and raises DamagedObject."""
+
+    name: str
+    # For a change file, the average of its archive.
+    size: int
+    read: Callable[[], object]
+    # The timeline, if the object belongs to its archive.
+    archive: str = ""
+
+
+class Findings:
+    """What a check has found."""
+
+    def __init__(self, *, raises_damage: bool) -> None:
+        self._raises_damage = raises_damage
+        # By the name of the object: its first error, and its timeline if it belongs to an archive.
+        self.errors: dict[str, tuple[DamagedObject, str]] = {}
+        # LISTING: the lengths of all packs and tables, and the needed ones that are missing or unusable.
+        self.sizes: dict[str, int] = {}
+        self.missing_names: set[str] = set()
+        # METADATA: the raw and the stored length of each used segment, by the name of its pack and its offset.
+        self.used_segments: defaultdict[str, dict[int, tuple[int, int]]] = defaultdict(dict)
+        # RECORDS: the pages and bytes that were read.
+        self.pages = self.page_bytes = 0
+
+    @contextlib.contextmanager
+    def collect_damage(self, name: str, archive: str = "") -> Iterator[None]:
+        """Record a DamagedObject of the block as the damage of this object."""
+        try:
+            yield
+        except DamagedObject as error:
+            if self._raises_damage:
+                raise
+            # The traceback would keep the bytes of the object in memory.
+            self.errors.setdefault(name, (error.with_traceback(None), archive))
+
+    def read_data(self, entry: NeededObject) -> NeededObject:
+        """Read all bytes of an object, and return `entry`. Several threads may call this at the same time."""
+        with self.collect_damage(entry.name, entry.archive):
+            entry.read()
+        return entry
+
+
+def _read_all(objects: Iterator[NeededObject], findings: Findings) -> None:
+    for entry in objects:
+        findings.read_data(entry)
+
+
+def check_repository(
+    repository: Repository,
+    depth: Depth,
+    snapshots: Sequence[Manifest],
+    timelines: Collection[Timeline] = (),
+    *,
+    read_sample: Callable[[Iterator[NeededObject], Findings], None] = _read_all,
+    on_page: Callable[[VerifyProgress], None] = lambda _: None,
+) -> Findings:
+    """Check the objects that some snapshots and archives need.
+
+    Args:
+        repository: has the objects. It may be read-only.
+        depth: what is read.
+        snapshots: their manifests need not be in the repository yet.
+        timelines: their archives are checked by METADATA and DATA.
+        read_sample: for DATA. It gets all objects, and calls `Findings.read_data` for those that are due, at its pace.
+        on_page: for RECORDS. It is called after each segment, and may raise an error to stop the check.
+
+    Raises:
+        DamagedObject: with RECORDS, for the first damaged object. Other depths continue, and return all damage.
+    """
+    findings = Findings(raises_damage=Depth.RECORDS in depth)
+    if Depth.LISTING in depth:
+        listing = ObjectListing(repository)
+        findings.sizes = listing.sizes
+        findings.missing_names.update(*map(listing.find_missing, snapshots))
+    if depth & (Depth.METADATA | Depth.RECORDS):
+        for manifest in snapshots:
+            point = _read_tables(repository, manifest, findings)
+            if point and Depth.METADATA in depth:
+                _count_segments(point.table, findings)
+            if point and Depth.RECORDS in depth:
+                _read_records(point, findings, on_page)
+    if Depth.METADATA in depth:
+        _probe_archived_packs(repository, snapshots, findings)
+        for timeline in timelines:
+            _read_headers(timeline, findings)
+    if Depth.DATA in depth:
+        read_sample(_list_needed_objects(repository, snapshots, timelines), findings)
+    return findings
+
+
+def _read_tables(repository: Repository, manifest: Manifest, findings: Findings) -> RecoveryPoint | None:
+    """Read the page table and the user table, and return the open snapshot. None: the page table is damaged."""
+    point = None
+    with findings.collect_damage(storage.format_table_name(manifest.table.digest)):
+        point = RecoveryPoint(repository, manifest)
+    if manifest.user_table is not None:
+        with findings.collect_damage(storage.format_user_table_name(manifest.user_table.digest)):
+            read_user_table(repository, manifest)
+    return point
+
+
+def _read_records(point: RecoveryPoint, findings: Findings, on_page: Callable[[VerifyProgress], None]) -> None:
+    rows = point.table.rows
+    for done, segment in enumerate(point.read_whole_packs(), 1):
+        if segment.row.cluster == DATABASE_PAGE and segment.row.page:
+            point.decode_key_owners(segment)
+        on_page(VerifyProgress(pages_total=len(rows), pages_done=done, bytes_read=point.bytes_read))
+    findings.pages += len(rows)
+    findings.page_bytes += point.bytes_read
+    for _ in point.open_databases(database.name for database in point.table.databases):
+        pass  # a definition is checked when it is read
+
+
+def _probe_archived_packs(repository: Repository, snapshots: Sequence[Manifest], findings: Findings) -> None:
+    """Find the packs that are archived and not thawed."""
+    needed_names = chain.from_iterable(map(list_snapshot_objects, snapshots))
+    for name in repository.objects.list_archived_objects(storage.PACKS).intersection(needed_names):
+        # The listing shows the packs that are missing.
+        with findings.collect_damage(name), contextlib.suppress(FileNotFoundError):
+            repository.objects.get_range(name, 0, 1)
+
+
+def _count_segments(table: PageTable, findings: Findings) -> None:
+    segments = [findings.used_segments[storage.format_pack_name(pack.hex())] for pack in table.packs]
+    for frame in (frame for row in table.rows for frame in row.frames):
+        segments[frame.pack][frame.offset] = frame.raw_length, frame.stored_length
+
+
+def _read_headers(timeline: Timeline, findings: Findings) -> None:
+    """Read the header of each change file, and the summaries. Of a row of missing files, name the first."""
+    archive = timeline.archive
+    timeline.outline = outline = describe_archive(archive, (), trust_summaries=False)
+    details = dict.fromkeys(outline.unchained_numbers, "it or the file before it was replaced")
+    for lost in outline.lost_numbers:
+        others = f", and so are the next {len(lost) - 1:,} files" if len(lost) > 1 else ""
+        details[lost.start] = f"it is missing{others}"
+        details |= {number: "its header or its length is wrong" for number, _ in archive.list_range(lost)}
+    for number, detail in details.items():
+        name = archive.format_name(number)
+        findings.errors[name] = archive.repository.build_damage_error(name, detail), timeline.id
+    for group in archive.list_summarized_groups(archive_format.get_group(outline.numbers.start)):
+        name = archive_format.format_summary_name(timeline.id, group)
+        with findings.collect_damage(name, timeline.id):
+            archive.read_object(name, group, SummaryHeader)
+        if name in findings.errors and group < archive.read_first_group():
+            del findings.errors[name]  # retention has just deleted it
+
+
+def _list_needed_objects(
+    repository: Repository, snapshots: Sequence[Manifest], timelines: Collection[Timeline]
+) -> Iterator[NeededObject]:
+    """Yield the packs, tables and change files that a restore may need."""
+    entries = {name: entry for manifest in snapshots for name, entry in list_snapshot_objects(manifest).items()}
+    for name, entry in entries.items():
+        yield NeededObject(name, entry.size, partial(repository.get_verified, name, entry.digest, entry.size))
+    for timeline in timelines:
+        archive, outline = timeline.archive, timeline.outline
+        # A missing file needs no read and no note, but a damaged one must be read to withdraw its note.
+        lost = [(hole[0], hole[-1]) for hole in outline.lost_numbers]
+        runs = subtract_intervals((outline.numbers.start, outline.numbers.stop - 1), lost)
+        damaged = (number for hole in outline.lost_numbers for number, _ in archive.list_range(hole))
+        for number in chain(damaged, *(range(first, last + 1) for first, last in runs)):
+            size, read = outline.listed_bytes // len(outline.numbers) or 1, partial(_read_change_file, archive, number)
+            yield NeededObject(archive.format_name(number), size, read, timeline.id)
+
+
+def _read_change_file(archive: Archive, number: int) -> None:
+    # Retention may just have deleted it.
+    with suppress_errors(reasons.changes_not_archived):
+        archive.read_unpruned_file(number)
