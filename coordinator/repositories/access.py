@@ -46,8 +46,8 @@ from quiesce_core.base.paths import (
 )
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.archive import list_archived_timelines
-from quiesce_core.repository.check import Depth, check_repository
 from quiesce_core.repository.removal import pin_while_reading
+from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage.protection import (
     ANY_PROTECTION,

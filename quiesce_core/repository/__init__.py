@@ -1,8 +1,8 @@
 """Repositories store snapshots. They can be used without a cluster. docs/formats/repository.md describes the format.
 
 `open_repository` returns a Repository, which lists and publishes snapshots. `RecoveryPoint` reads one, and
-`check.py` checks them. Objects are never overwritten, and nothing is removed without the markers of `markers.py`,
-because other processes may use it.
+`check_repository` checks them. Objects are never overwritten, and nothing is removed without the markers of
+`markers.py`, because other processes may use it.
 
 The folders, from the bottom up: storage/, keys/, archive/, snapshots/, upkeep/.
 """

@@ -559,7 +559,7 @@ def find_unusable_object(repository: Repository, manifest: SnapshotContent) -> s
 
 
 class ObjectListing:
-    """The packs and tables that a repository has now. This is the cheapest depth of a check: see check.py.
+    """The packs and tables that a repository has now. This is the cheapest depth of a check: see `Depth.LISTING`.
 
     Create it after reading the manifests. Otherwise the objects of a snapshot that is published meanwhile would seem
     to be missing. `unusable_names` count as missing; the default is the objects with a damage note.

@@ -17,10 +17,10 @@ from quiesce import reasons
 from quiesce.errors import FileUnusable, QuiesceError
 from quiesce.text import clock_ms
 from quiesce_core.base.durable_files import OutputFile
-from quiesce_core.repository.check import Depth, check_repository
 from quiesce_core.repository.keys.encrypted import EncryptedStore, Keyring
 from quiesce_core.repository.keys.keys import add_key, generate_master_key, open_key_slots, read_key_slots
 from quiesce_core.repository.repository import Repository, list_snapshot_objects
+from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.file_store import FileStore

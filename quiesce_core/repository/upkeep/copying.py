@@ -18,7 +18,6 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import RecoveryWindow
-from quiesce_core.repository.check import Depth, check_repository
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.repository import (
     Repository,
@@ -26,6 +25,7 @@ from quiesce_core.repository.repository import (
     list_snapshot_tables,
     open_repository,
 )
+from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import ANY_PROTECTION, Protection
 from quiesce_core.repository.upkeep.archive_upkeep import fill_holes

@@ -31,9 +31,9 @@ from quiesce_core.repository import markers
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
-from quiesce_core.repository.check import Depth, Findings, NeededObject, check_repository
 from quiesce_core.repository.markers import MarkerStore
 from quiesce_core.repository.repository import Repository, list_snapshot_objects
+from quiesce_core.repository.snapshots.check import Depth, Findings, NeededObject, check_repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.request_pool import run_ahead
 from quiesce_core.repository.upkeep import archive_upkeep

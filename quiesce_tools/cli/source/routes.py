@@ -22,7 +22,7 @@ from quiesce.v1.retention_pb2 import CollectGarbageResponse
 from quiesce.v1.snapshot_pb2 import SnapshotDetails, SnapshotSummary, VerifyProgress
 from quiesce_core.recovery.history import open_only_archive, read_history
 from quiesce_core.repository import RecoveryPoint, open_repository, removal
-from quiesce_core.repository.check import Depth, check_repository
+from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.snapshots.recovery_point import pin_base_snapshot
 from quiesce_core.repository.snapshots.targets import find_point, find_snapshot
 from quiesce_core.repository.upkeep.garbage import GRACE_MS, collect_garbage

@@ -1,7 +1,7 @@
 """The assertion that a snapshot is intact."""
 
 from quiesce_core.repository import Repository
-from quiesce_core.repository.check import Depth, check_repository
+from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.snapshot.manifest import Manifest
 

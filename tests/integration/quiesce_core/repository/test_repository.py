@@ -18,7 +18,7 @@ from quiesce.errors import (
 )
 from quiesce.v1.snapshot_pb2 import VerifyProgress
 from quiesce_core.repository import RecoveryPoint, Repository, open_repository
-from quiesce_core.repository.check import Depth, check_repository
+from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.summary import DrillError, DrillRecord, put_drill_record, read_verified_times
