@@ -91,17 +91,18 @@ class LinkTypeAnnotator:
         properties = self._properties_by_class.get(values_by_name.get("@class") or class_name, {})
         entries = list(filter(None, field_types.split(",")))
         for name, value in values_by_name.items():
-            # Only a value without a type code, or a set, can contain links whose type is missing.
+            # Only a value without a type code, or a set (code `e`), can contain links whose type is missing.
             if name[:1] == "@" or name in shapes or codes.get(name, "e") != "e":
                 continue
             prop = properties.get(name, _UNDECLARED)
             values_by_name[name] = self._add_embedded_link_types(value, prop.linked_class)
-            # In such a name, OrientDB cannot separate the name from the type.
+            # In such a name, OrientDB cannot separate the name from the type: it has `,` or `==`, or ends with `=`.
             if "," in name or SHAPE_SEPARATOR in f"{name}=":
                 continue
             shape = self._infer_field_shape(value, codes.get(name, ""), prop)
             if shape:
                 entries = [entry for entry in entries if entry != f"{name}=e"]
+                # A first letter is OrientDB's code for the field. Only a longer shape also describes nested values.
                 entries += [f"{name}={shape[0]}"] if shape[0].isalpha() else []
                 entries += [f"{name}{SHAPE_SEPARATOR}{shape}"] if len(shape) > 1 else []
         if entries:

@@ -27,8 +27,8 @@ from quiesce_tools.cli.output import Output
 # The daily commands come first.
 # The console and the doctor build on other commands, and have packages of their own beside `commands`.
 _COMMANDS = {
-    "status": ("doctor.status:show_status", "Show what is wrong, and say what to do."),
-    "doctor": ("doctor.command:run_doctor", "Show what is wrong, and say what to do."),
+    "status": ("doctor.status:show_status", "Show what is wrong, and which times can be restored."),
+    "doctor": ("doctor.command:run_doctor", "Find mistakes in the setup, and say what to do."),
     "backup": ("commands.backups.backup:run_backup", "Back up the cluster now, while it serves."),
     "snapshots": (
         "commands.backups.snapshots:snapshots_group",

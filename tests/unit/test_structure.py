@@ -19,7 +19,7 @@ def test_no_package_has_more_than_a_third_of_the_lines() -> None:
         package: sum(
             len(path.read_text().splitlines())
             for path in (ROOT / package).rglob("*.py")
-            if not path.is_relative_to(ROOT / SCRIPT["GENERATED"])
+            if not str(path.relative_to(ROOT)).startswith(SCRIPT["GENERATED"])
         )
         for package in SCRIPT["PACKAGES"]
     }

@@ -129,16 +129,19 @@ def describe_archive(
         if is_summarized and damaged.isdisjoint(sizes):
             outline.add_header(summaries[group])
             continue
-        # A listing may lack a file that was written during it, and yet have the next one.
+        # A listing may lack a file that was written during it, and yet have the next one. That can only happen
+        # after the recorded end, so those numbers are read too, without a known size.
         unlisted = range(max(recorded_end.number + 1, min(sizes)), max(sizes)) if recorded_end and sizes else ()
         for header in read_file_headers(archive, {n: sizes.get(n, 0) for n in sorted({*sizes, *unlisted} - damaged)}):
             if isinstance(header, ChangeFileHeader):
                 outline.add_header(header)
+    # Files after the last readable one are lost if the recorded end, a summary or a listing shows that they existed.
     if recorded_end and recorded_end.number >= outline.numbers.stop:
         outline.add_loss(recorded_end.number + 1, recorded_end.position, recorded_end.time_ms)
     if next_number > outline.numbers.stop:
         # It is unknown where these files ended, so this gap has no length.
         outline.add_loss(next_number, ChangePosition(0), 0)
+    # Files that retention has deleted meanwhile are not lost.
     was_pruned = outline.lost_numbers and archive.read_first_group() > first_group
     return describe_archive(archive, damaged_names, trust_summaries=trust_summaries) if was_pruned else outline
 

@@ -59,7 +59,7 @@ def list_tokens(output: Output, user_name: str, cluster: str) -> None:
 
 
 @tokens_group.command("create", cls=MutatingCommand)
-@click.argument("name")
+@click.argument("name", metavar="USER")
 @click.option("--description", default="", help="What the token is for.")
 @click.option(
     "--expires", "ttl_ms", type=DURATION, default=0, help="Time until it expires, for example 90d.  [default: never]"
@@ -71,6 +71,7 @@ def create_token(output: Output, name: str, description: str, ttl_ms: int, clust
 
     $ quiesce users tokens create shop --description "web server"
 
+    The token has the rights of USER, so run `quiesce users create` first.
     The program presents it in the environment variable QUIESCE_TOKEN, and trusts the certificate in QUIESCE_CA.
     """
     created = connect_cluster(cluster).users.create_token(name, description=description, ttl_ms=ttl_ms)

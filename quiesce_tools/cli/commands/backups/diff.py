@@ -59,7 +59,7 @@ def run_diff(
     source: Source,
     cluster: str | None,
 ) -> None:
-    """Show what has changed in a database since a snapshot or a time.
+    """Show what has changed since a snapshot or a time.
 
     $ quiesce snapshots diff latest --database shop
 

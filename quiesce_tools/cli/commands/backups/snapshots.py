@@ -345,7 +345,8 @@ def forget_snapshots(output: Output, policies: tuple[str, ...], dry_run: bool, c
 
     $ quiesce snapshots forget --policy nightly --dry-run
 
-    After each backup, a policy does this by itself. `quiesce snapshots prune` then frees the space.
+    After each backup, a policy does this by itself. `quiesce snapshots prune` then frees the space, after its
+    grace period.
     """
     retention = connect_coordinator(coordinator).retention
     if not dry_run:

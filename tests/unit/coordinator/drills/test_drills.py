@@ -21,7 +21,8 @@ from coordinator.upkeep.queue import WorkQueue
 from coordinator.upkeep.results import UpkeepResults
 from coordinator.upkeep.scheduler import Scheduler
 from quiesce import errors, reasons
-from quiesce.client.coordinator.services import AsyncDrills as Client
+from quiesce.client import AsyncCoordinator
+from quiesce.client.coordinator.services import AsyncDrills
 from quiesce.v1 import job_pb2_grpc
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR, User
 from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
@@ -103,14 +104,14 @@ async def coordinator(repository: str) -> AsyncIterator[Coordinator]:
 
 
 @contextlib.asynccontextmanager
-async def serving(coordinator: Coordinator) -> AsyncIterator[Client]:
+async def serving(coordinator: Coordinator) -> AsyncIterator[AsyncDrills]:
     server = MemoryServer()
     service = DrillsService(coordinator.jobs, coordinator.scheduler)
     job_pb2_grpc.add_JobsServicer_to_server(JobsService(coordinator.jobs), server.grpc)
     job_pb2_grpc.add_DrillsServicer_to_server(service, server.grpc)
-    async with Client(server.address) as client:
+    async with AsyncCoordinator(server.address) as client:
         try:
-            yield client
+            yield client.drills
         finally:
             server.close()
 

@@ -18,6 +18,7 @@ from quiesce.v1.history_pb2 import GetHistoryRequest
 from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.repository import Repository
+from quiesce_core.snapshot.lineage import Lineage
 from tests.support.core.archived_site import ArchivedSite
 from tests.support.core.site import NAME
 from tests.support.errors import raises_error
@@ -74,7 +75,8 @@ async def test_an_undo_waits_until_the_archive_has_its_statement(world: World) -
 
 async def test_a_recovery_waits_until_the_archive_has_its_statement(world: World) -> None:
     statement_id, world.requests_until_flush = world.site.run("INSERT INTO Note SET n = 1"), 2
-    point = await world.search.resolve_target(world, RecoveryTarget(before_statement=statement_id))
+    request = RecoverRequest(at=RecoveryTarget(before_statement=statement_id))
+    _, point = await world.search.find_point(world, request, Lineage("c1", ""))
     assert ChangePosition.from_message(point.position) < world.site.position
 
 

@@ -207,7 +207,7 @@ def test_leader_refuses_writes_that_no_majority_can_store(
 
 def test_follower_that_awaits_a_state_transfer_does_not_replace_a_full_one() -> None:
     node, _, watch = make_monitor(5000)
-    node.pacer.record_failure(2, DiskFull(node_id=2, path="/data", free=1, reserve=2))
+    node.pacer.record_failure(2, reasons.disk_full(node_id=2, path="/data", free=1, reserve=2))
     assert find_refusal(watch) is None
     node.report_disks(FULL, 3)
     assert "node 3, which a majority needs during the state transfer to node 2" in str(find_refusal(watch))

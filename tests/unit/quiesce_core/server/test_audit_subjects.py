@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 from collections.abc import Iterator
 
@@ -87,7 +88,7 @@ async def call(
             raise error
 
     CALLER.set(None if isinstance(request, LogInRequest) else Caller("ada", ALL_RIGHTS))
-    with suppress_errors(asyncio.CancelledError, reasons.log_in_failed, UnknownDatabase):
+    with contextlib.suppress(asyncio.CancelledError), suppress_errors(reasons.log_in_failed, UnknownDatabase):
         await MethodAccess(guard, f"/quiesce.v1.{method}").wrap_with_audit(handler)(request, Call(**options))
 
 

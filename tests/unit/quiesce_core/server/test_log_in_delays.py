@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from asyncio import CancelledError
+from contextlib import suppress
 
 from quiesce import reasons
 from quiesce.errors import suppress_errors
@@ -13,7 +14,7 @@ from tests.support.errors import raises_error
 def count_allowed_guesses(delays: LogInDelays, sources: list[LogInSource]) -> int:
     allowed = 0
     for source in sources:
-        with suppress_errors(reasons.too_many_log_ins, CancelledError), delays.track_attempt(source):
+        with suppress(CancelledError), suppress_errors(reasons.too_many_log_ins), delays.track_attempt(source):
             allowed += 1
             raise CancelledError
     return allowed
