@@ -14,6 +14,7 @@ from quiesce.contexts import ClusterContext, Contexts, get_contexts_path, write_
 from quiesce.errors import FileUnusable, Unavailable
 from quiesce_core.server.certificates import create_authority
 from quiesce_tools.cli import main, options
+from quiesce_tools.cli.clients import connect_cluster
 from quiesce_tools.cli.commands.access import context
 from quiesce_tools.cli.commands.data import databases
 from quiesce_tools.cli.options import cluster_option, coordinator_option, find_credentials
@@ -36,7 +37,7 @@ def answering(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     """The ids of the clusters that answer, by their addresses."""
     ids: dict[str, str] = {}
     # Nothing listens at the addresses of these tests.
-    monkeypatch.setattr(databases, "TIMEOUT_S", 0.2)
+    monkeypatch.setattr(databases, "connect_cluster", lambda addresses: connect_cluster(addresses, timeout_s=0.2))
     for module in (options, context):
         monkeypatch.setattr(module, "fetch_cluster_id", lambda addresses, _: ids.get(addresses, ""))
     return ids
