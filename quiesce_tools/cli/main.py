@@ -113,8 +113,7 @@ class LazyCommandGroup(click.Group):
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete the name of a command without importing the commands."""
-        rows = _SHORT_HELPS
-        completions = [CompletionItem(name, help=text) for name, text in rows if name.startswith(incomplete)]
+        completions = [CompletionItem(name, help=text) for name, text in _SHORT_HELPS if name.startswith(incomplete)]
         return completions + click.Command.shell_complete(self, ctx, incomplete)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -144,6 +145,10 @@ def add_bucket_time_option(function: Decorated) -> Decorated:
     )
 
 
+# An option for a number, and one that can be repeated with several names.
+count_option = partial(click.option, metavar="COUNT", show_default=True)
+names_option = partial(click.option, multiple=True, metavar="NAME")
+
 # The values of `--drain`.
 DRAIN_MODES = ("auto", "always", "never")
 DRAIN_HELP = "Drain the replica while it is read. `auto`: read a serving replica if none can be drained."
@@ -271,22 +276,6 @@ def skip_address_resolution(ctx: click.Context, _param: click.Parameter, value: 
     return value
 
 
-class DaemonCommand(click.Command):
-    """The command that runs a daemon. Other commands can read the daemon's configuration through it.
-
-    Args:
-        parse_config: parses the values of the options, and checks them as the daemon does.
-    """
-
-    def __init__(self, *args: Any, parse_config: Callable[[Mapping[str, object]], object], **options: Any) -> None:
-        super().__init__(*args, **options)
-        self._parse_config = parse_config
-
-    def read_config(self, file: Path) -> object:
-        """Return the configuration that the daemon would have with `--config FILE`. Raises InvalidConfiguration."""
-        return self._parse_config(self.make_context(self.name, ["--config", str(file)]).params)
-
-
 class MutatingCommand(click.Command):
     """A command that changes a cluster. It names the cluster first, because the user may mean another one."""
 
@@ -351,16 +340,15 @@ def _set_confirmed(ctx: click.Context, _param: click.Parameter, value: bool) -> 
         output.confirmed = True
 
 
-def add_yes_option(function: Decorated) -> Decorated:
-    """Add `--yes` to a command that calls `Output.confirm_change`."""
-    return click.option(
-        "-y",
-        "--yes",
-        is_flag=True,
-        expose_value=False,
-        callback=_set_confirmed,
-        help="Do not ask for confirmation. Required without a terminal.",
-    )(function)
+# For a command that calls `Output.confirm_change`.
+add_yes_option = click.option(
+    "-y",
+    "--yes",
+    is_flag=True,
+    expose_value=False,
+    callback=_set_confirmed,
+    help="Do not ask for confirmation. Required without a terminal.",
+)
 
 
 def build_output_option() -> click.Option:

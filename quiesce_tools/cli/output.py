@@ -412,15 +412,19 @@ def _format_yaml(json_form: Mapping[str, Any]) -> str:
     return text if text == escape_control_characters(text) else dump_yaml(escaped=True)
 
 
-class _ThrottledProgress:
-    """Shows the first state, then the latest state at each interval, and the last state."""
+class _ThrottledProgress(Generic[Item]):
+    """Shows the first state, then the latest state at each interval, and the last state. `write` prints one."""
 
-    def __init__(self, title: str, total: int | None, unit: str, clock: Callable[[], float], interval_s: float) -> None:
+    _interval_s: float
+
+    def __init__(
+        self, title: str, total: int | None, unit: str, clock: Callable[[], float], write: Callable[[Item], None]
+    ) -> None:
         self._title = title
         self._total = total
         self._unit = unit
         self._clock = clock
-        self._interval_s = interval_s
+        self._write = write
         self._done = 0
         self._details: dict[str, object] = {}
         self._started_s = clock()
@@ -460,19 +464,10 @@ class _ThrottledProgress:
         return max(self._total - self._done, 0) * elapsed_s / self._done
 
 
-class LineProgress(_ThrottledProgress):
+class LineProgress(_ThrottledProgress[str]):
     """Prints a line of text every few seconds."""
 
-    def __init__(
-        self,
-        title: str,
-        total: int | None,
-        unit: str,
-        clock: Callable[[], float],
-        print_message: Callable[[str], None],
-    ) -> None:
-        super().__init__(title, total, unit, clock, LINE_INTERVAL_S)
-        self._print_message = print_message
+    _interval_s = LINE_INTERVAL_S
 
     def _emit_progress(self, elapsed_s: float) -> None:
         def format_with_unit(value: float) -> str:
@@ -488,22 +483,13 @@ class LineProgress(_ThrottledProgress):
         if (remaining_s := self._estimate_remaining_s(elapsed_s)) is not None and remaining_s > 0:
             parts.append(f"{format_duration(round(remaining_s))} left")
         parts += format_progress_details(self._details)
-        self._print_message(", ".join([" ".join(parts[:2]), *parts[2:]]) if self._total else ", ".join(parts))
+        self._write(", ".join([" ".join(parts[:2]), *parts[2:]]) if self._total else ", ".join(parts))
 
 
-class JsonProgress(_ThrottledProgress):
+class JsonProgress(_ThrottledProgress[Mapping[str, Any]]):
     """Prints the progress as JSON lines."""
 
-    def __init__(
-        self,
-        title: str,
-        total: int | None,
-        unit: str,
-        clock: Callable[[], float],
-        write: Callable[[Mapping[str, Any]], None],
-    ) -> None:
-        super().__init__(title, total, unit, clock, JSON_INTERVAL_S)
-        self._write = write
+    _interval_s = JSON_INTERVAL_S
 
     def _emit_progress(self, elapsed_s: float) -> None:
         line = {

@@ -45,7 +45,7 @@ from quiesce.sql.times import contains_time
 from quiesce.unicode import to_lower_case
 from quiesce_tools.web.record_json import (
     SubmittedDocument,
-    convert_json_parameters,
+    convert_rid_strings,
     decode_submitted_json,
     parse_version,
     row_to_json,
@@ -245,7 +245,7 @@ def _parse_operation(operation: _BatchOperation) -> Sequence[ScriptStep]:
         case "cmd" | "script" if to_lower_case(operation.language) != "sql":
             raise StatementNotSupported(what=f"The language {operation.language[:50]}", instead=": use sql")
         case "cmd" | "script":
-            values = convert_json_parameters(operation.parameters)
+            values = convert_rid_strings(operation.parameters)
             parameters = Parameters(values) if isinstance(values, list) else Parameters(named=values)
             script = operation.script if isinstance(operation.script, str) else "\n".join(operation.script)
             statements = (

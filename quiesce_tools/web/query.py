@@ -28,7 +28,7 @@ from quiesce_core.server.calls import Context, get_peer_host
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import SOLE_USER
 from quiesce_tools.web.capacity import WebCapacity
-from quiesce_tools.web.record_json import convert_json_parameters, decode_submitted_document
+from quiesce_tools.web.record_json import convert_rid_strings, decode_submitted_document
 from quiesce_tools.web.sessions import WebSessions
 
 QUERY_SERVICE = "quiesce.v1.Query"
@@ -225,8 +225,8 @@ def _decode_parameters(text: bytes) -> tuple[list[Any], dict[str, Any]]:
     if not text:
         return [], {}
     if text.lstrip().startswith(b"["):
-        return convert_json_parameters(decode_submitted_document(b'{"?":%b}' % text, where="`parameters`")["?"]), {}
-    return [], dict(convert_json_parameters(decode_submitted_document(text, where="`parameters`")))
+        return convert_rid_strings(decode_submitted_document(b'{"?":%b}' % text, where="`parameters`")["?"]), {}
+    return [], dict(convert_rid_strings(decode_submitted_document(text, where="`parameters`")))
 
 
 def row_to_message(row: Row) -> query_pb2.Row:

@@ -160,7 +160,7 @@ class SubmittedDocument:
         if not isinstance(self.class_name, str | None):
             raise InvalidDocument(where="the request", detail="@class is not a text")
         text = to_json(JsonPairs((name, _replace_records_with_rids(value)) for name, value in fields)).encode()
-        self.document = _convert_rid_strings(decode_submitted_document(text))
+        self.document = convert_rid_strings(decode_submitted_document(text))
         self._submitted_json = decode_submitted_json(text, Any)
 
     def set_time_zone(self, zone: tzinfo) -> None:
@@ -251,17 +251,12 @@ def _replace_records_with_rids(value: Any) -> Any:
     return [_replace_records_with_rids(item) for item in value] if isinstance(value, list) else value
 
 
-def _convert_rid_strings(value: Any) -> Any:
+def convert_rid_strings(value: Any) -> Any:
     """Replace texts such as `#12:0` by links."""
     if isinstance(value, str):
         return RID.parse(value) if _RID.fullmatch(value) else value
     if type(value) is list:
-        return [_convert_rid_strings(item) for item in value]
+        return [convert_rid_strings(item) for item in value]
     if type(value) in (dict, Document):
-        return type(value)((key, _convert_rid_strings(item)) for key, item in value.items())
+        return type(value)((key, convert_rid_strings(item)) for key, item in value.items())
     return value
-
-
-def convert_json_parameters(value: Any) -> Any:
-    """Return the values of a statement's parameters from JSON. Texts such as `#12:0` become links."""
-    return _convert_rid_strings(value)

@@ -55,7 +55,8 @@ TEXT = "text/plain; charset=utf-8"
 SMALL_BODY_BYTES = 64 << 10
 # Bytes of memory for each byte of a body: a list of small values needs that much after it is decoded.
 _DECODED_SIZE_FACTOR = 32
-_encode = msgspec.json.Encoder(decimal_format="number", enc_hook=encode_hook).encode
+# Decimals keep their digits.
+encode_json = msgspec.json.Encoder(decimal_format="number", enc_hook=encode_hook).encode
 
 
 class HttpError(Exception):
@@ -245,11 +246,6 @@ class ResponseBuffer:
     def to_bytes(self) -> bytes:
         """Return all bytes."""
         return b"".join(self._parts)
-
-
-def encode_json(value: Any) -> bytes:
-    """Return a value as JSON. Decimals keep their digits."""
-    return _encode(value)
 
 
 def build_json_response(

@@ -35,7 +35,7 @@ from quiesce.sql.syntax import (
 )
 from quiesce.unicode import to_lower_case
 from quiesce_tools.web.record_json import (
-    convert_json_parameters,
+    convert_rid_strings,
     decode_submitted_json,
     graph_element_to_json,
     row_to_json,
@@ -105,7 +105,7 @@ def _parse_statement_request(request: WebRequest, body: bytes, default_limit: in
     if not re.fullmatch(r"(-?\d{1,9})?", limit):
         raise InvalidRequest(detail=f"the limit `{limit[:50]}` is not a number")
     max_rows = int(limit) if limit else default_limit
-    values = convert_json_parameters(parameters)
+    values = convert_rid_strings(parameters)
     return SubmittedStatement(
         text.strip().rstrip("; \r\n\t"),
         tuple(values) if isinstance(values, list) else (),

@@ -80,10 +80,7 @@ class _SetCollector(Collector):
         return None if self._items is None else EmbeddedSet(self._items.values())
 
 
-class _IntersectionCollector(Collector):
-    def __init__(self) -> None:
-        self._items: dict[Any, Any] | None = None
-
+class _IntersectionCollector(_SetCollector):
     def add(self, value: Any) -> Any:
         if value is None:
             return None
@@ -93,9 +90,6 @@ class _IntersectionCollector(Collector):
             return list(items.values())
         self._items = {key: item for key, item in self._items.items() if key in items}
         return None
-
-    def compute_result(self) -> Any:
-        return None if self._items is None else EmbeddedSet(self._items.values())
 
 
 class _UniqueItemsCollector(Collector):

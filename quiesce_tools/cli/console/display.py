@@ -346,6 +346,10 @@ def describe_class(schema: Schema, name: str, width: int) -> tuple[str, dict[str
     return "\n".join(lines), json_form
 
 
+def _format_info_line(key: str, value: object) -> str:
+    return f"{key.replace('_', ' ').capitalize():.<21}: {str(value).lower() if isinstance(value, bool) else value}"
+
+
 def describe_property(schema: Schema, name: str) -> tuple[str, dict[str, Any]]:
     """Return the output of INFO PROPERTY class.property."""
     class_name, _, field = name.partition(".")
@@ -368,8 +372,7 @@ def describe_property(schema: Schema, name: str) -> tuple[str, dict[str, Any]]:
         "default": prop.default_value,
     }
     lines = [f"PROPERTY '{json_form['property']}'", ""]
-    labels = ((key.replace("_", " ").capitalize(), value) for key, value in json_form.items() if key != "property")
-    lines += [f"{label:.<21}: {str(value).lower() if isinstance(value, bool) else value}" for label, value in labels]
+    lines += [_format_info_line(key, value) for key, value in json_form.items() if key != "property"]
     lines += [f"{'Custom field':.<21}: {key}={value}" for key, value in sorted(prop.custom_fields.items())]
     return "\n".join(lines), json_form
 
@@ -385,8 +388,7 @@ def describe_record_cluster(schema: Schema, name: str) -> tuple[str, dict[str, A
         "count": cluster.records,
         "next_position": cluster.next_position,
     }
-    lines = [f"{key.replace('_', ' ').capitalize():.<21}: {value}" for key, value in json_form.items()]
-    return "\n".join(lines), json_form
+    return "\n".join(_format_info_line(key, value) for key, value in json_form.items()), json_form
 
 
 def describe_index(schema: Schema, name: str) -> tuple[str, dict[str, Any]]:
@@ -401,11 +403,7 @@ def describe_index(schema: Schema, name: str) -> tuple[str, dict[str, Any]]:
         "nulls_ignored": index.nulls_ignored,
         "maintained": index.maintained,
     }
-    lines = [
-        f"{key.replace('_', ' ').capitalize():.<21}: {str(value).lower() if isinstance(value, bool) else value}"
-        for key, value in json_form.items()
-    ]
-    return "\n".join(lines), json_form
+    return "\n".join(_format_info_line(key, value) for key, value in json_form.items()), json_form
 
 
 # By command: the syntax, and a description.

@@ -10,10 +10,10 @@ import shlex
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from itertools import islice, takewhile
 from pathlib import Path
-from typing import Any, TypeVar, assert_never, cast, get_args
+from typing import Any, TypeVar, assert_never, cast
 
 import click
 
@@ -112,16 +112,14 @@ class Interpreter:
                 self._run_control_statement(Rollback())
         if is_destructive(statement):
             self._output.confirm_change(lambda: describe_statement_loss(statement, self._session))
-        if isinstance(statement, _RECORD_STATEMENTS):
-            run_dml_statement(
-                cast("RecordStatement", statement), self._session, self._output, self._print_returned_rows
-            )
+        if isinstance(statement, RecordStatement):
+            run_dml_statement(statement, self._session, self._output, self._print_returned_rows)
         elif isinstance(statement, ControlStatement):
             self._run_control_statement(statement)
-        elif isinstance(statement, _SCHEMA_STATEMENTS):
-            run_schema_statement(cast("SchemaStatement", statement), self._session, self._output)
+        elif isinstance(statement, SchemaStatement):
+            run_schema_statement(statement, self._session, self._output)
         else:
-            self._run_console_statement(cast("ConsoleStatement | Select | Explain", statement))
+            self._run_console_statement(statement)
         return not isinstance(statement, Exit)
 
     def _run_console_statement(self, statement: ConsoleStatement | Select | Explain) -> None:
@@ -325,8 +323,7 @@ class Interpreter:
         if object_kind == "DATABASES":
             text, json_form = display.describe_databases(self._session.list_database_names())
         elif object_kind == "PROPERTIES":
-            settings = self._session.settings
-            json_form = {"limit": settings.limit, "width": settings.width}
+            json_form = asdict(self._session.settings)
             text = "\n".join(f"{name} = {value}" for name, value in json_form.items())
         else:
             describe = {
@@ -376,8 +373,7 @@ class Interpreter:
 
     def _set_or_show_setting(self, statement: SetSetting | ShowSetting) -> None:
         settings = self._session.settings
-        values: dict[str, Any] = {"limit": settings.limit, "width": settings.width}
-        if statement.name not in values:
+        if statement.name not in asdict(settings):
             raise UnfitValue(detail=f"there is no setting `{statement.name}`; there are limit and width")
         if isinstance(statement, SetSetting):
             try:
@@ -387,8 +383,7 @@ class Interpreter:
             if value < (-1 if statement.name == "limit" else 40):
                 raise UnfitValue(detail=f"{value} is too small for {statement.name}")
             setattr(settings, statement.name, value)
-            values[statement.name] = value
-        value = values[statement.name]
+        value = getattr(settings, statement.name)
         self._output.print_result({statement.name: value}, f"{statement.name} = {value}")
 
 
@@ -520,17 +515,7 @@ def export_database(session: ConsoleSession, output: Output, arguments: str) -> 
     from quiesce_tools.cli.commands.data.export import run_export
 
     file, options = split_file_and_options(arguments)
-    _run_click_command(
-        run_export,
-        output,
-        [
-            session.database_name,
-            *([file] if file else []),
-            *_build_options_argument(options),
-            "--cluster",
-            session.cluster,
-        ],
-    )
+    _run_click_command(run_export, session, output, [session.database_name, *([file] if file else [])], options)
 
 
 def export_schema(session: ConsoleSession, output: Output, arguments: str) -> None:
@@ -564,19 +549,8 @@ def import_database(session: ConsoleSession, output: Output, arguments: str) -> 
     if not file:
         raise InvalidRequest(detail="IMPORT DATABASE takes the name of a file")
     replace_flags = [] if parse_import_options(options).merge else ["--replace-empty"]
-    _run_click_command(
-        run_import,
-        output,
-        [
-            file,
-            "--database",
-            session.database_name,
-            *replace_flags,
-            *_build_options_argument(options),
-            "--cluster",
-            session.cluster,
-        ],
-    )
+    words = [file, "--database", session.database_name, *replace_flags]
+    _run_click_command(run_import, session, output, words, options)
 
 
 def backup_database(session: ConsoleSession, output: Output, arguments: str) -> None:
@@ -638,19 +612,18 @@ def restore_database(session: ConsoleSession, output: Output, arguments: str) ->
     session.use_database(target)
 
 
-def _build_options_argument(options: str) -> list[str]:
-    return ["--options", options] if options else []
-
-
-def _run_click_command(command: click.Command, output: Output, arguments: Sequence[str]) -> None:
-    """Run a command of the shell.
+def _run_click_command(
+    command: click.Command, session: ConsoleSession, output: Output, words: Sequence[str], options: str
+) -> None:
+    """Run a command of the shell on the session's cluster. `options` are in OrientDB's syntax.
 
     Raises:
         QuiesceError: the command failed.
         InvalidRequest: the arguments are wrong.
     """
+    arguments = [*words, *(["--options", options] if options else []), "--cluster", session.cluster]
     try:
-        command.main(list(arguments), prog_name=f"quiesce {command.name}", obj=output, standalone_mode=False)
+        command.main(arguments, prog_name=f"quiesce {command.name}", obj=output, standalone_mode=False)
     except click.ClickException as error:
         raise InvalidRequest(detail=error.format_message()) from None
 
@@ -713,5 +686,3 @@ def run_script(script: str, session: ConsoleSession, output: Output) -> None:
 # Maximum number of rows in one table. A longer result is split into several tables.
 _MAX_TABLE_ROWS = 1_000
 Result = TypeVar("Result")
-_RECORD_STATEMENTS = get_args(RecordStatement)
-_SCHEMA_STATEMENTS = get_args(SchemaStatement)

@@ -174,7 +174,6 @@ class _SchemaNames:
 
     def __init__(self, session: ConsoleSession) -> None:
         self._session = session
-        self._database: str | None = None
         self._names: list[str] = []
 
     def __call__(self) -> list[str]:

@@ -19,7 +19,7 @@ from quiesce_tools.cli.doctor import Diagnosis, run_checks
 from quiesce_tools.cli.doctor.cluster import diagnose_cluster, diagnose_own_machine
 from quiesce_tools.cli.doctor.host import HOST_CHECKS, HostedDaemon, read_daemon_config
 from quiesce_tools.cli.doctor.status import read_health
-from quiesce_tools.cli.options import DaemonCommand, cluster_option, coordinator_option, find_credentials
+from quiesce_tools.cli.options import cluster_option, coordinator_option, find_credentials
 from quiesce_tools.cli.output import Output, pass_output
 
 config_option = click.option(
@@ -47,8 +47,7 @@ class DoctorReport(NamedTuple):
 @cluster_option
 @coordinator_option
 @pass_output
-@click.pass_context
-def run_doctor(ctx: click.Context, output: Output, files: Sequence[Path], cluster: str, coordinator: str) -> int:
+def run_doctor(output: Output, files: Sequence[Path], cluster: str, coordinator: str) -> int:
     """Find frequent mistakes in a cluster and on its machines, and say what to do. It changes nothing.
 
     $ quiesce doctor
@@ -59,7 +58,7 @@ def run_doctor(ctx: click.Context, output: Output, files: Sequence[Path], cluste
     before the first start. Run it as root or as the user of the daemon. The exit code is 0 without errors, and 9 if
     there are some.
     """
-    findings = run_all_checks(ctx, files, cluster, coordinator).findings
+    findings = run_all_checks(files, cluster, coordinator).findings
     counts = {severity: sum(finding.severity is severity for finding in findings) for severity in Severity}
     errors, warnings = counts[Severity.ERROR], counts[Severity.WARNING]
     json_form = {"errors": errors, "warnings": warnings, "checks": findings}
@@ -77,12 +76,12 @@ def format_findings(findings: Iterable[Diagnosis]) -> str:
     return "\n".join(lines)
 
 
-def run_all_checks(ctx: click.Context, config_files: Sequence[Path], cluster: str, coordinator: str) -> DoctorReport:
+def run_all_checks(config_files: Sequence[Path], cluster: str, coordinator: str) -> DoctorReport:
     """Run all checks. With configuration files, the daemons' own certificates and addresses are used."""
     daemons, findings = [], []
     for file in config_files:
         try:
-            daemons.append(read_daemon_config(file, _load_daemon_commands(ctx)))
+            daemons.append(read_daemon_config(file))
         except InvalidConfiguration as error:
             problem, remedy = error.fields["detail"], "Correct the file: docs/guide/node.md"
             findings.append(Diagnosis("configuration", Severity.ERROR, problem, remedy))
@@ -120,13 +119,3 @@ def run_all_checks(ctx: click.Context, config_files: Sequence[Path], cluster: st
         else:
             findings.append(finding)
     return DoctorReport(findings, daemons, coordinator, state)
-
-
-def _load_daemon_commands(ctx: click.Context) -> dict[str, DaemonCommand]:
-    """Return the commands that run the daemons. They are plug-ins, which this package does not import."""
-    root = ctx.find_root().command
-    assert isinstance(root, click.Group)  # noqa: S101 - for type checkers
-    commands = {name: root.get_command(ctx, name) for name in ("node", "coordinator")}
-    return {
-        name: daemon_command for name, daemon_command in commands.items() if isinstance(daemon_command, DaemonCommand)
-    }

@@ -20,6 +20,8 @@ from itertools import chain
 from pathlib import Path
 from statistics import median
 
+from coordinator.config import parse_coordinator_config
+from nodes.config import parse_node_config
 from quiesce import reasons
 from quiesce.addresses import is_loopback, split_address, to_client_address, to_internal_address
 from quiesce.errors import FileUnusable, InvalidConfiguration, NotAuthenticated, QuiesceError, is_error
@@ -32,9 +34,10 @@ from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
 from quiesce_core.server.expiry import EXPIRY_WARNING_MS
 from quiesce_core.server.server import check_address_free
 from quiesce_core.server.signed_tokens import sign_token, verify_token
+from quiesce_tools.cli.commands.cluster.coordinator import start_coordinator
+from quiesce_tools.cli.commands.cluster.node import start_node
 from quiesce_tools.cli.doctor import DoctorCheck, Problem, make_error, make_warning
 from quiesce_tools.cli.health_check import is_service_reachable
-from quiesce_tools.cli.options import DaemonCommand
 
 _CONNECT_TIMEOUT_S = 2.0
 # Each write waits for an fsync on a majority of the nodes.
@@ -97,17 +100,19 @@ class HostedDaemon:
         return find_lock_owner_pid(self.data / "lock") if self.data is not None else 0
 
 
-def read_daemon_config(file: Path, commands: Mapping[str, DaemonCommand]) -> HostedDaemon:
+def read_daemon_config(file: Path) -> HostedDaemon:
     """Return the daemon of a configuration file.
 
     Raises:
         InvalidConfiguration: the daemon would refuse the file.
     """
     try:
-        kind = "node" if "node_id" in tomllib.loads(file.read_text()) else "coordinator"
+        is_node = "node_id" in tomllib.loads(file.read_text())
     except (OSError, ValueError) as error:
         raise InvalidConfiguration(detail=f"{file}: {error}") from None
-    config = commands[kind].read_config(file)
+    command = start_node if is_node else start_coordinator
+    options = command.make_context(command.name, ["--config", str(file)]).params
+    config = parse_node_config(options) if is_node else parse_coordinator_config(options)
     values = {
         daemon_field.name: getattr(config, daemon_field.name)
         for daemon_field in fields(HostedDaemon)

@@ -9,24 +9,22 @@ from typing import TYPE_CHECKING
 import click
 
 from quiesce_core.base.advanced_option import AdvancedOption
-from quiesce_tools.cli.options import Decorated
 from quiesce_tools.cli.output import Output, can_prompt_password
 
 if TYPE_CHECKING:
     from quiesce_core.repository import RecoveryPoint
 
 
-def add_passphrase_option(function: Decorated) -> Decorated:
-    """Add `--passphrase-file`, passed as `passphrase_file: Path | None`."""
-    return click.option(
-        "--passphrase-file",
-        cls=AdvancedOption,
-        envvar="QUIESCE_PASSPHRASE_FILE",
-        show_envvar=True,
-        type=click.Path(path_type=Path),
-        metavar="FILE",
-        help="File with the passphrase of a snapshot file (default: ask on the terminal).",
-    )(function)
+# It is passed as `passphrase_file: Path | None`.
+add_passphrase_option = click.option(
+    "--passphrase-file",
+    cls=AdvancedOption,
+    envvar="QUIESCE_PASSPHRASE_FILE",
+    show_envvar=True,
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="File with the passphrase of a snapshot file (default: ask on the terminal).",
+)
 
 
 def is_snapshot_file(argument: str) -> bool:

@@ -39,6 +39,8 @@ from quiesce_tools.cli.options import (
     TIMEOUT_S,
     MutatingCommand,
     coordinator_option,
+    count_option,
+    names_option,
 )
 from quiesce_tools.cli.output import Column, Output, StagedProgress, pass_output
 from quiesce_tools.json_forms import format_enum
@@ -62,13 +64,8 @@ _BRIEF_PROPERTIES = ("Snapshot", "Content id", "Databases", "Records", "Size", "
     metavar="ID",
     help="Replica to back up (default: the coordinator chooses).",
 )
-@click.option(
-    "--database",
-    "databases",
-    shell_complete=complete_databases,
-    multiple=True,
-    metavar="NAME",
-    help="Back up only this database. Repeatable.",
+@names_option(
+    "--database", "databases", shell_complete=complete_databases, help="Back up only this database. Repeatable."
 )
 @click.option("--lease", "lease_ms", type=DURATION, help=LEASE_HELP)
 @click.option("--rate-limit", type=SIZE, help="Maximum bytes read per second, for example 50M.")
@@ -208,14 +205,7 @@ def jobs_group(ctx: click.Context, coordinator: str) -> None:
 
 
 @jobs_group.command(name="list")
-@click.option(
-    "--limit",
-    type=click.IntRange(min=1),
-    metavar="COUNT",
-    default=20,
-    show_default=True,
-    help="Maximum number of backups, and of recoveries.",
-)
+@count_option("--limit", type=click.IntRange(min=1), default=20, help="Maximum number of backups, and of recoveries.")
 @coordinator_option
 @pass_output
 def list_jobs(output: Output, limit: int, coordinator: str) -> None:
@@ -235,10 +225,6 @@ def list_jobs(output: Output, limit: int, coordinator: str) -> None:
     ]
     jobs.sort(key=lambda job: job.started_ms, reverse=True)
     output.print_rows(jobs, columns, {"jobs": jobs})
-
-
-def _is_recovery_id(job_id: str) -> bool:
-    return job_id.startswith(RECOVERY_ID_PREFIX)
 
 
 def _get_step(job: Job) -> str:
@@ -264,7 +250,7 @@ def show_job(output: Output, job_id: str, watch: bool, coordinator: str) -> None
 
     $ quiesce jobs show job-20261218T183000Z-3fa9c1
     """
-    if _is_recovery_id(job_id):
+    if job_id.startswith(RECOVERY_ID_PREFIX):
         recoveries = connect_coordinator(coordinator).recoveries
         if watch:
             follow_recovery(output, recoveries.watch(job_id))
@@ -290,7 +276,7 @@ def cancel_job(output: Output, job_id: str, coordinator: str) -> None:
 
     $ quiesce jobs cancel job-20261218T183000Z-3fa9c1
     """
-    if _is_recovery_id(job_id):
+    if job_id.startswith(RECOVERY_ID_PREFIX):
         recovery = connect_coordinator(coordinator).recoveries.cancel(job_id)
         text = recovery.error.message or f"Recovery {recovery.id} had succeeded already."
         output.print_result(recovery, text)

@@ -21,6 +21,7 @@ from quiesce_tools.cli.options import (
     LONG_TIMEOUT_S,
     cluster_option,
     find_credentials,
+    names_option,
     resolve_addresses,
 )
 from quiesce_tools.cli.output import Column, Output, pass_output, truncate_cell
@@ -38,9 +39,7 @@ _MAX_VALUE_WIDTH = 80
 @click.option(
     "--database", required=True, shell_complete=complete_databases, metavar="NAME", help="Database to compare."
 )
-@click.option(
-    "--class", "classes", multiple=True, metavar="NAME", help="Only this class and its sub-classes. Repeatable."
-)
+@names_option("--class", "classes", help="Only this class and its sub-classes. Repeatable.")
 @click.option("--records", is_flag=True, help="List each record that differs.")
 @click.option("--fields", is_flag=True, help="List each record that differs, with its fields.")
 @add_point_options

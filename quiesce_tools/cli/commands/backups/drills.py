@@ -22,6 +22,7 @@ from quiesce_tools.cli.options import (
     MutatingCommand,
     add_source_cluster_option,
     coordinator_option,
+    count_option,
 )
 from quiesce_tools.cli.output import Column, Output, StagedProgress, pass_output
 from quiesce_tools.cli.source.point import Source
@@ -115,14 +116,7 @@ def _show_drill_progress(output: Output, responses: Iterator[JobProgress]) -> Jo
 
 
 @drills_group.command(name="list")
-@click.option(
-    "--limit",
-    type=click.IntRange(1, 200),
-    metavar="COUNT",
-    default=20,
-    show_default=True,
-    help="Maximum number of drills.",
-)
+@count_option("--limit", type=click.IntRange(1, 200), default=20, help="Maximum number of drills.")
 @coordinator_option
 @pass_output
 def list_drills(output: Output, limit: int, coordinator: str) -> None:

@@ -19,7 +19,7 @@ from quiesce_core.repository.upkeep.recovery_kit import describe_repository, rea
 from quiesce_core.server.certificates import has_authority
 from quiesce_tools.cli.alarm_options import heartbeat_option, update_alarms, webhook_option
 from quiesce_tools.cli.formatting import format_properties
-from quiesce_tools.cli.options import DIRECTORY
+from quiesce_tools.cli.options import DIRECTORY, names_option
 from quiesce_tools.cli.output import Output, pass_output
 
 _file_argument = click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
@@ -45,7 +45,7 @@ def kit_group() -> None:
     metavar="[NAME=]ADDRESS",
     help="Add a repository, or replace the one with this name. Can be repeated.",
 )
-@click.option("--remove", "removed_names", multiple=True, metavar="NAME", help="Remove a repository from the kit.")
+@names_option("--remove", "removed_names", help="Remove a repository from the kit.")
 @click.option("--certs", type=DIRECTORY, help="Directory of the certificate authority (default: the one in the kit).")
 @click.option(
     "--key-file",

@@ -127,10 +127,8 @@ def confirm_and_run(
     try:
         plan = _follow_events(output, start_dry_run(change_limit), preview.show_changes)
     except NotApplied as error:
-        if not is_error(error, reasons.records_conflict, reasons.undo_conflict):
-            raise
-        # This error says that a dry run lists the records.
-        if not preview.count:
+        # These errors say that a dry run lists the records.
+        if is_error(error, reasons.records_conflict, reasons.undo_conflict) and not preview.count:
             output.print_message(_NOT_SHOWN)
         raise
     if plan.recovery.request.HasField("at"):

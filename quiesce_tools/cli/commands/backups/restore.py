@@ -51,7 +51,9 @@ from quiesce_tools.cli.options import (
     add_bucket_time_option,
     cluster_option,
     coordinator_option,
+    count_option,
     find_credentials,
+    names_option,
     require_repository_address,
     skip_address_resolution,
 )
@@ -121,14 +123,12 @@ class _LocalCluster:
     help="New directory for the cluster. `quiesce up --data` starts it.",
 )
 @add_bucket_time_option
-@click.option(
+@count_option(
     "--nodes",
     "node_count",
     cls=AdvancedOption,
     type=click.IntRange(1, 7),
-    metavar="COUNT",
     default=3,
-    show_default=True,
     help="With --data: number of nodes.",
 )
 @click.option(
@@ -162,13 +162,7 @@ class _LocalCluster:
     metavar="ID=HOST:PORT",
     help="Node that waits for the restore (default: `members` in their configuration). Repeatable.",
 )
-@click.option(
-    "--without-database",
-    "excluded_databases",
-    multiple=True,
-    metavar="NAME",
-    help="Leave out this database. Repeatable.",
-)
+@names_option("--without-database", "excluded_databases", help="Leave out this database. Repeatable.")
 @click.option(
     "--without-index",
     "excluded_indexes",

@@ -18,6 +18,7 @@ from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.options import (
     add_source_cluster_option,
+    names_option,
 )
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.cli.source.files import add_passphrase_option, choose_passphrase
@@ -33,12 +34,10 @@ if TYPE_CHECKING:
 @click.command("save")
 @click.argument("snapshot", shell_complete=complete_snapshots)
 @click.argument("file", type=click.Path(path_type=Path))
-@click.option(
+@names_option(
     "--database",
     "databases",
-    multiple=True,
     shell_complete=complete_databases,
-    metavar="NAME",
     help="Database to save (default: all that you may read). Repeatable.",
 )
 @add_passphrase_option

@@ -48,6 +48,7 @@ from quiesce_tools.cli.options import (
     add_yes_option,
     coordinator_option,
     coordinator_repository_option,
+    names_option,
 )
 from quiesce_tools.cli.output import Column, Output, pass_output
 from quiesce_tools.cli.restore_summary import format_user_counts
@@ -327,14 +328,8 @@ def unpin_snapshot_command(output: Output, snapshot_id: str, source: Source) -> 
 
 
 @snapshots_group.command("forget", cls=MutatingCommand)
-@click.option(
-    "--policy",
-    "policies",
-    shell_complete=complete_policies,
-    multiple=True,
-    required=True,
-    metavar="NAME",
-    help="Name of the policy. Repeatable.",
+@names_option(
+    "--policy", "policies", shell_complete=complete_policies, required=True, help="Name of the policy. Repeatable."
 )
 @click.option("--dry-run", is_flag=True, help="Only show which snapshots would be deleted, and why.")
 @add_yes_option

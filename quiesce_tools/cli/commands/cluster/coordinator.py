@@ -11,17 +11,11 @@ import click
 from coordinator.config import KEYS, parse_coordinator_config
 from quiesce_core.daemon import speed_up_imports
 from quiesce_core.daemon.configuration import add_config_options
-from quiesce_tools.cli.options import DaemonCommand
 
 _NICE = 10
 
 
-@click.command(
-    "coordinator",
-    cls=DaemonCommand,
-    parse_config=parse_coordinator_config,
-    context_settings={"auto_envvar_prefix": "QUIESCE_COORDINATOR"},
-)
+@click.command("coordinator", context_settings={"auto_envvar_prefix": "QUIESCE_COORDINATOR"})
 @add_config_options(KEYS)
 def start_coordinator(**values: Any) -> None:
     """Run a coordinator, which manages backups, drills, imports and exports.

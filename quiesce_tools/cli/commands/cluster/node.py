@@ -11,17 +11,11 @@ import click
 from nodes.config import KEYS, NodeConfig, parse_node_config
 from quiesce_core.daemon import speed_up_imports
 from quiesce_core.daemon.configuration import add_config_options
-from quiesce_tools.cli.options import DaemonCommand
 
 _SWITCH_INTERVAL_S = 0.0005
 
 
-@click.command(
-    "node",
-    cls=DaemonCommand,
-    parse_config=parse_node_config,
-    context_settings={"auto_envvar_prefix": "QUIESCE_NODE", "show_default": False},
-)
+@click.command("node", context_settings={"auto_envvar_prefix": "QUIESCE_NODE", "show_default": False})
 @add_config_options(KEYS)
 def start_node(**values: Any) -> None:
     """Run one node of a cluster until it is stopped.

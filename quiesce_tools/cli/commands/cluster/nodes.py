@@ -165,11 +165,10 @@ def undrain_node(output: Output, node_id: int, cluster: str) -> None:
     """
     client = connect_cluster(cluster)
     lease = _find_drain_lease(client, node_id)
-    if lease is not None:
-        client.admin.release_lease(lease.epoch)
     if lease is None:
         output.print_result({"node_id": node_id, "epoch": None}, f"Node {node_id} is not drained.")
     else:
+        client.admin.release_lease(lease.epoch)
         output.print_result({"node_id": node_id, "epoch": lease.epoch}, f"Node {node_id} returns to service.")
 
 
@@ -285,10 +284,9 @@ def _promote_when_caught_up(output: Output, client: Client, node_id: int, deadli
             try:
                 client.admin.promote_node(node_id)
             except QuiesceError as error:
-                if not is_error(error, reasons.membership_change_refused):
-                    raise
                 # The error contains the node's progress only if waiting helps.
-                if "match_index" not in error.fields or time.monotonic() >= deadline_s:
+                is_behind = is_error(error, reasons.membership_change_refused) and "match_index" in error.fields
+                if not is_behind or time.monotonic() >= deadline_s:
                     raise
                 previous_match_index, match_index = match_index, int(error.fields["match_index"])
                 progress.update(match_index, int(error.fields["last_index"]))

@@ -15,6 +15,7 @@ import time
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, is_dataclass
+from functools import partial
 from importlib.metadata import distributions
 from pathlib import Path
 from typing import Any
@@ -58,15 +59,8 @@ _MAX_JOBS = 100
 @cluster_option
 @coordinator_option
 @pass_output
-@click.pass_context
 def write_support_bundle(
-    ctx: click.Context,
-    output: Output,
-    file: Path,
-    files: Sequence[Path],
-    logs: Sequence[Path],
-    cluster: str,
-    coordinator: str,
+    output: Output, file: Path, files: Sequence[Path], logs: Sequence[Path], cluster: str, coordinator: str
 ) -> None:
     """Write FILE, an archive with the state of a cluster, for those who help you.
 
@@ -79,7 +73,7 @@ def write_support_bundle(
     if file.exists():
         raise FileUnusable(file=file, detail="it already exists")
     bundle = SupportBundle(collect_known_secrets())
-    for name, collect in _iter_part_collectors(run_all_checks(ctx, files, cluster, coordinator), logs):
+    for name, collect in _iter_part_collectors(run_all_checks(files, cluster, coordinator), logs):
         bundle.add_part(name, collect)
     bundle.write_archive(file)
     size = file.stat().st_size
@@ -158,7 +152,7 @@ def _iter_part_collectors(report: DoctorReport, logs: Sequence[Path]) -> Iterato
     yield "doctor.txt", lambda: format_findings(report.findings)
     yield "versions.json", _collect_versions
     for member, status in report.state.nodes:
-        yield f"nodes/{member.node_id}.json", lambda status=status: _format_response(status)  # type: ignore[misc]
+        yield f"nodes/{member.node_id}.json", partial(_format_response, status)
     if report.state.cluster_error is not None:
         yield "nodes", lambda: _format_response(report.state.cluster_error)
     policies, jobs = asyncio.run(_fetch_policies_and_jobs(report.coordinator))
@@ -167,15 +161,15 @@ def _iter_part_collectors(report: DoctorReport, logs: Sequence[Path]) -> Iterato
     yield "host.txt", _collect_host_info
     for daemon in report.daemons:
         name = daemon.name.removeprefix("the ").replace(" ", "-")
-        yield f"configuration/{name}.json", lambda daemon=daemon: _format_json(daemon.settings)  # type: ignore[misc]
+        yield f"configuration/{name}.json", partial(_format_json, daemon.settings)
         if daemon.metrics:
-            yield f"metrics/{name}.txt", lambda daemon=daemon: _fetch_metrics(daemon.metrics)  # type: ignore[misc]
+            yield f"metrics/{name}.txt", partial(_fetch_metrics, daemon.metrics)
     if report.daemons and shutil.which("journalctl"):
         for unit in _SYSTEMD_UNITS:
-            yield f"logs/{unit}.txt", lambda unit=unit: _read_systemd_journal(unit)  # type: ignore[misc]
+            yield f"logs/{unit}.txt", partial(_read_systemd_journal, unit)
     for log in logs:
         for log_file in sorted(filter(Path.is_file, log.iterdir())) if log.is_dir() else [log]:
-            yield f"logs/{log_file.name}", lambda log_file=log_file: _read_log_tail(log_file)  # type: ignore[misc]
+            yield f"logs/{log_file.name}", partial(_read_log_tail, log_file)
 
 
 def _format_response(response: object) -> str:

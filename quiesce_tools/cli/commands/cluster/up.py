@@ -36,7 +36,7 @@ from quiesce_core.server.daemon_certificate import AUTHORITY, allow_plain_text, 
 from quiesce_core.server.server import open_listening_socket
 from quiesce_tools.cli.child_command import QUIESCE_COMMAND
 from quiesce_tools.cli.formatting import get_os_user_name
-from quiesce_tools.cli.options import DIRECTORY, FIRST_PORT, NEW_REPOSITORY, resolve_addresses
+from quiesce_tools.cli.options import DIRECTORY, FIRST_PORT, NEW_REPOSITORY, count_option, resolve_addresses
 from quiesce_tools.cli.output import Output
 from quiesce_tools.cli.supervisor import COORDINATOR, Supervisor
 
@@ -55,14 +55,7 @@ _DEFAULT_PORT = 7100
     show_default=True,
     help="Directory of the cluster. An existing cluster is started again.",
 )
-@click.option(
-    "--nodes",
-    type=click.IntRange(1, 7),
-    metavar="COUNT",
-    default=3,
-    show_default=True,
-    help="Number of nodes in a new cluster.",
-)
+@count_option("--nodes", type=click.IntRange(1, 7), default=3, help="Number of nodes in a new cluster.")
 @click.option(
     "--first-port",
     type=FIRST_PORT,
@@ -200,6 +193,11 @@ def _stop_processes(output: Output, processes: Supervisor) -> None:
     output.print_message("Stopping. Press Ctrl-C again to force.")
 
 
+def _connect_nodes(layout: ClusterLayout, timeout_s: float) -> AsyncClient:
+    addresses = list(layout.members.values())
+    return AsyncClient(addresses, timeout_s=timeout_s, name="quiesce up", **get_daemon_credentials())
+
+
 async def _announce_when_ready(
     output: Output,
     processes: Supervisor,
@@ -211,9 +209,7 @@ async def _announce_when_ready(
 ) -> None:
     try:
         leader = await wait_until_ready(layout)
-        async with AsyncClient(
-            list(layout.members.values()), timeout_s=READY_TIMEOUT_S, name="quiesce up", **get_daemon_credentials()
-        ) as client:
+        async with _connect_nodes(layout, READY_TIMEOUT_S) as client:
             cluster_id = (await client.admin.members()).cluster_id
         access = await _store_cluster_context(layout, cluster_id, certificates)
     except BaseException:
@@ -246,9 +242,7 @@ async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certifi
     access = {"context": name}
     context = ClusterContext(nodes, layout.coordinator, cluster_id)
     if certificates is not None:
-        async with AsyncClient(
-            nodes, timeout_s=READY_TIMEOUT_S, name="quiesce up", **get_daemon_credentials()
-        ) as client:
+        async with _connect_nodes(layout, READY_TIMEOUT_S) as client:
             token_ids_by_user = {user.name: {token.id for token in user.tokens} for user in await client.users.list()}
             if not token_ids_by_user:
                 access |= {"user": _ADMIN_USER, "password": secrets.token_urlsafe(12)}
@@ -322,25 +316,23 @@ READY_TIMEOUT_S = 60.0
 _POLL_INTERVAL_S = 0.2
 
 
-async def wait_until_ready(layout: ClusterLayout, *, timeout_s: float = READY_TIMEOUT_S) -> int:
+async def wait_until_ready(layout: ClusterLayout) -> int:
     """Wait until the coordinator answers and every remaining node serves. Return the leader's id.
 
     Raises:
-        PeersUnreachable: this took longer than `timeout_s` seconds.
+        PeersUnreachable: this took longer than READY_TIMEOUT_S.
     """
     try:
-        async with asyncio.timeout(timeout_s):
+        async with asyncio.timeout(READY_TIMEOUT_S):
             leader = await _wait_for_nodes(layout)
             await _wait_for_coordinator(layout)
     except TimeoutError:
-        raise reasons.peers_unreachable(members=", ".join(layout.addresses), seconds=f"{timeout_s:g}") from None
+        raise reasons.peers_unreachable(members=", ".join(layout.addresses), seconds=f"{READY_TIMEOUT_S:g}") from None
     return leader
 
 
 async def _wait_for_nodes(layout: ClusterLayout) -> int:
-    async with AsyncClient(
-        list(layout.members.values()), timeout_s=_POLL_INTERVAL_S * 10, name="quiesce up", **get_daemon_credentials()
-    ) as client:
+    async with _connect_nodes(layout, _POLL_INTERVAL_S * 10) as client:
         while True:
             with contextlib.suppress(QuiesceError):
                 statuses = [status for _, status in await client.admin.statuses()]

@@ -9,6 +9,7 @@ import click
 
 from quiesce import reasons
 from quiesce.text import format_amount
+from quiesce_tools.cli.options import count_option
 from quiesce_tools.cli.output import Output, pass_output
 
 
@@ -16,14 +17,7 @@ from quiesce_tools.cli.output import Output, pass_output
 @click.argument("left", type=click.Path(path_type=Path))
 @click.argument("right", type=click.Path(path_type=Path))
 @click.option("--ignore-versions", is_flag=True, help="Ignore versions of records, which OrientDB's import changes.")
-@click.option(
-    "--limit",
-    type=click.IntRange(min=0),
-    metavar="COUNT",
-    default=100,
-    show_default=True,
-    help="Maximum number of differences to show. 0: all.",
-)
+@count_option("--limit", type=click.IntRange(min=0), default=100, help="Maximum number of differences to show. 0: all.")
 @pass_output
 def diff_export_files(output: Output, left: Path, right: Path, ignore_versions: bool, limit: int) -> None:
     """Compare two files in OrientDB's export format. No cluster is needed.

@@ -14,7 +14,6 @@ from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
-import click
 import pytest
 
 from coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKind, Severity
@@ -31,8 +30,6 @@ from quiesce_tools.cli.doctor.host import (
     find_lock_owner_pid,
     read_daemon_config,
 )
-from quiesce_tools.cli.main import cli
-from quiesce_tools.cli.options import DaemonCommand
 
 
 def filter_problems(findings: Iterator[Diagnosis]) -> list[Diagnosis]:
@@ -243,18 +240,16 @@ def test_file_system_type_is_that_of_innermost_mount() -> None:
 
 
 def test_configurations_are_read_as_the_daemons_read_them(tmp_path: Path, project_root: Path) -> None:
-    found = {name: cli.get_command(click.Context(cli), name) for name in ("node", "coordinator")}
-    commands = {name: one for name, one in found.items() if isinstance(one, DaemonCommand)}
-    node = read_daemon_config(project_root / "deploy/config/node.toml", commands)
+    node = read_daemon_config(project_root / "deploy/config/node.toml")
     assert (node.name, node.listen_addresses) == ("node 1", ["10.0.0.1:7101", "10.0.0.1:17101"])
     assert node.peer_addresses == ["10.0.0.2:7101", "10.0.0.3:7101"]
-    coordinator = read_daemon_config(project_root / "deploy/config/coordinator.toml", commands)
+    coordinator = read_daemon_config(project_root / "deploy/config/coordinator.toml")
     assert (coordinator.node_id, coordinator.listen_addresses) == (0, ["10.0.0.1:7100"])
     (tmp_path / "node.toml").write_text('node_id = 4\ndata = "x"\nmembers = "1=10.0.0.1:7101"\n')
     with pytest.raises(InvalidConfiguration, match="node 4"):
-        read_daemon_config(tmp_path / "node.toml", commands)
+        read_daemon_config(tmp_path / "node.toml")
     with pytest.raises(InvalidConfiguration, match="No such file"):
-        read_daemon_config(tmp_path / "missing.toml", commands)
+        read_daemon_config(tmp_path / "missing.toml")
 
 
 def test_the_text_has_a_remedy_below_each_problem() -> None:
