@@ -23,18 +23,8 @@ from quiesce.rpc.credentials import require_tls
 from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
 from quiesce.v1 import node_pb2
 from quiesce.v1.access_pb2 import Role, Token, User
-from quiesce.v1.audit_pb2 import (
-    AuditChain,
-    AuditChainState,
-    AuditEntry,
-)
-from quiesce.v1.node_pb2 import (
-    ClusterLevel,
-    Member,
-    MemberList,
-    NodeStatus,
-    ReplicaLease,
-)
+from quiesce.v1.audit_pb2 import AuditChain, AuditChainState, AuditEntry
+from quiesce.v1.node_pb2 import ClusterLevel, Member, MemberList, NodeStatus, ReplicaLease
 
 if TYPE_CHECKING:
     pass

@@ -19,9 +19,7 @@ from quiesce.rpc.channel import wait_for_pending_results
 from quiesce.rpc.credentials import Credentials, Metadata, build_auth_metadata
 from quiesce.rpc.method import ResponseT, RpcCall
 from quiesce.rpc.tls import TrustedAuthorities, read_authority_ends
-from quiesce.v1 import (
-    record_pb2_grpc,
-)
+from quiesce.v1 import record_pb2_grpc
 from quiesce.v1.record_pb2 import ScanRequest
 
 if TYPE_CHECKING:

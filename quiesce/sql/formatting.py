@@ -7,41 +7,7 @@ import re
 from typing import Any
 
 from quiesce.records import RID, Float, Long
-from quiesce.sql.syntax import (
-    And,
-    Arithmetic,
-    Between,
-    ClassTarget,
-    ClusterTarget,
-    Comparison,
-    ContainsWhere,
-    Expression,
-    Field,
-    FunctionCall,
-    IndexTarget,
-    IsDefined,
-    IsNull,
-    ListLiteral,
-    Literal,
-    MapLiteral,
-    MemberAccess,
-    MetadataTarget,
-    MethodCall,
-    Negative,
-    Not,
-    Or,
-    Projection,
-    QueryTarget,
-    QueryVariable,
-    RecordTarget,
-    Select,
-    Star,
-    Subquery,
-    Subscript,
-    Target,
-    TraverseTarget,
-    ValueTarget,
-)
+from quiesce.sql import syntax
 
 _PLAIN_NAME = re.compile(r"[^\W\d][\w$]*\Z|\$[\w$]+\Z")
 # Words that cannot be a name at the start of an expression. Elsewhere the parser accepts them as names.
@@ -86,31 +52,31 @@ def format_literal(value: Any) -> str:
     return str(value)
 
 
-def format_expression(expression: Expression) -> str:
+def format_expression(expression: syntax.Expression) -> str:
     """Return the text of an expression."""
     return _format_with_precedence(expression)[0]
 
 
-def _format_with_precedence(expression: Expression) -> tuple[str, int]:  # noqa: C901  one case for each form
+def _format_with_precedence(expression: syntax.Expression) -> tuple[str, int]:  # noqa: C901  one case for each form
     match expression:
-        case Literal(value, parameter):
+        case syntax.Literal(value, parameter):
             return parameter or format_literal(value), _POSTFIX
-        case ListLiteral(items):
+        case syntax.ListLiteral(items):
             return f"[{', '.join(map(format_expression, items))}]", _POSTFIX
-        case MapLiteral(entries):
+        case syntax.MapLiteral(entries):
             members = (f"{json.dumps(key, ensure_ascii=False)}: {format_expression(value)}" for key, value in entries)
             return f"{{{', '.join(members)}}}", _POSTFIX
-        case Field(name):
+        case syntax.Field(name):
             return quote_identifier_or_keyword(name), _POSTFIX
-        case Star():
+        case syntax.Star():
             return "*", _POSTFIX
-        case MemberAccess(base, name):
+        case syntax.MemberAccess(base, name):
             return f"{_format_operand(base, _POSTFIX)}.{quote_identifier(name)}", _POSTFIX
-        case Subscript(base, key):
+        case syntax.Subscript(base, key):
             return f"{_format_operand(base, _POSTFIX)}[{format_expression(key)}]", _POSTFIX
-        case FunctionCall(name, arguments):
+        case syntax.FunctionCall(name, arguments):
             return f"{quote_identifier(name)}({', '.join(map(format_expression, arguments))})", _POSTFIX
-        case MethodCall(base, name, arguments):
+        case syntax.MethodCall(base, name, arguments):
             return (
                 (
                     f"{_format_operand(base, _POSTFIX)}.{quote_identifier(name)}"
@@ -118,19 +84,19 @@ def _format_with_precedence(expression: Expression) -> tuple[str, int]:  # noqa:
                 ),
                 _POSTFIX,
             )
-        case Subquery(select):
+        case syntax.Subquery(select):
             return f"({format_select(select)})", _POSTFIX
-        case Arithmetic(operator, left, right):
+        case syntax.Arithmetic(operator, left, right):
             precedence = _PRODUCT if operator in "*/%" else _CONCAT if operator == "||" else _SUM
             return (
                 f"{_format_operand(left, precedence)} {operator} {_format_operand(right, precedence + 1)}",
                 precedence,
             )
-        case Negative(operand):
+        case syntax.Negative(operand):
             return f"- {_format_operand(operand, _SIGN)}", _SIGN
-        case Comparison(comparator, left, right):
+        case syntax.Comparison(comparator, left, right):
             return f"{_format_operand(left, _CONCAT)} {comparator} {_format_operand(right, _CONCAT)}", _COMPARISON
-        case Between(operand, low, high):
+        case syntax.Between(operand, low, high):
             return (
                 (
                     f"{_format_operand(operand, _CONCAT)} BETWEEN {_format_operand(low, _CONCAT)} AND "
@@ -138,27 +104,27 @@ def _format_with_precedence(expression: Expression) -> tuple[str, int]:  # noqa:
                 ),
                 _COMPARISON,
             )
-        case IsNull(operand, negated):
+        case syntax.IsNull(operand, negated):
             return f"{_format_operand(operand, _CONCAT)} IS {'NOT ' if negated else ''}NULL", _COMPARISON
-        case IsDefined(operand, negated):
+        case syntax.IsDefined(operand, negated):
             return f"{_format_operand(operand, _CONCAT)} IS {'NOT ' if negated else ''}DEFINED", _COMPARISON
-        case ContainsWhere(operand, condition):
+        case syntax.ContainsWhere(operand, condition):
             return f"{_format_operand(operand, _CONCAT)} CONTAINS ({format_expression(condition)})", _COMPARISON
-        case Not(operand):
+        case syntax.Not(operand):
             return f"NOT {_format_operand(operand, _NOT)}", _NOT
-        case And(operands):
+        case syntax.And(operands):
             return " AND ".join(_format_operand(operand, _NOT) for operand in operands), _AND
-        case Or(operands):
+        case syntax.Or(operands):
             return " OR ".join(_format_operand(operand, _AND) for operand in operands), _OR
     raise AssertionError(expression)
 
 
-def _format_operand(expression: Expression, min_precedence: int) -> str:
+def _format_operand(expression: syntax.Expression, min_precedence: int) -> str:
     text, precedence = _format_with_precedence(expression)
     return text if precedence >= min_precedence else f"({text})"
 
 
-def format_select(select: Select) -> str:
+def format_select(select: syntax.Select) -> str:
     """Return the text of a query."""
     parts = ["SELECT"]
     if select.distinct:
@@ -188,41 +154,41 @@ def format_select(select: Select) -> str:
     return " ".join(parts)
 
 
-def format_lets(lets: tuple[QueryVariable, ...]) -> str:
+def format_lets(lets: tuple[syntax.QueryVariable, ...]) -> str:
     """Return the text of the LET of a query."""
     return "LET " + ", ".join(f"{quote_identifier(let.name)} = {format_expression(let.expression)}" for let in lets)
 
 
-def format_projection(projection: Projection) -> str:
+def format_projection(projection: syntax.Projection) -> str:
     """Return the text of a column."""
     text = format_expression(projection.expression)
     return text if projection.alias is None else f"{text} AS {quote_identifier_or_keyword(projection.alias)}"
 
 
-def get_column_name(projection: Projection) -> str:
+def get_column_name(projection: syntax.Projection) -> str:
     """Return the name of a column in the result: its alias, or its text as in OrientDB."""
     if projection.alias is not None:
         return projection.alias
     expression = projection.expression
-    return expression.name if isinstance(expression, Field) else format_expression(expression)
+    return expression.name if isinstance(expression, syntax.Field) else format_expression(expression)
 
 
-def format_target(target: Target) -> str:
+def format_target(target: syntax.Target) -> str:
     """Return the text of a target."""
     match target:
-        case ClassTarget(name):
+        case syntax.ClassTarget(name):
             return quote_identifier_or_keyword(name)
-        case ClusterTarget(name):
+        case syntax.ClusterTarget(name):
             return f"cluster:{name}"
-        case IndexTarget(name):
+        case syntax.IndexTarget(name):
             return f"index:{name}"
-        case MetadataTarget(name):
+        case syntax.MetadataTarget(name):
             return f"metadata:{name}"
-        case ValueTarget(value):
+        case syntax.ValueTarget(value):
             return format_expression(value)
-        case RecordTarget(ids):
+        case syntax.RecordTarget(ids):
             return str(ids[0]) if len(ids) == 1 else f"[{', '.join(map(str, ids))}]"
-        case QueryTarget(select):
+        case syntax.QueryTarget(select):
             return f"({format_select(select)})"
-        case TraverseTarget(steps, start):
+        case syntax.TraverseTarget(steps, start):
             return f"(TRAVERSE {', '.join(map(format_expression, steps))} FROM {format_target(start)})"

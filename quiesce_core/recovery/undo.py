@@ -22,12 +22,7 @@ from quiesce.records import RID, Record
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.sql.point_queries import PointView
 from quiesce.v1.change_pb2 import Change
-from quiesce.v1.recovery_pb2 import (
-    RECORD_ACTION_PUT_BACK,
-    RECORD_ACTION_WRITTEN_SINCE,
-    RecoverRequest,
-    RecoveryReport,
-)
+from quiesce.v1.recovery_pb2 import RECORD_ACTION_PUT_BACK, RECORD_ACTION_WRITTEN_SINCE, RecoverRequest, RecoveryReport
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.history import read_version
 from quiesce_core.recovery.part import PartRecovery

@@ -15,9 +15,7 @@ from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials
 from quiesce.rpc.method import ResponseT, RpcCall
 from quiesce.v1 import node_pb2
-from quiesce.v1.audit_pb2 import (
-    AppendAuditEntriesRequest,
-)
+from quiesce.v1.audit_pb2 import AppendAuditEntriesRequest
 from quiesce.v1.change_pb2 import ChangeLogStatus, WatchResponse
 from quiesce.v1.database_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest
 from quiesce.v1.latency_pb2 import GetClientLatencyResponse

@@ -14,12 +14,7 @@ from click.shell_completion import CompletionItem, add_completion_class
 
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_tools.cli.commands.completion import COMPLETION_CLASSES
-from quiesce_tools.cli.options import (
-    AddressOption,
-    build_context_option,
-    build_help_all_option,
-    build_output_option,
-)
+from quiesce_tools.cli.options import AddressOption, build_context_option, build_help_all_option, build_output_option
 from quiesce_tools.cli.output import Output
 
 # Name, `module:function` under quiesce_tools.cli, and short help. A module is imported only when its command

@@ -22,10 +22,7 @@ from quiesce.v1.snapshot_pb2 import RepositoryStatus, SnapshotSummary
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import decode_manifest
-from quiesce_tools.json_forms import (
-    format_enum,
-    to_json,
-)
+from quiesce_tools.json_forms import format_enum, to_json
 from quiesce_tools.web.headlines import (
     CALENDAR_DAYS,
     build_calendar,

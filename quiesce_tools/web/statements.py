@@ -25,21 +25,9 @@ from quiesce.sql.parsing.parameters import Parameters
 from quiesce.sql.parsing.parser import is_script, parse_statement
 from quiesce.sql.rows import RecordRow, Row
 from quiesce.sql.scripts import build_plan_row, build_result_rows
-from quiesce.sql.syntax import (
-    ClassTarget,
-    Explain,
-    Literal,
-    Projection,
-    QueryTarget,
-    Select,
-)
+from quiesce.sql.syntax import ClassTarget, Explain, Literal, Projection, QueryTarget, Select
 from quiesce.unicode import to_lower_case
-from quiesce_tools.web.record_json import (
-    convert_rid_strings,
-    decode_submitted_json,
-    graph_element_to_json,
-    row_to_json,
-)
+from quiesce_tools.web.record_json import convert_rid_strings, decode_submitted_json, graph_element_to_json, row_to_json
 from quiesce_tools.web.requests import JSON, ResponseBuffer, WebRequest, encode_json
 
 # OrientDB's default limit for /query. /command has none.

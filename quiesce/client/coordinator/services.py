@@ -14,45 +14,21 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from quiesce.client.calls import fetch_pages
 from quiesce.client.coordinator.calls import COORDINATOR_LOST, FAILOVER_S, ServiceClient
-from quiesce.errors import (
-    NotAllowed,
-    NotAuthenticated,
-    ServerOverloaded,
-    wrap_errors_after_change,
-)
+from quiesce.errors import NotAllowed, NotAuthenticated, ServerOverloaded, wrap_errors_after_change
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import arguments
 from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import to_target
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency, RpcCall
-from quiesce.v1 import (
-    drill_pb2,
-    snapshot_pb2,
-)
+from quiesce.v1 import drill_pb2, snapshot_pb2
 from quiesce.v1.backup_pb2 import DRAIN_AUTO, BackupCandidate, Drain
-from quiesce.v1.job_pb2 import (
-    JOB_KIND_BACKUP,
-    JOB_KIND_DRILL,
-    JOB_STATE_RUNNING,
-    Job,
-    JobKind,
-    JobProgress,
-)
+from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL, JOB_STATE_RUNNING, Job, JobKind, JobProgress
 from quiesce.v1.node_pb2 import Member, RepositoryProtection, RestoreExclusions, RestorePlan, RestoreProgress
-from quiesce.v1.orientdb_pb2 import (
-    ExportResponse,
-    ImportHeader,
-    ImportResponse,
-    ImportSettings,
-)
+from quiesce.v1.orientdb_pb2 import ExportResponse, ImportHeader, ImportResponse, ImportSettings
 from quiesce.v1.policy_pb2 import NextRun, Policy, PolicySpec
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
-from quiesce.v1.retention_pb2 import (
-    ApplyRetentionResponse,
-    CollectGarbageResponse,
-    RetentionDecision,
-)
+from quiesce.v1.retention_pb2 import ApplyRetentionResponse, CollectGarbageResponse, RetentionDecision
 from quiesce.v1.snapshot_pb2 import SnapshotDetails, SnapshotExplanation, SnapshotSummary, VerifyProgress
 
 _REWATCH_PAUSE_S = 0.5

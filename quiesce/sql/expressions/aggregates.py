@@ -11,12 +11,7 @@ from typing import Any
 from quiesce.errors import UnfitValue
 from quiesce.records import Long
 from quiesce.sql.expressions.collection_functions import COLLECTORS, Collector
-from quiesce.sql.expressions.conversion import (
-    get_type,
-    is_number,
-    to_hashable,
-    to_text,
-)
+from quiesce.sql.expressions.conversion import get_type, is_number, to_hashable, to_text
 from quiesce.sql.expressions.functions import cast_value
 from quiesce.sql.expressions.operators import apply_arithmetic, compute_average
 from quiesce.sql.expressions.values import ORDER_KEYS, compare_values, get_wider_type, list_values

@@ -11,6 +11,7 @@ from typing import Any, TypeAlias
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, Long
 from quiesce.records.schema import Schema
+from quiesce.sql import syntax
 from quiesce.sql.expressions.conversion import (
     ValueType,
     convert,
@@ -34,34 +35,6 @@ from quiesce.sql.expressions.operators import (
 )
 from quiesce.sql.expressions.patterns import RegexMatcher
 from quiesce.sql.rows import ComputedRow, RecordRow, Row, SizeMeter
-from quiesce.sql.syntax import (
-    CONDITIONS,
-    CURRENT,
-    And,
-    Arithmetic,
-    Between,
-    Comparator,
-    Comparison,
-    ContainsWhere,
-    Expression,
-    Field,
-    FunctionCall,
-    IsDefined,
-    IsNull,
-    ListLiteral,
-    Literal,
-    MapLiteral,
-    MemberAccess,
-    MethodCall,
-    Negative,
-    Not,
-    Or,
-    QueryVariable,
-    Select,
-    Star,
-    Subquery,
-    Subscript,
-)
 from quiesce.sql.times import localize_times
 from quiesce.unicode import to_lower_case
 
@@ -82,30 +55,30 @@ class EvaluationContext:
     links: LinkCache
     meter: SizeMeter
     schema: Schema
-    subqueries: Mapping[Select, list[Row]] = field(default_factory=dict)
+    subqueries: Mapping[syntax.Select, list[Row]] = field(default_factory=dict)
     regexes: RegexMatcher = field(default_factory=RegexMatcher)
     # The time of the statement, in milliseconds since 1970.
     now_ms: int = field(default_factory=read_clock_ms)
     # The variables that each row has, with their definitions.
-    variables: Mapping[str, Expression] = field(default_factory=dict)
+    variables: Mapping[str, syntax.Expression] = field(default_factory=dict)
 
-    def add_variables(self, lets: Iterable[QueryVariable] = ()) -> EvaluationContext:
+    def add_variables(self, lets: Iterable[syntax.QueryVariable] = ()) -> EvaluationContext:
         """Return a context whose rows have `$current`, and the variables of a LET."""
-        variables: dict[str, Expression] = {CURRENT: Field("@this")}
+        variables: dict[str, syntax.Expression] = {syntax.CURRENT: syntax.Field("@this")}
         for let in lets:
             variables[let.name] = _get_definition(let.expression, variables)
         return replace(self, variables=variables)
 
 
-def _get_definition(expression: Expression, variables: Mapping[str, Expression]) -> Expression:
+def _get_definition(expression: syntax.Expression, variables: Mapping[str, syntax.Expression]) -> syntax.Expression:
     """Return the definition of `$name` or `$current.$name`. Return other expressions as they are."""
     match expression:
-        case Field(name) | MemberAccess(Field("$current"), name):
+        case syntax.Field(name) | syntax.MemberAccess(syntax.Field("$current"), name):
             return variables.get(name, expression)
     return expression
 
 
-def compile_expression(expression: Expression, context: EvaluationContext) -> Evaluator:  # noqa: C901  one case for each form
+def compile_expression(expression: syntax.Expression, context: EvaluationContext) -> Evaluator:  # noqa: C901  one case for each form
     """Return a function that evaluates an expression for a row.
 
     Raises:
@@ -113,54 +86,56 @@ def compile_expression(expression: Expression, context: EvaluationContext) -> Ev
     """
     count_value = context.meter.count_value
     match expression:
-        case Literal(value):
+        case syntax.Literal(value):
             constant = localize_times(value, context.schema.time_zone)
             return lambda _: constant
-        case ListLiteral(items):
+        case syntax.ListLiteral(items):
             evaluators = [compile_expression(item, context) for item in items]
             return lambda row: [count_value(evaluate(row)) for evaluate in evaluators]
-        case MapLiteral(entries):
+        case syntax.MapLiteral(entries):
             return _compile_map(entries, context)
-        case Field(name):
+        case syntax.Field(name):
             return _compile_field(name, context)
-        case MemberAccess(Field(base_name), name) if base_name == CURRENT and CURRENT in context.variables:
+        case syntax.MemberAccess(syntax.Field(base_name), name) if (
+            base_name == syntax.CURRENT and syntax.CURRENT in context.variables
+        ):
             return _compile_field(name, context)
-        case MemberAccess(Field("@this"), name):
+        case syntax.MemberAccess(syntax.Field("@this"), name):
             # Not through its id: a statement may have changed the record.
             return lambda row: row.get(name)
-        case MemberAccess(base, name):
+        case syntax.MemberAccess(base, name):
             evaluate_operand = compile_expression(base, context)
             return lambda row: get_member(evaluate_operand(row), name, context)
-        case Subscript(base, key):
+        case syntax.Subscript(base, key):
             return _compile_subscript(base, key, context)
-        case FunctionCall(name, arguments):
+        case syntax.FunctionCall(name, arguments):
             return _compile_call(name, [], arguments, context)
-        case MethodCall(base, name, arguments):
+        case syntax.MethodCall(base, name, arguments):
             return _compile_call(name, [compile_expression(base, context)], arguments, context)
-        case Arithmetic(operator, left, right):
+        case syntax.Arithmetic(operator, left, right):
             compile_operand = compile_expression if operator == "||" else compile_single_value
             evaluate_left, evaluate_right = compile_operand(left, context), compile_operand(right, context)
             return lambda row: count_value(apply_arithmetic(operator, evaluate_left(row), evaluate_right(row)))
-        case Negative(Literal(Long(magnitude))) if magnitude in _SMALLEST_INTEGERS:
+        case syntax.Negative(syntax.Literal(Long(magnitude))) if magnitude in _SMALLEST_INTEGERS:
             return lambda _: _SMALLEST_INTEGERS[magnitude]
-        case Negative(operand):
+        case syntax.Negative(operand):
             evaluate_operand = compile_single_value(operand, context)
             return lambda row: negate_number(evaluate_operand(row))
-        case Subquery(select):
+        case syntax.Subquery(select):
             rows = rows_to_value(context.subqueries[select])
             return lambda _: rows
-        case Star():
+        case syntax.Star():
             raise StatementNotSupported(what="* as a value", instead="")
         case _:
             return _compile_predicate(expression, context)
 
 
-def compile_condition(condition: Expression | None, context: EvaluationContext) -> Callable[[Row], bool]:
+def compile_condition(condition: syntax.Expression | None, context: EvaluationContext) -> Callable[[Row], bool]:
     """Return a function that tests whether a row matches a condition. Without a condition, every row matches."""
     if condition is None:
         return lambda _: True
     evaluate = compile_expression(condition, context)
-    if isinstance(condition, CONDITIONS):
+    if isinstance(condition, syntax.CONDITIONS):
         return evaluate
 
     def test_value(row: Row) -> bool:
@@ -181,21 +156,21 @@ def rows_to_value(rows: Iterable[Row]) -> list[Any]:
     return [row.rid if isinstance(row, RecordRow) else Document(row.items()) for row in rows]
 
 
-def compile_single_value(expression: Expression, context: EvaluationContext) -> Evaluator:
+def compile_single_value(expression: syntax.Expression, context: EvaluationContext) -> Evaluator:
     """Compile an operand that is one value. A subquery with one row is its record or column; without a row, null."""
-    if isinstance(expression, Subquery):
+    if isinstance(expression, syntax.Subquery):
         value = _to_single_value(rows_to_value(context.subqueries[expression.select]))
         return lambda _: value
     evaluate = compile_expression(expression, context)
-    if isinstance(_get_definition(expression, context.variables), Subquery):
+    if isinstance(_get_definition(expression, context.variables), syntax.Subquery):
         return lambda row: _to_single_value(evaluate(row) or ())
     return evaluate
 
 
-def compile_sort_value(expression: Expression, context: EvaluationContext) -> Evaluator:
+def compile_sort_value(expression: syntax.Expression, context: EvaluationContext) -> Evaluator:
     """Compile a key of ORDER BY. The function raises UnfitValue if the key is a subquery with several rows."""
     evaluate = compile_single_value(expression, context)
-    if not isinstance(_get_definition(expression, context.variables), Subquery):
+    if not isinstance(_get_definition(expression, context.variables), syntax.Subquery):
         return evaluate
     evaluate_rows = compile_expression(expression, context)
 
@@ -212,7 +187,7 @@ def _to_single_value(rows: Iterable[Any]) -> Any:
     return values if len(values) > 1 else next(iter(values), None)
 
 
-def _compile_map(entries: tuple[tuple[str, Expression], ...], context: EvaluationContext) -> Evaluator:
+def _compile_map(entries: tuple[tuple[str, syntax.Expression], ...], context: EvaluationContext) -> Evaluator:
     map_type = Document if any(key in ("@type", "@class") for key, _ in entries) else dict
     ignored_keys = ("@type", "@version", "@rid") if map_type is Document else ()
     evaluators = [(key, compile_expression(value, context)) for key, value in entries if key not in ignored_keys]
@@ -225,7 +200,7 @@ def _compile_field(name: str, context: EvaluationContext) -> Evaluator:
             what=f"The variable {name} in this place",
             instead=": define it with LET first. A subquery reads the row of its query as $parent.$current",
         )
-    if name in ("@this", CURRENT):
+    if name in ("@this", syntax.CURRENT):
         return lambda row: row.get("@this") or Document(row.items())
     if name[:1] == "$":
         return lambda row: (row.variables or {}).get(name)
@@ -245,9 +220,9 @@ def get_member(value: Any, name: str, context: EvaluationContext) -> Any:
     return None
 
 
-def _compile_subscript(base: Expression, key: Expression, context: EvaluationContext) -> Evaluator:
+def _compile_subscript(base: syntax.Expression, key: syntax.Expression, context: EvaluationContext) -> Evaluator:
     evaluate_base = compile_expression(base, context)
-    if isinstance(key, CONDITIONS):
+    if isinstance(key, syntax.CONDITIONS):
         predicate = _compile_item_condition(key, context)
 
         def filter_items(row: Row) -> Any:
@@ -279,7 +254,7 @@ def _compile_subscript(base: Expression, key: Expression, context: EvaluationCon
     return get_item
 
 
-def _compile_item_condition(condition: Expression, context: EvaluationContext) -> Callable[[Row], bool]:
+def _compile_item_condition(condition: syntax.Expression, context: EvaluationContext) -> Callable[[Row], bool]:
     # The items of a collection do not have the variables of the row.
     return compile_condition(condition, replace(context, variables={}))
 
@@ -293,7 +268,7 @@ def item_matches(item: Any, predicate: Callable[[Row], bool], context: Evaluatio
 
 
 def _compile_call(
-    name: str, base: list[Evaluator], arguments: tuple[Expression, ...], context: EvaluationContext
+    name: str, base: list[Evaluator], arguments: tuple[syntax.Expression, ...], context: EvaluationContext
 ) -> Evaluator:
     """Compile a function, or a method if there is a base: the value before the point."""
     evaluators = [compile_expression(argument, context) for argument in arguments]
@@ -327,34 +302,34 @@ def _get_current_record(row: Row) -> Any:
 # --- conditions
 
 
-def _compile_predicate(expression: Expression, context: EvaluationContext) -> Evaluator:
+def _compile_predicate(expression: syntax.Expression, context: EvaluationContext) -> Evaluator:
     match expression:
-        case And(operands):
+        case syntax.And(operands):
             predicates = [compile_condition(operand, context) for operand in operands]
             return lambda row: all(operand_predicate(row) for operand_predicate in predicates)
-        case Or(operands):
+        case syntax.Or(operands):
             predicates = [compile_condition(operand, context) for operand in operands]
             return lambda row: any(operand_predicate(row) for operand_predicate in predicates)
-        case Not(operand):
+        case syntax.Not(operand):
             operand_predicate = compile_condition(operand, context)
             return lambda row: not operand_predicate(row)
-        case IsNull(operand, negated):
+        case syntax.IsNull(operand, negated):
             evaluate = compile_expression(operand, context)
             return lambda row: (evaluate(row) is None) is not negated
-        case IsDefined(operand, negated):
+        case syntax.IsDefined(operand, negated):
             return _compile_is_defined(operand, negated, context)
-        case Between(operand, low, high):
+        case syntax.Between(operand, low, high):
             return _compile_between((operand, low, high), context)
-        case ContainsWhere(operand, condition):
+        case syntax.ContainsWhere(operand, condition):
             evaluate, predicate = compile_expression(operand, context), _compile_item_condition(condition, context)
             return lambda row: any_item_matches(evaluate(row), predicate, context)
-        case Comparison():
+        case syntax.Comparison():
             return _compile_comparison(expression, context)
     raise AssertionError(expression)
 
 
-def _compile_is_defined(operand: Expression, negated: bool, context: EvaluationContext) -> Evaluator:
-    if isinstance(operand, Field) and operand.name[:1] != "$":
+def _compile_is_defined(operand: syntax.Expression, negated: bool, context: EvaluationContext) -> Evaluator:
+    if isinstance(operand, syntax.Field) and operand.name[:1] != "$":
         name = operand.name
         return lambda row: (name in row) is not negated
     evaluate = compile_expression(operand, context)
@@ -368,16 +343,16 @@ def any_item_matches(value: Any, predicate: Callable[[Row], bool], context: Eval
     return any(item_matches(item, predicate, context) for item in context.links.prefetch(value))
 
 
-def _compile_comparison(expression: Comparison, context: EvaluationContext) -> Evaluator:
+def _compile_comparison(expression: syntax.Comparison, context: EvaluationContext) -> Evaluator:
     operator = expression.operator
     compile_operand = compile_single_value if operator in SINGLE_VALUE_OPERATORS else compile_expression
     left, right = compile_operand(expression.left, context), compile_operand(expression.right, context)
-    if operator is Comparator.INSTANCEOF:
+    if operator is syntax.Comparator.INSTANCEOF:
         return lambda row: _is_instance_of(left(row), right(row), context)
-    if operator in (Comparator.IN, Comparator.NOT_IN) and _is_constant_list(expression.right):
+    if operator in (syntax.Comparator.IN, syntax.Comparator.NOT_IN) and _is_constant_list(expression.right):
         is_member = compile_membership_test(right(ComputedRow({})))
-        return lambda row: is_member(left(row)) is (operator is Comparator.IN)
-    test = context.regexes.matches if operator is Comparator.MATCHES else COMPARISONS[operator]
+        return lambda row: is_member(left(row)) is (operator is syntax.Comparator.IN)
+    test = context.regexes.matches if operator is syntax.Comparator.MATCHES else COMPARISONS[operator]
     if operator not in SINGLE_VALUE_OPERATORS:
         return lambda row: test(left(row), right(row))
     ignores_case = _compile_collation((expression.left, expression.right), context.schema)
@@ -391,7 +366,7 @@ def _compile_comparison(expression: Comparison, context: EvaluationContext) -> E
     return compare_with_collation
 
 
-def _compile_between(operands: Sequence[Expression], context: EvaluationContext) -> Evaluator:
+def _compile_between(operands: Sequence[syntax.Expression], context: EvaluationContext) -> Evaluator:
     evaluate, evaluate_low, evaluate_high = (compile_single_value(operand, context) for operand in operands)
     ignores_case = _compile_collation(operands, context.schema)
 
@@ -402,9 +377,9 @@ def _compile_between(operands: Sequence[Expression], context: EvaluationContext)
     return compare_with_collation
 
 
-def _compile_collation(operands: Sequence[Expression], schema: Schema) -> Callable[[str | None], bool]:
+def _compile_collation(operands: Sequence[syntax.Expression], schema: Schema) -> Callable[[str | None], bool]:
     """Return a function that says whether a comparison of these operands ignores case in the records of a class."""
-    field_names = [operand.name for operand in operands if isinstance(operand, Field)]
+    field_names = [operand.name for operand in operands if isinstance(operand, syntax.Field)]
 
     @cache
     def ignores_case(class_name: str | None) -> bool:
@@ -415,10 +390,10 @@ def _compile_collation(operands: Sequence[Expression], schema: Schema) -> Callab
     return ignores_case
 
 
-def _is_constant_list(expression: Expression) -> bool:
-    if isinstance(expression, ListLiteral):
-        return all(isinstance(item, Literal) for item in expression.items)
-    return isinstance(expression, Subquery)
+def _is_constant_list(expression: syntax.Expression) -> bool:
+    if isinstance(expression, syntax.ListLiteral):
+        return all(isinstance(item, syntax.Literal) for item in expression.items)
+    return isinstance(expression, syntax.Subquery)
 
 
 def _lower_case_value(value: Any) -> Any:

@@ -15,6 +15,7 @@ from quiesce import reasons
 from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Long
 from quiesce.records.types import MAX_CLUSTER_ID
+from quiesce.sql import syntax
 from quiesce.sql.expressions.conversion import RoundedDouble, parse_double
 from quiesce.sql.expressions.values import to_float32
 from quiesce.sql.parsing.console_statements import (
@@ -49,64 +50,6 @@ from quiesce.sql.schema_statements import (
     DropIndex,
     DropProperty,
     IndexedField,
-)
-from quiesce.sql.syntax import (
-    BUILTIN_VARIABLES,
-    CONDITIONS,
-    And,
-    Arithmetic,
-    Assignment,
-    Begin,
-    Between,
-    ClassTarget,
-    ClusterTarget,
-    Commit,
-    Comparator,
-    Comparison,
-    ContainsWhere,
-    CreateEdge,
-    CreateVertex,
-    Delete,
-    DeleteEdgesBetween,
-    Explain,
-    Expression,
-    Field,
-    FunctionCall,
-    Increment,
-    IndexTarget,
-    Insert,
-    IsDefined,
-    IsNull,
-    Let,
-    ListLiteral,
-    Literal,
-    MapLiteral,
-    MemberAccess,
-    MergeContent,
-    MetadataTarget,
-    MethodCall,
-    Negative,
-    Not,
-    Or,
-    Ordering,
-    Projection,
-    QueryTarget,
-    QueryVariable,
-    RecordTarget,
-    RemoveFields,
-    ReplaceContent,
-    Return,
-    Returning,
-    Rollback,
-    Select,
-    SetFields,
-    Star,
-    Subquery,
-    Subscript,
-    TraverseTarget,
-    Truncate,
-    Update,
-    ValueTarget,
 )
 from quiesce.unicode import to_lower_case
 
@@ -215,11 +158,11 @@ def _parse_integer(text: str) -> int:
     return Long(value) if text[-1] in "lL" or value >= 1 << 31 else value
 
 
-def _parse_row_count(number: Token | Expression) -> int:
+def _parse_row_count(number: Token | syntax.Expression) -> int:
     """Return the number of SKIP or LIMIT."""
     if isinstance(number, Token):
         return min(int(_parse_integer(number)), _MAX_ROW_COUNT)
-    if not isinstance(number, Literal) or type(number.value) is not int:
+    if not isinstance(number, syntax.Literal) or type(number.value) is not int:
         raise reasons.wrong_parameters(detail="SKIP and LIMIT take a whole number")
     return min(number.value, _MAX_ROW_COUNT)
 
@@ -251,10 +194,10 @@ def _check_attribute(token: Token) -> str:
     return name
 
 
-def _build_subscript(_: Any, base: Expression, key: Expression) -> Subscript:
-    if isinstance(key, Arithmetic) and key.operator == "-" and isinstance(key.left, Literal):
+def _build_subscript(_: Any, base: syntax.Expression, key: syntax.Expression) -> syntax.Subscript:
+    if isinstance(key, syntax.Arithmetic) and key.operator == "-" and isinstance(key.left, syntax.Literal):
         raise StatementNotSupported(what="A range of items, such as [0-2],", instead="")
-    return Subscript(base, key)
+    return syntax.Subscript(base, key)
 
 
 def build_syntax_tree(node: ParseTree | Token, builder: SyntaxBuilder, depth: int = 0) -> Any:
@@ -295,26 +238,26 @@ class SyntaxBuilder:
 
     # --- queries
 
-    explain = Explain
+    explain = syntax.Explain
     distinct = _make_flag_clause_rule("distinct")
-    projection = Projection
+    projection = syntax.Projection
     from_clause = _make_value_clause_rule("target")
     where = _make_value_clause_rule("where")
     group_by = _make_list_clause_rule("group_by")
     order_by = _make_list_clause_rule("order_by")
     unwind = _make_list_clause_rule("unwind")
     lets = _make_list_clause_rule("lets")
-    query_target = QueryTarget
-    cluster_target = _make_named_target_rule(ClusterTarget)
-    index_target = _make_named_target_rule(IndexTarget)
+    query_target = syntax.QueryTarget
+    cluster_target = _make_named_target_rule(syntax.ClusterTarget)
+    index_target = _make_named_target_rule(syntax.IndexTarget)
 
-    def select(self, *children: Any) -> Select:
-        return _build_node(Select, *children)
+    def select(self, *children: Any) -> syntax.Select:
+        return _build_node(syntax.Select, *children)
 
-    def query_variable(self, name: str, expression: Expression) -> QueryVariable:
-        if not name.startswith("$") or to_lower_case(name) in BUILTIN_VARIABLES:
+    def query_variable(self, name: str, expression: syntax.Expression) -> syntax.QueryVariable:
+        if not name.startswith("$") or to_lower_case(name) in syntax.BUILTIN_VARIABLES:
             raise InvalidStatement(line=1, column=1, found=name, expected="a new name that begins with $ after LET")
-        return QueryVariable(name, expression)
+        return syntax.QueryVariable(name, expression)
 
     steps = _collect_children
     while_ = _make_value_clause_rule("condition")
@@ -322,22 +265,22 @@ class SyntaxBuilder:
     def max_depth(self, number: Token) -> Clause:
         return Clause("max_depth", _parse_row_count(number))
 
-    def traverse(self, *children: Any) -> Select:
+    def traverse(self, *children: Any) -> syntax.Select:
         """Return a query of all columns. Its target follows the links."""
         query_clauses = [child for child in children if isinstance(child, Clause) and child.field == "limit"]
         parts = [child for child in children if child not in query_clauses]
-        return _build_node(Select, *query_clauses, Clause("target", _build_node(TraverseTarget, *parts)))
+        return _build_node(syntax.Select, *query_clauses, Clause("target", _build_node(syntax.TraverseTarget, *parts)))
 
-    def projections(self, *columns: Projection) -> Clause:
-        return Clause("projections", () if columns == (Projection(Star()),) else columns)
+    def projections(self, *columns: syntax.Projection) -> Clause:
+        return Clause("projections", () if columns == (syntax.Projection(syntax.Star()),) else columns)
 
-    def ordering(self, expression: Expression, direction: Token | None = None) -> Ordering:
-        return Ordering(expression, descending=direction is not None and direction.type == "DESCENDING")
+    def ordering(self, expression: syntax.Expression, direction: Token | None = None) -> syntax.Ordering:
+        return syntax.Ordering(expression, descending=direction is not None and direction.type == "DESCENDING")
 
-    def skip(self, number: Token | Expression) -> Clause:
+    def skip(self, number: Token | syntax.Expression) -> Clause:
         return Clause("skip", max(0, _parse_row_count(number)))
 
-    def limit(self, *number: Token | Expression) -> Clause:
+    def limit(self, *number: Token | syntax.Expression) -> Clause:
         # In OrientDB, LIMIT -1 means no limit.
         count = -1 if number[0] == "-" else _parse_row_count(number[-1])
         return Clause("limit", None if count < 0 else count)
@@ -345,41 +288,41 @@ class SyntaxBuilder:
     def page(self, limit: Clause) -> Clause:
         return limit
 
-    def class_target(self, name: str) -> ClassTarget:
-        return ClassTarget(name.partition(":")[2] if isinstance(name, Token) else name)
+    def class_target(self, name: str) -> syntax.ClassTarget:
+        return syntax.ClassTarget(name.partition(":")[2] if isinstance(name, Token) else name)
 
-    def value_target(self, variable: str, *names: str) -> ValueTarget:
+    def value_target(self, variable: str, *names: str) -> syntax.ValueTarget:
         if not variable.startswith("$"):
             raise InvalidStatement(line=1, column=1, found=f"{variable}.{names[0]}", expected="a class or a variable")
-        return ValueTarget(reduce(MemberAccess, names, cast("Expression", Field(variable))))
+        return syntax.ValueTarget(reduce(syntax.MemberAccess, names, cast("syntax.Expression", syntax.Field(variable))))
 
-    def metadata_target(self, token: Token) -> MetadataTarget:
-        return MetadataTarget(to_lower_case(token.partition(":")[2]))
+    def metadata_target(self, token: Token) -> syntax.MetadataTarget:
+        return syntax.MetadataTarget(to_lower_case(token.partition(":")[2]))
 
-    def record_target(self, *rids: Token) -> RecordTarget:
-        return RecordTarget(tuple(RID.parse(str(rid)) for rid in rids))
+    def record_target(self, *rids: Token) -> syntax.RecordTarget:
+        return syntax.RecordTarget(tuple(RID.parse(str(rid)) for rid in rids))
 
-    def parameter_target(self, value: Expression) -> RecordTarget | ClassTarget:
-        items = value.items if isinstance(value, ListLiteral) else (value,)
-        values = [item.value for item in items if isinstance(item, Literal)]
+    def parameter_target(self, value: syntax.Expression) -> syntax.RecordTarget | syntax.ClassTarget:
+        items = value.items if isinstance(value, syntax.ListLiteral) else (value,)
+        values = [item.value for item in items if isinstance(item, syntax.Literal)]
         if len(values) == 1 and isinstance(values[0], str):
-            return ClassTarget(values[0])
+            return syntax.ClassTarget(values[0])
         if not all(isinstance(rid, RID) for rid in values):
             raise reasons.wrong_parameters(
                 detail="the target of a statement is a record, a list of records, or the name of a class"
             )
-        return RecordTarget(tuple(values))
+        return syntax.RecordTarget(tuple(values))
 
     # --- statements on records
 
-    field_path = Field
-    member_path = MemberAccess
+    field_path = syntax.Field
+    member_path = syntax.MemberAccess
     item_path = _build_subscript
     assignments = _collect_children
-    set_fields = SetFields
-    remove_fields = _make_sequence_rule(RemoveFields)
-    merge = MergeContent
-    content = ReplaceContent
+    set_fields = syntax.SetFields
+    remove_fields = _make_sequence_rule(syntax.RemoveFields)
+    merge = syntax.MergeContent
+    content = syntax.ReplaceContent
     insert_cluster = _make_value_clause_rule("cluster")
     value_row = _collect_children
     create_set = _make_value_clause_rule("assignments")
@@ -389,40 +332,42 @@ class SyntaxBuilder:
     edge_to = _make_value_clause_rule("destination")
     unsafe = _make_flag_clause_rule("unsafe")
     polymorphic = _make_flag_clause_rule("polymorphic")
-    delete = _make_statement_rule(Delete, "")
-    delete_vertex = _make_statement_rule(Delete, "VERTEX")
-    delete_edge = _make_statement_rule(Delete, "EDGE")
-    delete_any_edge = _make_statement_rule(Delete, "EDGE", ClassTarget("E"))
-    delete_between = _make_statement_rule(DeleteEdgesBetween)
-    create_vertex = _make_statement_rule(CreateVertex)
-    create_edge = _make_statement_rule(CreateEdge)
-    truncate_record = Truncate
+    delete = _make_statement_rule(syntax.Delete, "")
+    delete_vertex = _make_statement_rule(syntax.Delete, "VERTEX")
+    delete_edge = _make_statement_rule(syntax.Delete, "EDGE")
+    delete_any_edge = _make_statement_rule(syntax.Delete, "EDGE", syntax.ClassTarget("E"))
+    delete_between = _make_statement_rule(syntax.DeleteEdgesBetween)
+    create_vertex = _make_statement_rule(syntax.CreateVertex)
+    create_edge = _make_statement_rule(syntax.CreateEdge)
+    truncate_record = syntax.Truncate
     upsert = _make_flag_clause_rule("upsert")
     return_count = _make_flag_clause_rule("returning", None)
-    return_deleted = _make_flag_clause_rule("returning", Returning(before=True))
+    return_deleted = _make_flag_clause_rule("returning", syntax.Returning(before=True))
 
     def return_after(self, *projections: Clause) -> Clause:
-        return Clause("returning", _build_node(Returning, *projections))
+        return Clause("returning", _build_node(syntax.Returning, *projections))
 
     def return_before(self, *projections: Clause) -> Clause:
-        return Clause("returning", _build_node(Returning, *projections, Clause("before", value=True)))
+        return Clause("returning", _build_node(syntax.Returning, *projections, Clause("before", value=True)))
 
     return_new = return_after
 
-    def assignment(self, path: Expression, *operator_and_value: Any) -> Assignment:
+    def assignment(self, path: syntax.Expression, *operator_and_value: Any) -> syntax.Assignment:
         *operator, value = operator_and_value
-        return Assignment(path, value, str(operator[0]) if operator else "=")
+        return syntax.Assignment(path, value, str(operator[0]) if operator else "=")
 
-    def increment(self, assignments: tuple[Assignment, ...]) -> Increment:
+    def increment(self, assignments: tuple[syntax.Assignment, ...]) -> syntax.Increment:
         for assignment in assignments:
             if assignment.operator != "=":
                 raise InvalidStatement(line=1, column=1, found=assignment.operator, expected="= after INCREMENT")
-        return Increment(assignments)
+        return syntax.Increment(assignments)
 
-    def removal(self, path: Expression, value: Expression | None = None) -> tuple[Expression, Expression | None]:
+    def removal(
+        self, path: syntax.Expression, value: syntax.Expression | None = None
+    ) -> tuple[syntax.Expression, syntax.Expression | None]:
         return path, value
 
-    def insert_set(self, assignments: tuple[Assignment, ...]) -> Clause:
+    def insert_set(self, assignments: tuple[syntax.Assignment, ...]) -> Clause:
         return Clause("rows", (assignments,))
 
     def insert_values(self, *children: Any) -> Clause:
@@ -433,40 +378,40 @@ class SyntaxBuilder:
                 raise InvalidStatement(
                     line=1, column=1, found=f"{len(row)} values", expected=f"{len(names)}, one for each field"
                 )
-        return Clause("rows", tuple(tuple(map(Assignment, map(Field, names), row)) for row in rows))
+        return Clause("rows", tuple(tuple(map(syntax.Assignment, map(syntax.Field, names), row)) for row in rows))
 
-    def insert_content(self, content: ListLiteral | MapLiteral) -> Clause:
-        return Clause("content", content.items if isinstance(content, ListLiteral) else (content,))
+    def insert_content(self, content: syntax.ListLiteral | syntax.MapLiteral) -> Clause:
+        return Clause("content", content.items if isinstance(content, syntax.ListLiteral) else (content,))
 
-    def insert(self, target: ClassTarget | ClusterTarget, *clauses: Clause) -> Insert:
-        if isinstance(target, ClassTarget):
-            return _build_node(Insert, Clause("class_name", target.name), *clauses)
-        return _build_node(Insert, Clause("cluster", target.name), *clauses)
+    def insert(self, target: syntax.ClassTarget | syntax.ClusterTarget, *clauses: Clause) -> syntax.Insert:
+        if isinstance(target, syntax.ClassTarget):
+            return _build_node(syntax.Insert, Clause("class_name", target.name), *clauses)
+        return _build_node(syntax.Insert, Clause("cluster", target.name), *clauses)
 
-    def update(self, target: Any, *children: Any) -> Update:
+    def update(self, target: Any, *children: Any) -> syntax.Update:
         changes = tuple(child for child in children if not isinstance(child, Clause))
-        return _build_node(Update, target, changes, *(child for child in children if isinstance(child, Clause)))
+        return _build_node(syntax.Update, target, changes, *(child for child in children if isinstance(child, Clause)))
 
-    def truncate_class(self, name: str, *clauses: Clause) -> Truncate:
-        return _build_node(Truncate, ClassTarget(name), *clauses)
+    def truncate_class(self, name: str, *clauses: Clause) -> syntax.Truncate:
+        return _build_node(syntax.Truncate, syntax.ClassTarget(name), *clauses)
 
-    def truncate_cluster(self, name: str, *clauses: Clause) -> Truncate:
-        return _build_node(Truncate, ClusterTarget(name), *clauses)
+    def truncate_cluster(self, name: str, *clauses: Clause) -> syntax.Truncate:
+        return _build_node(syntax.Truncate, syntax.ClusterTarget(name), *clauses)
 
     # --- transactions and variables
 
-    begin = Begin
-    rollback = Rollback
-    return_ = Return
+    begin = syntax.Begin
+    rollback = syntax.Rollback
+    return_ = syntax.Return
 
-    def commit(self, retries: Token | None = None) -> Commit:
-        return Commit(0 if retries is None else _parse_row_count(retries))
+    def commit(self, retries: Token | None = None) -> syntax.Commit:
+        return syntax.Commit(0 if retries is None else _parse_row_count(retries))
 
-    def let(self, name: str, source: Any) -> Let:
-        return Let("$" + name.removeprefix("$"), source)
+    def let(self, name: str, source: Any) -> syntax.Let:
+        return syntax.Let("$" + name.removeprefix("$"), source)
 
-    def variable(self, token: Token) -> Field:
-        return Field(str(token))
+    def variable(self, token: Token) -> syntax.Field:
+        return syntax.Field(str(token))
 
     # --- statements on the schema
 
@@ -536,12 +481,12 @@ class SyntaxBuilder:
             what="CREATE INDEX with key types", instead=": keys have the types of their properties"
         )
 
-    def metadata(self, metadata: MapLiteral) -> Clause:
+    def metadata(self, metadata: syntax.MapLiteral) -> Clause:
         ignore_nulls = False
         for key, value in metadata.entries:
             if (
                 to_lower_case(key) != "ignorenullvalues"
-                or not isinstance(value, Literal)
+                or not isinstance(value, syntax.Literal)
                 or not isinstance(value.value, bool)
             ):
                 raise InvalidStatement(line=1, column=1, found=key, expected="ignoreNullValues: true or false")
@@ -584,10 +529,10 @@ class SyntaxBuilder:
         return ListStatement("CLUSTERS" if subject.upper() == "COLLECTIONS" else subject.upper())
 
     def browse_class(self, name: str, limit: Token | None = None) -> Browse:
-        return Browse(ClassTarget(name), None if limit is None else _parse_row_count(limit))
+        return Browse(syntax.ClassTarget(name), None if limit is None else _parse_row_count(limit))
 
     def browse_cluster(self, name: str, limit: Token | None = None) -> Browse:
-        return Browse(ClusterTarget(name), None if limit is None else _parse_row_count(limit))
+        return Browse(syntax.ClusterTarget(name), None if limit is None else _parse_row_count(limit))
 
     def load_record(self, rid: Token) -> LoadRecord:
         return LoadRecord(RID.parse(rid))
@@ -606,98 +551,102 @@ class SyntaxBuilder:
 
     # --- expressions
 
-    star = Star
-    not_ = Not
-    between = Between
-    is_null = IsNull
-    is_defined = IsDefined
-    member = MemberAccess
+    star = syntax.Star
+    not_ = syntax.Not
+    between = syntax.Between
+    is_null = syntax.IsNull
+    is_defined = syntax.IsDefined
+    member = syntax.MemberAccess
     item = _build_subscript
-    field = Field
-    subquery = Subquery
+    field = syntax.Field
+    subquery = syntax.Subquery
     arguments = _collect_children
 
-    def or_(self, *operands: Expression) -> Expression:
-        return Or(operands)
+    def or_(self, *operands: syntax.Expression) -> syntax.Expression:
+        return syntax.Or(operands)
 
-    def and_(self, *operands: Expression) -> Expression:
-        return And(operands)
+    def and_(self, *operands: syntax.Expression) -> syntax.Expression:
+        return syntax.And(operands)
 
-    def is_not_null(self, operand: Expression) -> IsNull:
-        return IsNull(operand, negated=True)
+    def is_not_null(self, operand: syntax.Expression) -> syntax.IsNull:
+        return syntax.IsNull(operand, negated=True)
 
-    def is_not_defined(self, operand: Expression) -> IsDefined:
-        return IsDefined(operand, negated=True)
+    def is_not_defined(self, operand: syntax.Expression) -> syntax.IsDefined:
+        return syntax.IsDefined(operand, negated=True)
 
-    def compare(self, left: Expression, operator: Token, right: Expression) -> Comparison:
-        return Comparison(Comparator(_OPERATOR_ALIASES.get(operator, str(operator))), left, right)
+    def compare(self, left: syntax.Expression, operator: Token, right: syntax.Expression) -> syntax.Comparison:
+        return syntax.Comparison(syntax.Comparator(_OPERATOR_ALIASES.get(operator, str(operator))), left, right)
 
-    def compare_word(self, left: Expression, operator: Token, right: Expression) -> Comparison | ContainsWhere:
-        comparator = Comparator(operator.upper())
-        if comparator is Comparator.CONTAINS and isinstance(right, CONDITIONS):
-            return ContainsWhere(left, right)
-        if isinstance(right, CONDITIONS):
+    def compare_word(
+        self, left: syntax.Expression, operator: Token, right: syntax.Expression
+    ) -> syntax.Comparison | syntax.ContainsWhere:
+        comparator = syntax.Comparator(operator.upper())
+        if comparator is syntax.Comparator.CONTAINS and isinstance(right, syntax.CONDITIONS):
+            return syntax.ContainsWhere(left, right)
+        if isinstance(right, syntax.CONDITIONS):
             raise StatementNotSupported(what=f"{comparator} with a condition", instead="")
-        if comparator is Comparator.INSTANCEOF and isinstance(right, Field):
-            right = Literal(right.name)
-        return Comparison(comparator, left, right)
+        if comparator is syntax.Comparator.INSTANCEOF and isinstance(right, syntax.Field):
+            right = syntax.Literal(right.name)
+        return syntax.Comparison(comparator, left, right)
 
-    def equal(self, left: Expression, right: Expression) -> Comparison:
-        return Comparison(Comparator.EQUAL, left, right)
+    def equal(self, left: syntax.Expression, right: syntax.Expression) -> syntax.Comparison:
+        return syntax.Comparison(syntax.Comparator.EQUAL, left, right)
 
-    def in_(self, left: Expression, right: Expression) -> Comparison:
-        return Comparison(Comparator.IN, left, right)
+    def in_(self, left: syntax.Expression, right: syntax.Expression) -> syntax.Comparison:
+        return syntax.Comparison(syntax.Comparator.IN, left, right)
 
-    def not_in(self, left: Expression, right: Expression) -> Comparison:
-        return Comparison(Comparator.NOT_IN, left, right)
+    def not_in(self, left: syntax.Expression, right: syntax.Expression) -> syntax.Comparison:
+        return syntax.Comparison(syntax.Comparator.NOT_IN, left, right)
 
-    def arithmetic(self, left: Expression, operator: Token, right: Expression) -> Arithmetic:
-        return Arithmetic(str(operator), left, right)
+    def arithmetic(self, left: syntax.Expression, operator: Token, right: syntax.Expression) -> syntax.Arithmetic:
+        return syntax.Arithmetic(str(operator), left, right)
 
-    def unary_sign(self, sign: Token, operand: Expression) -> Expression:
-        return Negative(operand) if sign == "-" else operand
+    def unary_sign(self, sign: Token, operand: syntax.Expression) -> syntax.Expression:
+        return syntax.Negative(operand) if sign == "-" else operand
 
-    def attribute_member(self, base: Expression, name: Token) -> MemberAccess:
-        return MemberAccess(base, _check_attribute(name))
+    def attribute_member(self, base: syntax.Expression, name: Token) -> syntax.MemberAccess:
+        return syntax.MemberAccess(base, _check_attribute(name))
 
-    def attribute_field(self, name: Token) -> Field:
-        return Field(_check_attribute(name))
+    def attribute_field(self, name: Token) -> syntax.Field:
+        return syntax.Field(_check_attribute(name))
 
-    def method(self, base: Expression, name: str, arguments: tuple[Expression, ...] = ()) -> MethodCall:
-        return MethodCall(base, name, arguments)
+    def method(
+        self, base: syntax.Expression, name: str, arguments: tuple[syntax.Expression, ...] = ()
+    ) -> syntax.MethodCall:
+        return syntax.MethodCall(base, name, arguments)
 
-    def call(self, name: str, arguments: tuple[Expression, ...] = ()) -> FunctionCall:
-        return FunctionCall(name, arguments)
+    def call(self, name: str, arguments: tuple[syntax.Expression, ...] = ()) -> syntax.FunctionCall:
+        return syntax.FunctionCall(name, arguments)
 
-    def text(self, token: Token) -> Literal:
-        return Literal(_unquote_string(token))
+    def text(self, token: Token) -> syntax.Literal:
+        return syntax.Literal(_unquote_string(token))
 
-    def null(self) -> Literal:
-        return Literal(None)
+    def null(self) -> syntax.Literal:
+        return syntax.Literal(None)
 
-    def true(self) -> Literal:
-        return Literal(True)
+    def true(self) -> syntax.Literal:
+        return syntax.Literal(True)
 
-    def false(self) -> Literal:
-        return Literal(False)
+    def false(self) -> syntax.Literal:
+        return syntax.Literal(False)
 
-    def integer(self, token: Token) -> Literal:
-        return Literal(_parse_integer(token))
+    def integer(self, token: Token) -> syntax.Literal:
+        return syntax.Literal(_parse_integer(token))
 
-    def decimal(self, token: Token) -> Literal:
-        return Literal(_parse_float(token))
+    def decimal(self, token: Token) -> syntax.Literal:
+        return syntax.Literal(_parse_float(token))
 
-    def rid(self, token: Token) -> Literal:
-        return Literal(RID.parse(str(token)))
+    def rid(self, token: Token) -> syntax.Literal:
+        return syntax.Literal(RID.parse(str(token)))
 
-    def named_parameter(self, token: Token) -> Expression:
+    def named_parameter(self, token: Token) -> syntax.Expression:
         return self._parameters.bind_named(token[1:])
 
-    def next_parameter(self) -> Expression:
+    def next_parameter(self) -> syntax.Expression:
         return self._parameters.bind_next_positional()
 
-    def entry(self, key: Token, value: Expression) -> tuple[str, Expression]:
+    def entry(self, key: Token, value: syntax.Expression) -> tuple[str, syntax.Expression]:
         return _unquote_string(key) if key.type in ("STRING", "QUOTED") else str(key), value
 
-    list = _make_sequence_rule(ListLiteral)
-    map = _make_sequence_rule(MapLiteral)
+    list = _make_sequence_rule(syntax.ListLiteral)
+    map = _make_sequence_rule(syntax.MapLiteral)

@@ -22,13 +22,7 @@ from quiesce.v1.database_pb2 import Database
 from quiesce_core.repository.snapshots import changed_pages
 from quiesce_core.repository.snapshots.changed_pages import ChangedPages, Extent, SpillFile
 from quiesce_core.snapshot.checksums import RecordTally, tally_table
-from quiesce_core.snapshot.manifest import (
-    MAX_NAMED_INDEXES,
-    NO_DIGEST,
-    DatabaseSummary,
-    Manifest,
-    UnbuiltIndex,
-)
+from quiesce_core.snapshot.manifest import MAX_NAMED_INDEXES, NO_DIGEST, DatabaseSummary, Manifest, UnbuiltIndex
 from quiesce_core.snapshot.pages import KeyOwner, PageTable
 
 # The memory for a changed key, besides its bytes.

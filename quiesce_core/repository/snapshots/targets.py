@@ -20,12 +20,7 @@ from quiesce.v1.change_pb2 import ChangeLogStatus
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.repository.archive.archive import Archive, format_restore_command
 from quiesce_core.repository.archive.archive_format import IDLE_FILE_INTERVAL_S
-from quiesce_core.repository.archive.history import (
-    StatementFilter,
-    find_statements,
-    list_statements,
-    scan_changes,
-)
+from quiesce_core.repository.archive.history import StatementFilter, find_statements, list_statements, scan_changes
 from quiesce_core.repository.archive.window import (
     RecoveryRange,
     RecoveryWindow,

@@ -10,12 +10,7 @@ import click
 
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
-from quiesce_tools.cli.options import (
-    LONG_TIMEOUT_S,
-    add_yes_option,
-    cluster_option,
-    find_credentials,
-)
+from quiesce_tools.cli.options import LONG_TIMEOUT_S, add_yes_option, cluster_option, find_credentials
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.cli.source.options import add_point_options, add_source_options
 from quiesce_tools.cli.source.point import Source, print_point

@@ -15,10 +15,7 @@ from quiesce.text import format_size
 from quiesce.v1.backup_pb2 import BackupCandidate, Drain
 from quiesce.v1.job_pb2 import Job, JobProgress, JobState
 from quiesce_tools.cli.clients import connect_coordinator
-from quiesce_tools.cli.commands.backups.recover import (
-    follow_recovery,
-    format_recovery,
-)
+from quiesce_tools.cli.commands.backups.recover import follow_recovery, format_recovery
 from quiesce_tools.cli.completion import complete_databases, complete_jobs, complete_nodes
 from quiesce_tools.cli.formatting import (
     build_snapshot_properties,

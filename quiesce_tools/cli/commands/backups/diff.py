@@ -17,13 +17,7 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.records.differences import Difference
 from quiesce_core.recovery.diff import ChangeKind, DatabaseDiff, RecordDifference, classify_difference, field_to_json
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
-from quiesce_tools.cli.options import (
-    LONG_TIMEOUT_S,
-    cluster_option,
-    find_credentials,
-    names_option,
-    resolve_addresses,
-)
+from quiesce_tools.cli.options import LONG_TIMEOUT_S, cluster_option, find_credentials, names_option, resolve_addresses
 from quiesce_tools.cli.output import Column, Output, pass_output, truncate_cell
 from quiesce_tools.cli.source.options import add_point_options, add_source_options
 from quiesce_tools.cli.source.point import Source, print_point

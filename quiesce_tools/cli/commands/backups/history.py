@@ -12,16 +12,9 @@ from quiesce.records.recovery_target import parse_time_ms
 from quiesce.text import clock_ms, format_time, parse_duration_ms
 from quiesce.v1.history_pb2 import RecordVersion, StatementSummary
 from quiesce_tools.cli.completion import complete_databases
-from quiesce_tools.cli.options import (
-    COUNT,
-    ParsedValue,
-    add_source_cluster_option,
-)
+from quiesce_tools.cli.options import COUNT, ParsedValue, add_source_cluster_option
 from quiesce_tools.cli.output import Column, Output, pass_output
-from quiesce_tools.cli.part_recovery import (
-    RECORD_ID,
-    format_field_changes,
-)
+from quiesce_tools.cli.part_recovery import RECORD_ID, format_field_changes
 from quiesce_tools.cli.source.options import add_source_options
 from quiesce_tools.cli.source.point import Source
 from quiesce_tools.cli.source.routes import open_route

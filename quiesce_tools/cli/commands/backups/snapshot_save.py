@@ -16,10 +16,7 @@ from quiesce_core.snapshot.manifest import LATEST, decode_manifest
 from quiesce_core.snapshot.pages import SegmentRow
 from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
-from quiesce_tools.cli.options import (
-    add_source_cluster_option,
-    names_option,
-)
+from quiesce_tools.cli.options import add_source_cluster_option, names_option
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.cli.source.files import add_passphrase_option, choose_passphrase
 from quiesce_tools.cli.source.options import add_source_options

@@ -13,12 +13,7 @@ from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.commands.backups.history import PAST_TIME
 from quiesce_tools.cli.commands.backups.recover import confirm_and_run
 from quiesce_tools.cli.completion import complete_databases
-from quiesce_tools.cli.options import (
-    MutatingCommand,
-    add_yes_option,
-    coordinator_option,
-    coordinator_repository_option,
-)
+from quiesce_tools.cli.options import MutatingCommand, add_yes_option, coordinator_option, coordinator_repository_option
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.cli.part_recovery import ON_CONFLICT, add_steps_option
 from quiesce_tools.json_forms import parse_enum_value

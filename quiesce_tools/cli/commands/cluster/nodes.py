@@ -22,14 +22,7 @@ from quiesce_tools.cli.commands.cluster.check import check_node
 from quiesce_tools.cli.commands.cluster.salvage import salvage_data
 from quiesce_tools.cli.completion import complete_nodes
 from quiesce_tools.cli.formatting import get_os_user_name
-from quiesce_tools.cli.options import (
-    DURATION,
-    TIMEOUT_S,
-    MutatingCommand,
-    ParsedValue,
-    add_yes_option,
-    cluster_option,
-)
+from quiesce_tools.cli.options import DURATION, TIMEOUT_S, MutatingCommand, ParsedValue, add_yes_option, cluster_option
 from quiesce_tools.cli.output import Column, Output, pass_output
 from quiesce_tools.node_report import NodeReport, build_node_reports
 

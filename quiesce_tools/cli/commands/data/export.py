@@ -31,11 +31,7 @@ from quiesce_core.orientdb import (
 from quiesce_core.orientdb.options import SECTIONS, parse_name_list
 from quiesce_core.records.scans import ExportClient, PointExportClient
 from quiesce_tools.cli.completion import complete_databases, complete_files
-from quiesce_tools.cli.options import (
-    LONG_TIMEOUT_S,
-    cluster_option,
-    find_credentials,
-)
+from quiesce_tools.cli.options import LONG_TIMEOUT_S, cluster_option, find_credentials
 from quiesce_tools.cli.orientdb_options import add_option_flags, apply_flags
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
 from quiesce_tools.cli.source.options import add_point_options, add_source_options
