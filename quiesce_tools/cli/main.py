@@ -57,7 +57,7 @@ _COMMANDS = {
     "coordinator": ("commands.cluster.coordinator:start_coordinator", "Run a daemon."),
     "web": ("commands.cluster.web:run_web_server", "Serve a status page and OrientDB's HTTP interface."),
     "health": ("commands.cluster.health:check_health", "Probe whether one daemon serves."),
-    "support-bundle": ("commands.cluster.support_bundle:write_support_bundle", "Collect facts for a bug report."),
+    "support-bundle": ("doctor.support_bundle:write_support_bundle", "Collect facts for a bug report."),
     "completion": ("commands.completion:print_completion_script", "Print the completion script of a shell."),
 }
 _SHORT_HELPS = [(name, short_help) for name, (_, short_help) in _COMMANDS.items()]

@@ -19,8 +19,8 @@ from quiesce.addresses import INTERNAL_PORT_OFFSET
 from quiesce.errors import FileUnusable, InvalidConfiguration
 from quiesce_tools.cli.child_command import ChildCommand
 from quiesce_tools.cli.commands.cluster import up
-from quiesce_tools.cli.commands.cluster.support_bundle import redact_secrets
 from quiesce_tools.cli.commands.cluster.up import build_daemon_commands, check_addresses_free
+from quiesce_tools.cli.doctor.support_bundle import redact_secrets
 from quiesce_tools.cli.main import run
 from quiesce_tools.cli.supervisor import COORDINATOR, HEALTHY_AFTER_S, Supervisor
 from scripts.harness.cluster import free_port_range

@@ -10,8 +10,8 @@ import pytest
 
 from quiesce.contexts import ClusterContext, Contexts, write_contexts
 from quiesce.errors import FileUnusable, NoAnswer
-from quiesce_tools.cli.commands.cluster import support_bundle
-from quiesce_tools.cli.commands.cluster.support_bundle import SupportBundle, collect_known_secrets, redact_secrets
+from quiesce_tools.cli.doctor import support_bundle
+from quiesce_tools.cli.doctor.support_bundle import SupportBundle, collect_known_secrets, redact_secrets
 
 KEY = "-----BEGIN PRIVATE KEY-----\nMIGHAgEAMB\nhunter2\n-----END PRIVATE KEY-----"
 
