@@ -14,12 +14,7 @@ from click.shell_completion import CompletionItem, add_completion_class
 
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_tools.cli.commands.completion import COMPLETION_CLASSES
-from quiesce_tools.cli.options import (
-    AddressOption,
-    build_context_option,
-    build_help_all_option,
-    build_output_option,
-)
+from quiesce_tools.cli.options import AddressOption, build_context_option, build_help_all_option, build_output_option
 from quiesce_tools.cli.output import Output
 
 # Name, `module:function` under quiesce_tools.cli, and short help. A module is imported only when its command
@@ -62,7 +57,7 @@ _COMMANDS = {
     "coordinator": ("commands.cluster.coordinator:start_coordinator", "Run a daemon."),
     "web": ("commands.cluster.web:run_web_server", "Serve a status page and OrientDB's HTTP interface."),
     "health": ("commands.cluster.health:check_health", "Probe whether one daemon serves."),
-    "support-bundle": ("commands.cluster.support_bundle:write_support_bundle", "Collect facts for a bug report."),
+    "support-bundle": ("doctor.support_bundle:write_support_bundle", "Collect facts for a bug report."),
     "completion": ("commands.completion:print_completion_script", "Print the completion script of a shell."),
 }
 _SHORT_HELPS = [(name, short_help) for name, (_, short_help) in _COMMANDS.items()]
@@ -113,8 +108,7 @@ class LazyCommandGroup(click.Group):
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete the name of a command without importing the commands."""
-        rows = _SHORT_HELPS
-        completions = [CompletionItem(name, help=text) for name, text in rows if name.startswith(incomplete)]
+        completions = [CompletionItem(name, help=text) for name, text in _SHORT_HELPS if name.startswith(incomplete)]
         return completions + click.Command.shell_complete(self, ctx, incomplete)
 
 

@@ -17,12 +17,7 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.records.differences import Difference
 from quiesce_core.recovery.diff import ChangeKind, DatabaseDiff, RecordDifference, classify_difference, field_to_json
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
-from quiesce_tools.cli.options import (
-    LONG_TIMEOUT_S,
-    cluster_option,
-    find_credentials,
-    resolve_addresses,
-)
+from quiesce_tools.cli.options import LONG_TIMEOUT_S, cluster_option, find_credentials, names_option, resolve_addresses
 from quiesce_tools.cli.output import Column, Output, pass_output, truncate_cell
 from quiesce_tools.cli.source.options import add_point_options, add_source_options
 from quiesce_tools.cli.source.point import Source, print_point
@@ -38,9 +33,7 @@ _MAX_VALUE_WIDTH = 80
 @click.option(
     "--database", required=True, shell_complete=complete_databases, metavar="NAME", help="Database to compare."
 )
-@click.option(
-    "--class", "classes", multiple=True, metavar="NAME", help="Only this class and its sub-classes. Repeatable."
-)
+@names_option("--class", "classes", help="Only this class and its sub-classes. Repeatable.")
 @click.option("--records", is_flag=True, help="List each record that differs.")
 @click.option("--fields", is_flag=True, help="List each record that differs, with its fields.")
 @add_point_options
