@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from coordinator.health.conditions import Condition
 from coordinator.health.rules import find_conditions
@@ -19,9 +18,6 @@ from quiesce.rpc.credentials import Credentials
 from quiesce.v1.health_pb2 import GetHealthRequest, HealthReport
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
-
-if TYPE_CHECKING:
-    pass
 
 # A coordinator answers after 7 s at most.
 _REPORT_TIMEOUT_S = 8.0

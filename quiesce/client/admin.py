@@ -7,7 +7,7 @@ import builtins
 import time
 from collections import deque
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
@@ -25,9 +25,6 @@ from quiesce.v1 import node_pb2
 from quiesce.v1.access_pb2 import Role, Token, User
 from quiesce.v1.audit_pb2 import AuditChain, AuditChainState, AuditEntry
 from quiesce.v1.node_pb2 import ClusterLevel, Member, MemberList, NodeStatus, ReplicaLease
-
-if TYPE_CHECKING:
-    pass
 
 
 class AsyncAdmin:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from quiesce.addresses import to_client_address
 from quiesce.client import AsyncClient
@@ -28,9 +28,6 @@ from quiesce.v1.node_pb2 import (
 )
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress, RecordVerificationRequest
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
-
-if TYPE_CHECKING:
-    pass
 
 # A worker reports its progress about once a second. A worker that is silent for longer than this counts as dead.
 STREAM_IDLE_S = 60.0

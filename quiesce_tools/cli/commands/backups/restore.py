@@ -211,6 +211,7 @@ def restore_snapshot(
     The command restores into nodes that have no data and wait for it. With --repository and --data, it restores into
     directories on this machine, and `quiesce up` starts the cluster. With --data alone, SNAPSHOT is a file of
     `quiesce snapshots save`.
+    If the hosts are lost, begin with `quiesce init --from-kit`.
     """
     source = source.select(snapshot, *targets)
     if data and members:
