@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from quiesce.addresses import to_client_address
 from quiesce.client import AsyncClient
@@ -15,9 +15,7 @@ from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials
 from quiesce.rpc.method import ResponseT, RpcCall
 from quiesce.v1 import node_pb2
-from quiesce.v1.audit_pb2 import (
-    AppendAuditEntriesRequest,
-)
+from quiesce.v1.audit_pb2 import AppendAuditEntriesRequest
 from quiesce.v1.change_pb2 import ChangeLogStatus, WatchResponse
 from quiesce.v1.database_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest
 from quiesce.v1.latency_pb2 import GetClientLatencyResponse
@@ -30,9 +28,6 @@ from quiesce.v1.node_pb2 import (
 )
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress, RecordVerificationRequest
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
-
-if TYPE_CHECKING:
-    pass
 
 # A worker reports its progress about once a second. A worker that is silent for longer than this counts as dead.
 STREAM_IDLE_S = 60.0
