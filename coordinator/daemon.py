@@ -28,9 +28,7 @@ from coordinator.api.snapshots import RETENTION_SERVICE, SNAPSHOTS_SERVICE, Rete
 from coordinator.config import CoordinatorConfig
 from coordinator.health.alerts import read_clocks
 from coordinator.health.heartbeats import Heartbeats
-from coordinator.health.metrics import (
-    build_metrics,
-)
+from coordinator.health.metrics import build_metrics
 from coordinator.health.monitor import CONDITIONS_SERVICE, HealthMonitor
 from coordinator.health.webhook import Webhook
 from coordinator.jobs.backup.cluster import read_majority_clock_ms

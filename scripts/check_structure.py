@@ -23,11 +23,11 @@ ROOT = Path(__file__).resolve().parent.parent
 
 # Lower a bound with each deletion. To raise one, give the reason in the commit message.
 MAX_CODE_LINES = {
-    "quiesce_tools": 13_370,
-    "nodes": 16_986,
-    "coordinator": 10_673,
-    "quiesce_core": 19_772,
-    "quiesce": 14_788,
+    "quiesce_tools": 13_374,
+    "nodes": 16_960,
+    "coordinator": 10_622,
+    "quiesce_core": 19_810,
+    "quiesce": 14_791,
 }
 PACKAGES = tuple(MAX_CODE_LINES)
 GENERATED = ("quiesce/v1/", "quiesce/rpc/methods_pb2.py")

@@ -16,13 +16,7 @@ from quiesce import reasons
 from quiesce.errors import QuiesceError, is_error
 from quiesce.v1 import orientdb_pb2
 from quiesce.v1.access_pb2 import RIGHT_SCHEMA
-from quiesce.v1.orientdb_pb2 import (
-    ExportRequest,
-    ExportResponse,
-    ImportHeader,
-    ImportRequest,
-    ImportResponse,
-)
+from quiesce.v1.orientdb_pb2 import ExportRequest, ExportResponse, ImportHeader, ImportRequest, ImportResponse
 from quiesce.v1.orientdb_pb2_grpc import OrientDbFilesServicer
 from quiesce_core.daemon.child_protocol import Report
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child

@@ -10,10 +10,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 
 from coordinator.jobs.drill.assertions import assertions_from_messages
-from coordinator.policies.policies import (
-    BackupPolicy,
-    RunKind,
-)
+from coordinator.policies.policies import BackupPolicy, RunKind
 from coordinator.policies.spec import apply_spec_update, estimate_retention_ms, list_repository_names, normalize_spec
 from coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from coordinator.upkeep.results import UpkeepResults

@@ -25,13 +25,7 @@ from quiesce.v1 import job_pb2, job_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_WRITE
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_CALLS, AuditEntry
 from quiesce.v1.job_pb2 import Job, JobProgress
-from quiesce.v1.recovery_pb2 import (
-    ON_CONFLICT_UNSPECIFIED,
-    OnConflict,
-    RecoverRequest,
-    UploadRequest,
-    UploadResponse,
-)
+from quiesce.v1.recovery_pb2 import ON_CONFLICT_UNSPECIFIED, OnConflict, RecoverRequest, UploadRequest, UploadResponse
 from quiesce_core.recovery.hidden import get_target_database, is_whole_database
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.schema.system import SYSTEM

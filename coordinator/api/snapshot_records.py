@@ -22,12 +22,7 @@ from typing import NamedTuple, Protocol, TypeVar
 import msgspec
 from google.protobuf.message import Message
 
-from coordinator.repositories.access import (
-    Lane,
-    Repositories,
-    RepositoryHandle,
-    require_snapshot_id,
-)
+from coordinator.repositories.access import Lane, Repositories, RepositoryHandle, require_snapshot_id
 from coordinator.repositories.statements import StatementSearch
 from quiesce import reasons
 from quiesce.errors import (

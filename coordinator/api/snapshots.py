@@ -37,12 +37,7 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.retention_pb2_grpc import RetentionServicer
 from quiesce.v1.snapshot_pb2 import VerifyProgress
 from quiesce_core.repository import Repository, markers
-from quiesce_core.repository.removal import (
-    pin_snapshot,
-    read_pin_reasons,
-    remove_for_operator,
-    unpin_snapshot,
-)
+from quiesce_core.repository.removal import pin_snapshot, read_pin_reasons, remove_for_operator, unpin_snapshot
 from quiesce_core.repository.snapshots.restore_check import check_restorable
 from quiesce_core.repository.snapshots.targets import check_no_later_changes, find_snapshot, resolve_target
 from quiesce_core.repository.storage.protection import Protection

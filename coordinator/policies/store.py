@@ -11,12 +11,7 @@ from google.protobuf.json_format import MessageToDict
 
 from coordinator.policies.policies import BackupPolicy
 from coordinator.policies.spec import decode_spec
-from coordinator.state.documents import (
-    DocumentClass,
-    DocumentStore,
-    StoredDocument,
-    retry_on_conflict,
-)
+from coordinator.state.documents import DocumentClass, DocumentStore, StoredDocument, retry_on_conflict
 from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.errors import DuplicateKey, InvalidRequest

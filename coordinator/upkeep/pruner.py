@@ -19,19 +19,11 @@ import structlog
 from coordinator.policies.policies import BackupPolicy, RunKind, list_copy_routes
 from coordinator.policies.retention import RetentionCandidate, keeps_all, plan_retention
 from coordinator.policies.timetable import RunRetry
-from coordinator.repositories.access import (
-    RepositoryHandle,
-)
+from coordinator.repositories.access import RepositoryHandle
 from coordinator.repositories.lineage import LineageDecisions
 from coordinator.upkeep.queue import UpkeepContext, WorkItem
 from coordinator.upkeep.results import WorkKey, WorkKind
-from quiesce.errors import (
-    QuiesceError,
-    RepositoryFull,
-    RepositoryMissing,
-    RepositoryStalled,
-    wrap_errors_after_change,
-)
+from quiesce.errors import QuiesceError, RepositoryFull, RepositoryMissing, RepositoryStalled, wrap_errors_after_change
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_amount, format_exact_duration
 from quiesce.v1.policy_pb2 import PolicySpec

@@ -24,9 +24,7 @@ from msgspec.structs import replace
 
 from coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from coordinator.policies.timetable import RunRetry
-from coordinator.repositories.access import (
-    RepositoryHandle,
-)
+from coordinator.repositories.access import RepositoryHandle
 from coordinator.repositories.lineage import LineageDecisions, WindowMark
 from coordinator.repositories.threads import stop_on_exit
 from coordinator.state.documents import DocumentStore, StoredDocument, define_json_class
@@ -34,12 +32,7 @@ from coordinator.upkeep.archive_state import ArchiveStateStore
 from coordinator.upkeep.queue import UpkeepContext, WorkItem, WorkPostponed, WorkQueue, postpone_on_error
 from coordinator.upkeep.results import WorkKey, WorkKind
 from coordinator.upkeep.window import WindowPromise, WindowState, assess_window, describe_timeline
-from quiesce.errors import (
-    DamagedObject,
-    RepositoryBusy,
-    RepositoryMissing,
-    RepositoryUnusable,
-)
+from quiesce.errors import DamagedObject, RepositoryBusy, RepositoryMissing, RepositoryUnusable
 from quiesce.text import format_time
 from quiesce.v1.health_pb2 import ArchiveStatus
 from quiesce.v1.snapshot_pb2 import SnapshotSummary

@@ -25,13 +25,7 @@ from nodes.state import ReplicatedState
 from nodes.store.change_log import ChangeLogView, build_change_log_status
 from nodes.store.store import Store
 from quiesce.errors import DamagedStore, DiskFailed, InvalidRequest, QuiesceError, UnknownDatabase, WrongCluster
-from quiesce.limits import (
-    CHANGE_LOG_FULL_DISK_BYTES,
-    CHANGE_LOG_KEPT_S,
-    LARGE_RESPONSES,
-    MEBIBYTE,
-    WATCHES,
-)
+from quiesce.limits import CHANGE_LOG_FULL_DISK_BYTES, CHANGE_LOG_KEPT_S, LARGE_RESPONSES, MEBIBYTE, WATCHES
 from quiesce.records.changes import ChangePosition, WatchToken, remove_secret
 from quiesce.v1 import change_pb2, change_pb2_grpc
 from quiesce.v1.change_pb2 import Change, ChangeLogStatus, WatchRequest, WatchResponse

@@ -16,14 +16,7 @@ from nodes.state.commands import encode_rejecting_unknown_fields
 from nodes.store import StoreView
 from quiesce import reasons
 from quiesce.errors import BatchTooLarge, InvalidRequest
-from quiesce.limits import (
-    BATCH_BYTES,
-    BATCH_OPERATIONS,
-    GET_IDS,
-    INDEX_BUILD_BATCH_RECORDS,
-    INDEX_RANGES,
-    RECORD_BYTES,
-)
+from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, INDEX_BUILD_BATCH_RECORDS, INDEX_RANGES, RECORD_BYTES
 from quiesce.records.temporary_ids import is_valid_temporary_id
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.unicode import to_lower_case

@@ -41,13 +41,7 @@ from quiesce_core.recovery.hidden import (
     list_hidden_names,
     settle_attempts,
 )
-from quiesce_core.server.shares import (
-    PRINCIPAL,
-    SOLE_USER,
-    AdmissionController,
-    Pool,
-    Slot,
-)
+from quiesce_core.server.shares import PRINCIPAL, SOLE_USER, AdmissionController, Pool, Slot
 from quiesce_core.snapshot.lineage import Lineage
 
 log = structlog.get_logger("recovery")

@@ -21,10 +21,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from quiesce import reasons
-from quiesce.errors import (
-    DamagedObject,
-    suppress_errors,
-)
+from quiesce.errors import DamagedObject, suppress_errors
 from quiesce.v1.snapshot_pb2 import VerifyProgress
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive

@@ -19,12 +19,7 @@ from quiesce_core.repository import markers
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import RecoveryWindow
 from quiesce_core.repository.removal import pin_while_reading
-from quiesce_core.repository.repository import (
-    Repository,
-    list_snapshot_objects,
-    list_snapshot_tables,
-    open_repository,
-)
+from quiesce_core.repository.repository import Repository, list_snapshot_objects, list_snapshot_tables, open_repository
 from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import ANY_PROTECTION, Protection

@@ -19,13 +19,7 @@ from itertools import chain
 
 import msgspec
 
-from quiesce.errors import (
-    DamagedObject,
-    ObjectArchived,
-    RepositoryFull,
-    RepositoryUnusable,
-    UnknownSnapshot,
-)
+from quiesce.errors import DamagedObject, ObjectArchived, RepositoryFull, RepositoryUnusable, UnknownSnapshot
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive import archive_format

@@ -9,9 +9,7 @@ import time
 from pathlib import Path
 
 from quiesce import reasons
-from tests.compat.upgrade.builds import (
-    Build,
-)
+from tests.compat.upgrade.builds import Build
 from tests.robustness.deaths.harness import CrashHarness, InvariantViolated
 
 _SERVES_S = 90.0

@@ -17,15 +17,7 @@ from quiesce.rpc import from_rpc_error
 from quiesce.v1 import database_pb2, node_pb2, record_pb2
 from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.waiting import async_until
-from tests.support.e2e.raw import (
-    collected,
-    leader_of,
-    raw_nodes,
-    read_to_end,
-    refusal,
-    typed,
-    wait_until_all_serve,
-)
+from tests.support.e2e.raw import collected, leader_of, raw_nodes, read_to_end, refusal, typed, wait_until_all_serve
 
 SERVING = node_pb2.SERVING_STATE_SERVING
 STALE = record_pb2.READ_CONSISTENCY_STALE

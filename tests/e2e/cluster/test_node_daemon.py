@@ -26,15 +26,7 @@ from quiesce.v1 import database_pb2, node_pb2, record_pb2
 from quiesce_core.repository import open_repository
 from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.waiting import async_until
-from tests.support.e2e.raw import (
-    collected,
-    leader_of,
-    raw_nodes,
-    read_to_end,
-    refusal,
-    typed,
-    wait_until_all_serve,
-)
+from tests.support.e2e.raw import collected, leader_of, raw_nodes, read_to_end, refusal, typed, wait_until_all_serve
 from tests.support.errors import raises_error
 
 SERVING, DRAINED = node_pb2.SERVING_STATE_SERVING, node_pb2.SERVING_STATE_DRAINED

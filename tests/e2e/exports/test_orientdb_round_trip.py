@@ -13,11 +13,7 @@ from typing import Any
 import pytest
 
 from quiesce import AsyncClient, Client
-from quiesce.errors import (
-    DatabaseExists,
-    QuiesceError,
-    UnknownDatabase,
-)
+from quiesce.errors import DatabaseExists, QuiesceError, UnknownDatabase
 from quiesce_core.orientdb import compare_exports
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import Cluster

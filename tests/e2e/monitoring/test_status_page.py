@@ -25,14 +25,7 @@ from tests.support.e2e.production import (
     turn_on_in_production,
     wait_for_site_archive,
 )
-from tests.support.e2e.web import (
-    SECOND_POLICY,
-    create_user,
-    log_in,
-    page,
-    submit_password,
-    take_screenshot,
-)
+from tests.support.e2e.web import SECOND_POLICY, create_user, log_in, page, submit_password, take_screenshot
 
 __all__ = ["page"]
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1500)]

@@ -13,14 +13,7 @@ import pytest
 
 from quiesce import RID, Client, reasons
 from quiesce.client import Coordinator
-from quiesce.errors import (
-    ErrorKind,
-    InvalidStatement,
-    NotAllowed,
-    NotAuthenticated,
-    StatementNotSupported,
-    UnfitValue,
-)
+from quiesce.errors import ErrorKind, InvalidStatement, NotAllowed, NotAuthenticated, StatementNotSupported, UnfitValue
 from quiesce.sql.point_queries import query_point_database
 from quiesce.sql.rows import Row
 from quiesce_core.repository import open_repository

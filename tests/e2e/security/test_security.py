@@ -27,6 +27,7 @@ from tests.support.errors import raises_error
 
 PASSWORD = "correct horse"  # noqa: S105
 OF_COORDINATOR = (
+    "Jobs",
     "Backups",
     "Snapshots",
     "SnapshotRecords",

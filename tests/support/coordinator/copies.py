@@ -16,10 +16,7 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot.manifest import ManifestPosition, decode_manifest
 from tests.support.cluster import InProcessCluster
-from tests.support.coordinator.parts import (
-    make_context,
-    make_draft,
-)
+from tests.support.coordinator.parts import make_context, make_draft
 from tests.support.coordinator.specs import make_spec
 
 HOUR = 3_600_000

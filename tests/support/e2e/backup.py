@@ -9,9 +9,7 @@ from typing import Any
 
 from coordinator.state.jobs import decode_job
 from quiesce import Client
-from quiesce.errors import (
-    QuiesceError,
-)
+from quiesce.errors import QuiesceError
 from quiesce.v1 import backup_pb2, job_pb2, node_pb2
 from quiesce.v1.job_pb2 import JobProgress
 from quiesce_core.schema.system import SYSTEM

@@ -20,9 +20,7 @@ from nodes.worker.programs import CheckpointTask
 from nodes.worker.reuse import find_reusable_content
 from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
 from nodes.worker.walk import CheckpointWalk, SnapshotCounts, compute_content_id
-from quiesce.errors import (
-    DamagedObject,
-)
+from quiesce.errors import DamagedObject
 from quiesce.text import clock_ms
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce.v1.node_pb2 import TakeSnapshotRequest

@@ -24,11 +24,7 @@ from quiesce_core.repository.removal import (
     remove_snapshot,
     unpin_snapshot,
 )
-from quiesce_core.repository.repository import (
-    ObjectListing,
-    list_snapshot_objects,
-    publish_snapshot,
-)
+from quiesce_core.repository.repository import ObjectListing, list_snapshot_objects, publish_snapshot
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.garbage import ABANDONED_MS, WRITER_TTL_MS, WriterLease, collect_garbage
 from quiesce_core.snapshot.manifest import ManifestPosition

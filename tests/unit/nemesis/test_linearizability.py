@@ -13,17 +13,7 @@ from tests.robustness.nemesis.linearizability import Verdict, by_key, check
 from tests.robustness.nemesis.models import Register, UniqueKey, VersionedRegister
 from tests.robustness.nemesis.outcomes import DefiniteFailure, Indeterminate
 from tests.robustness.nemesis.recorder import Recorder
-from tests.support.client_histories import (
-    brute_force,
-    cas,
-    delete,
-    insert,
-    lookup,
-    op,
-    read,
-    simulate_register,
-    write,
-)
+from tests.support.client_histories import brute_force, cas, delete, insert, lookup, op, read, simulate_register, write
 from tests.support.sampling import examples, sample
 
 REGISTER = Register(0)

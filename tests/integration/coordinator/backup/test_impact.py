@@ -10,12 +10,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.jobs.backup import impact as impact_module
-from coordinator.jobs.backup.impact import (
-    TIMELINE_POINTS,
-    ImpactTracker,
-    LatencyMonitor,
-    LatencyTimeline,
-)
+from coordinator.jobs.backup.impact import TIMELINE_POINTS, ImpactTracker, LatencyMonitor, LatencyTimeline
 from coordinator.jobs.backup.timeouts import BackupStep
 from quiesce import errors
 from quiesce.v1.backup_pb2 import CreateBackupRequest

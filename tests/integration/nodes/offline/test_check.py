@@ -28,12 +28,7 @@ from quiesce_core.records.links import collect_property_types
 from quiesce_core.snapshot.containers import MalformedObject
 from scripts.harness.reference_segments import encode_segments
 from tests.support.errors import raises_error
-from tests.support.nodes.damages import (
-    INCONSISTENCIES,
-    alter_store,
-    flip_bit,
-    set_row,
-)
+from tests.support.nodes.damages import INCONSISTENCIES, alter_store, flip_bit, set_row
 from tests.support.nodes.directories import KilledNode, make_killed_node, start_state
 from tests.support.nodes.entries import dump_store
 

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.nodes.original_and_restored import (
-    HISTORY_SETTINGS,
-    OriginalAndRestored,
-)
+from tests.support.nodes.original_and_restored import HISTORY_SETTINGS, OriginalAndRestored
 from tests.support.sampling import EXHAUSTIVE
 
 pytestmark = pytest.mark.timeout(1_800 if EXHAUSTIVE else 300)

@@ -21,14 +21,7 @@ from nodes.worker.process import WorkerOrder, WorkerProgram, run_worker
 from nodes.worker.programs import SNAPSHOT, VERIFICATION
 from nodes.worker.runner import CheckpointDigests, CheckpointWorkers
 from quiesce import __version__, reasons
-from quiesce.errors import (
-    DamagedStore,
-    ErrorKind,
-    LeaseLost,
-    RepositoryMissing,
-    Unavailable,
-    UnknownDatabase,
-)
+from quiesce.errors import DamagedStore, ErrorKind, LeaseLost, RepositoryMissing, Unavailable, UnknownDatabase
 from quiesce.v1.node_pb2 import ReplicaLease, SnapshotProgress
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_core.base.throttle import Throttle

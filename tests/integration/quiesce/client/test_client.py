@@ -40,14 +40,7 @@ from quiesce.errors import (
 )
 from quiesce.limits import RECORD_BYTES
 from quiesce.records import RID, create
-from quiesce.v1 import (
-    job_pb2,
-    job_pb2_grpc,
-    node_pb2,
-    policy_pb2,
-    policy_pb2_grpc,
-    record_pb2,
-)
+from quiesce.v1 import job_pb2, job_pb2_grpc, node_pb2, policy_pb2, policy_pb2_grpc, record_pb2
 from quiesce_core.server.server import RpcServer
 from scripts.harness.waiting import async_until
 from tests.support.client.scripted_servers import NodeService, ScriptedServers, drop_response, hang, refuse

@@ -17,17 +17,7 @@ from quiesce.v1 import node_pb2_grpc, record_pb2_grpc
 from quiesce.v1.database_pb2 import IndexField, SchemaChange
 from quiesce_core.server.server import RpcServer
 from tests.support.client.scripted_servers import NodeService, ScriptedNode, ScriptedServers
-from tests.support.nodes.entries import (
-    Replica,
-    alter,
-    body,
-    create,
-    new_class,
-    new_database,
-    new_index,
-    update,
-    write,
-)
+from tests.support.nodes.entries import Replica, alter, body, create, new_class, new_database, new_index, update, write
 from tests.support.nodes.records_node import FakeRecordsNode
 
 TOTAL = 1_000

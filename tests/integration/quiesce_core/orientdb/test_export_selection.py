@@ -24,9 +24,7 @@ from quiesce_core.orientdb.json_text import escape_double_quotes_in_regexp, repl
 from quiesce_core.orientdb.options import ENGINES
 from scripts.harness.paths import EXAMPLES, ROOT
 from tests.support.cluster import InProcessCluster
-from tests.support.core.sample_database import (
-    add_sample_database,
-)
+from tests.support.core.sample_database import add_sample_database
 from tests.support.errors import raises_error
 
 CODEWORD = "correct horse"

@@ -40,9 +40,7 @@ from quiesce_tools.cli.commands.data.export import build_export_options
 from scripts.harness.paths import EXAMPLES, SMALL_EXPORTS
 from tests.support.cluster import InProcessCluster
 from tests.support.comparison import compare_with_database
-from tests.support.core.sample_database import (
-    add_database,
-)
+from tests.support.core.sample_database import add_database
 from tests.support.errors import raises_error
 from tests.support.nodes import entries
 

@@ -23,16 +23,7 @@ from quiesce_tools.cli.commands.backups.recover import describe_plan
 from quiesce_tools.cli.main import run
 from quiesce_tools.json_forms import to_json
 from tests.support.core.archived_site import ArchivedSite, read_ages, read_documents, site
-from tests.support.core.site import (
-    ADA,
-    ADA_KNOWS_BOB,
-    BOB,
-    CY,
-    NAME,
-    RecordingAttempt,
-    count_links,
-    limit_writes,
-)
+from tests.support.core.site import ADA, ADA_KNOWS_BOB, BOB, CY, NAME, RecordingAttempt, count_links, limit_writes
 from tests.support.errors import raises_error
 from tests.support.nodes import entries
 

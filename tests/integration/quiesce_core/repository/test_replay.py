@@ -44,17 +44,7 @@ from tests.support.cluster import InProcessCluster
 from tests.support.core.site import recover_whole
 from tests.support.errors import raises_error
 from tests.support.nodes import entries
-from tests.support.nodes.entries import (
-    Replica,
-    alter,
-    body,
-    command,
-    create,
-    new_class,
-    new_database,
-    new_index,
-    write,
-)
+from tests.support.nodes.entries import Replica, alter, body, command, create, new_class, new_database, new_index, write
 from tests.support.nodes.restored import new_replica
 from tests.support.repository.archived import ArchivedReplica
 

@@ -24,12 +24,7 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.summary import DrillError, DrillRecord, put_drill_record, read_verified_times
 from quiesce_core.snapshot.containers import MalformedObject, compute_digest, seal_json, unseal_json_as
 from tests.support.errors import raises_error
-from tests.support.nodes.snapshots import (
-    build_sample_store,
-    check_byte_flips,
-    take_snapshot,
-    take_snapshot_with_delta,
-)
+from tests.support.nodes.snapshots import build_sample_store, check_byte_flips, take_snapshot, take_snapshot_with_delta
 from tests.support.repository.contents import list_object_names, overwrite_object
 from tests.support.repository.verification import verify_snapshot
 

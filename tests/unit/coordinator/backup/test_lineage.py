@@ -11,12 +11,7 @@ import pytest
 from coordinator.jobs.results import build_job_error
 from coordinator.repositories.lineage import LineageDecisions, OwnLog, find_conflicts, inherit_decisions
 from coordinator.state.cluster_watch import find_replacement_cluster
-from coordinator.upkeep.pruner import (
-    CopyConstraints,
-    SnapshotOwner,
-    plan_repository_retention,
-    remove_expired_snapshot,
-)
+from coordinator.upkeep.pruner import CopyConstraints, SnapshotOwner, plan_repository_retention, remove_expired_snapshot
 from quiesce import reasons
 from quiesce.errors import NotAllowed, UnknownSnapshot, is_error
 from quiesce.v1.access_pb2 import ROLE_ADMIN

@@ -14,11 +14,7 @@ from hypothesis import strategies as st
 
 from coordinator.jobs.backup.cluster import ReplicaVerification
 from coordinator.jobs.backup.history import find_diverged_nodes, find_recently_failed_nodes
-from coordinator.jobs.backup.replicas import (
-    ReplicaComparison,
-    ReplicaContentId,
-    compare_replicas,
-)
+from coordinator.jobs.backup.replicas import ReplicaComparison, ReplicaContentId, compare_replicas
 from coordinator.jobs.results import build_job_error
 from quiesce import reasons
 from quiesce.errors import DamagedStore, Unavailable, is_error

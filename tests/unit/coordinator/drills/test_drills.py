@@ -37,12 +37,7 @@ from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.drills import FakeTemporaryCluster, put_snapshot
-from tests.support.coordinator.parts import (
-    AnyRepositories,
-    LeadingJobs,
-    make_context,
-    new_repository,
-)
+from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, make_context, new_repository
 from tests.support.coordinator.specs import make_spec
 from tests.support.errors import raises_error
 

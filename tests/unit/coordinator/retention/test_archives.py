@@ -23,9 +23,7 @@ from quiesce_core.repository.upkeep.archive_upkeep import ABANDONED_ARCHIVE_MS
 from scripts.harness.archives import START_MS, make_change, publish_empty_snapshot, read_timeline, write_archive
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.copies import CopierFixture
-from tests.support.coordinator.parts import (
-    new_repository,
-)
+from tests.support.coordinator.parts import new_repository
 from tests.support.coordinator.retention import HOUR, Coordinator
 from tests.support.coordinator.specs import make_spec
 

@@ -35,9 +35,7 @@ from scripts.harness.paths import ROOT
 from tests.support.client.strategies import documents, typed
 from tests.support.cluster import InProcessCluster
 from tests.support.core.export_builder import SCHEMA, build_record_json, write_export
-from tests.support.core.sample_database import (
-    add_database,
-)
+from tests.support.core.sample_database import add_database
 from tests.support.errors import raises_error
 
 CASES = ROOT / "tests" / "compat" / "interop" / "cases"

@@ -30,10 +30,7 @@ from scripts.harness.paths import EXAMPLES, ROOT
 from tests.support.cluster import InProcessCluster
 from tests.support.comparison import compare_with_database
 from tests.support.core.export_builder import CLUSTERS, SCHEMA, build_record_json, write_export
-from tests.support.core.sample_database import (
-    add_database,
-    allocate_record_cluster,
-)
+from tests.support.core.sample_database import add_database, allocate_record_cluster
 from tests.support.sampling import examples
 
 DENSE = ImportOptions(preserve_rids=False)

@@ -33,9 +33,7 @@ from quiesce_tools.web.requests import encode_json
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.database import SqlDatabase
 from tests.support.core import export_builder
-from tests.support.core.sample_database import (
-    add_database,
-)
+from tests.support.core.sample_database import add_database
 from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes.entries import BLOB, DOCUMENT, Replica, alter, create_in, fill, update, write
