@@ -26,7 +26,7 @@ MAX_CODE_LINES = {
     "quiesce_tools": 13_374,
     "nodes": 16_960,
     "coordinator": 10_622,
-    "quiesce_core": 19_810,
+    "quiesce_core": 19_814,
     "quiesce": 14_791,
 }
 PACKAGES = tuple(MAX_CODE_LINES)

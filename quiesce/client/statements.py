@@ -336,7 +336,8 @@ class ClientView(DatabaseView):
         for response in self._iterate_responses(lambda node: node.records.Scan, request):
             yield list(map(Record.from_proto, response.records))
 
-    def _fetch(self, rids: Sequence[RID]) -> list[Record]:
+    def fetch_batch(self, rids: Sequence[RID]) -> list[Record]:
+        """Return the records that exist, with one request to the node. Raises ReadTooLarge."""
         # OrientDB uses `#-1:-1` for a link without a target.
         ids = [rid.to_proto() for rid in rids if rid.cluster >= 0 and rid.position >= 0]
         if not ids:

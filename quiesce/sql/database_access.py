@@ -47,11 +47,11 @@ class DatabaseView(ABC):
 
     def get(self, rids: Sequence[RID]) -> Iterator[Record]:
         """Yield the records of any number of ids, in order. Ids without a record are left out."""
-        return fetch_records(self._fetch, rids)
+        return fetch_records(self.fetch_batch, rids)
 
     def get_batches(self, rids: Sequence[RID]) -> Iterator[list[Record | None]]:
         """Yield the record of each id or None, in order. Each batch costs one request."""
-        return _fetch_batches(self._fetch, rids)
+        return _fetch_batches(self.fetch_batch, rids)
 
     def scan_clusters(self, cluster_ids: Container[int]) -> Iterator[list[Record]]:
         """Yield the records of some record clusters, in the order of their ids."""
@@ -69,7 +69,7 @@ class DatabaseView(ABC):
         """
 
     @abstractmethod
-    def _fetch(self, rids: Sequence[RID]) -> list[Record]:
+    def fetch_batch(self, rids: Sequence[RID]) -> list[Record]:
         """Return the records that exist, in any order, with one request. Raises ReadTooLarge."""
 
     @abstractmethod

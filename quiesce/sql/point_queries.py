@@ -123,7 +123,8 @@ class PointView(DatabaseView):
             if limit and count >= limit:
                 return
 
-    def _fetch(self, rids: Sequence[RID]) -> list[Record]:
+    def fetch_batch(self, rids: Sequence[RID]) -> list[Record]:
+        """Return the records that exist at the recovery point, with one read."""
         self._on_read(0, 0)
         ids = [rid for rid in rids if rid.cluster in self.schema.clusters]
         return list(map(Record.from_proto, self._database.get_records(ids))) if ids else []

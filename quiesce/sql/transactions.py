@@ -312,8 +312,8 @@ class _OverlayView(DatabaseView):
             staged.record if staged else record for record, staged in staged_records if not (staged and staged.deleted)
         ]
 
-    def _fetch(self, rids: Sequence[RID]) -> list[Record]:
-        stored = self._view._fetch([rid for rid in rids if not self._get_staged(rid)])  # noqa: SLF001  another view
+    def fetch_batch(self, rids: Sequence[RID]) -> list[Record]:
+        stored = self._view.fetch_batch([rid for rid in rids if not self._get_staged(rid)])
         return [*stored, *(staged.record for rid in rids if (staged := self._get_staged(rid)) and not staged.deleted)]
 
     def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> list[Record] | None:

@@ -64,7 +64,7 @@ class NeededObject(NamedTuple):
     archive: str = ""
 
 
-class Findings:
+class RepositoryFindings:
     """What a check has found."""
 
     def __init__(self, *, raises_damage: bool) -> None:
@@ -97,7 +97,7 @@ class Findings:
         return entry
 
 
-def _read_all(objects: Iterator[NeededObject], findings: Findings) -> None:
+def _read_all(objects: Iterator[NeededObject], findings: RepositoryFindings) -> None:
     for entry in objects:
         findings.read_data(entry)
 
@@ -108,9 +108,9 @@ def check_repository(
     snapshots: Sequence[Manifest],
     timelines: Collection[Timeline] = (),
     *,
-    read_sample: Callable[[Iterator[NeededObject], Findings], None] = _read_all,
+    read_sample: Callable[[Iterator[NeededObject], RepositoryFindings], None] = _read_all,
     on_page: Callable[[VerifyProgress], None] = lambda _: None,
-) -> Findings:
+) -> RepositoryFindings:
     """Check the objects that some snapshots and archives need.
 
     Args:
@@ -118,13 +118,13 @@ def check_repository(
         depth: what is read.
         snapshots: their manifests need not be in the repository yet.
         timelines: their archives are checked by METADATA and DATA.
-        read_sample: for DATA. It gets all objects, and calls `Findings.read_data` for those that are due, at its pace.
+        read_sample: for DATA. It gets all objects, and calls `read_data` for those that are due, at its pace.
         on_page: for RECORDS. It is called after each segment, and may raise an error to stop the check.
 
     Raises:
         DamagedObject: with RECORDS, for the first damaged object. Other depths continue, and return all damage.
     """
-    findings = Findings(raises_damage=Depth.RECORDS in depth)
+    findings = RepositoryFindings(raises_damage=Depth.RECORDS in depth)
     if Depth.LISTING in depth:
         listing = ObjectListing(repository)
         findings.sizes = listing.sizes
@@ -145,7 +145,7 @@ def check_repository(
     return findings
 
 
-def _read_tables(repository: Repository, manifest: Manifest, findings: Findings) -> RecoveryPoint | None:
+def _read_tables(repository: Repository, manifest: Manifest, findings: RepositoryFindings) -> RecoveryPoint | None:
     """Read the page table and the user table, and return the open snapshot. None: the page table is damaged."""
     point = None
     with findings.collect_damage(storage.format_table_name(manifest.table.digest)):
@@ -156,7 +156,9 @@ def _read_tables(repository: Repository, manifest: Manifest, findings: Findings)
     return point
 
 
-def _read_records(point: RecoveryPoint, findings: Findings, on_page: Callable[[VerifyProgress], None]) -> None:
+def _read_records(
+    point: RecoveryPoint, findings: RepositoryFindings, on_page: Callable[[VerifyProgress], None]
+) -> None:
     rows = point.table.rows
     for done, segment in enumerate(point.read_whole_packs(), 1):
         if segment.row.cluster == DATABASE_PAGE and segment.row.page:
@@ -168,7 +170,7 @@ def _read_records(point: RecoveryPoint, findings: Findings, on_page: Callable[[V
         pass  # a definition is checked when it is read
 
 
-def _probe_archived_packs(repository: Repository, snapshots: Sequence[Manifest], findings: Findings) -> None:
+def _probe_archived_packs(repository: Repository, snapshots: Sequence[Manifest], findings: RepositoryFindings) -> None:
     """Find the packs that are archived and not thawed."""
     needed_names = chain.from_iterable(map(list_snapshot_objects, snapshots))
     for name in repository.objects.list_archived_objects(storage.PACKS).intersection(needed_names):
@@ -177,13 +179,13 @@ def _probe_archived_packs(repository: Repository, snapshots: Sequence[Manifest],
             repository.objects.get_range(name, 0, 1)
 
 
-def _count_segments(table: PageTable, findings: Findings) -> None:
+def _count_segments(table: PageTable, findings: RepositoryFindings) -> None:
     segments = [findings.used_segments[storage.format_pack_name(pack.hex())] for pack in table.packs]
     for frame in (frame for row in table.rows for frame in row.frames):
         segments[frame.pack][frame.offset] = frame.raw_length, frame.stored_length
 
 
-def _read_headers(timeline: Timeline, findings: Findings) -> None:
+def _read_headers(timeline: Timeline, findings: RepositoryFindings) -> None:
     """Read the header of each change file, and the summaries. Of a row of missing files, name the first."""
     archive = timeline.archive
     timeline.outline = outline = describe_archive(archive, (), trust_summaries=False)

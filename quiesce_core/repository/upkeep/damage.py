@@ -27,7 +27,7 @@ from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
 from quiesce_core.repository.markers import MarkerStore
 from quiesce_core.repository.repository import Repository, list_snapshot_objects
-from quiesce_core.repository.snapshots.check import Depth, Findings, NeededObject, check_repository
+from quiesce_core.repository.snapshots.check import Depth, NeededObject, RepositoryFindings, check_repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.request_pool import run_ahead
 from quiesce_core.repository.upkeep import archive_upkeep
@@ -100,7 +100,7 @@ def report_damage(
     window = compute_window(repository)
     change_files = read_bytes = 0
 
-    def read_sample(needed: Iterator[NeededObject], findings: Findings) -> None:
+    def read_sample(needed: Iterator[NeededObject], findings: RepositoryFindings) -> None:
         nonlocal change_files, read_bytes
         # Read the objects that may be damaged, and then those whose turn it is. The tables have just been read.
         objects = {entry.name: entry for entry in needed if not entry.name.startswith(storage.TABLES)}
@@ -126,7 +126,7 @@ def report_damage(
     return _build_report(window, findings, change_files, read_bytes)
 
 
-def _note_damage(repository: Repository, findings: Findings, rechecked_names: set[str], now_ms: int) -> bool:
+def _note_damage(repository: Repository, findings: RepositoryFindings, rechecked_names: set[str], now_ms: int) -> bool:
     """Note the damage in the repository. Return whether the notes changed.
 
     `rechecked_names` had a note before. Those that this check has not found damaged lose it.
@@ -138,7 +138,9 @@ def _note_damage(repository: Repository, findings: Findings, rechecked_names: se
     return damaged != rechecked_names
 
 
-def _build_report(window: RecoveryWindow, findings: Findings, change_files: int, read_bytes: int) -> CheckReport:
+def _build_report(
+    window: RecoveryWindow, findings: RepositoryFindings, change_files: int, read_bytes: int
+) -> CheckReport:
     snapshots_by_object: dict[str, list[str]] = {}
     for manifest in window.manifests:
         for name in list_snapshot_objects(manifest):
@@ -165,7 +167,7 @@ def _build_report(window: RecoveryWindow, findings: Findings, change_files: int,
 
 
 def _list_damages(
-    window: RecoveryWindow, findings: Findings, snapshots_by_object: dict[str, list[str]]
+    window: RecoveryWindow, findings: RepositoryFindings, snapshots_by_object: dict[str, list[str]]
 ) -> Iterator[ObjectDamage]:
     # Manifests and keys need no notes, because each reader checks them.
     errors = list(window.damaged_manifests.values())
@@ -209,7 +211,7 @@ def scrub_repository(
         turn_ms = zlib.crc32(name.encode()) * period_ms >> 32
         return (turn_ms - since_ms) % period_ms < until_ms - since_ms or name in known_damaged
 
-    def read_sample(needed: Iterator[NeededObject], findings: Findings) -> None:
+    def read_sample(needed: Iterator[NeededObject], findings: RepositoryFindings) -> None:
         total_bytes = 0
         for entry in needed:
             total_bytes += entry.size
