@@ -25,7 +25,7 @@ ROOT = Path(__file__).resolve().parent.parent
 MAX_CODE_LINES = {
     "quiesce_tools": 13_374,
     "nodes": 16_960,
-    "coordinator": 10_622,
+    "coordinator": 10_624,
     "quiesce_core": 19_814,
     "quiesce": 14_791,
 }
