@@ -26,6 +26,7 @@ from tests.support.e2e.users import channel_to, refusal
 
 PASSWORD = "correct horse"  # noqa: S105
 OF_COORDINATOR = (
+    "Jobs",
     "Backups",
     "Snapshots",
     "SnapshotRecords",

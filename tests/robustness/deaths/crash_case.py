@@ -265,7 +265,7 @@ class CrashInjector:
         stops_node_of_worker = is_in_worker and field.signal is signal.SIGTERM
         field.restart(replica, f"{point}@{self._file}" if stops_node_of_worker else point)
         field.expect(field.all_serve, RESTART_S, "the replica serves before it dies")
-        field.expect(lambda: self._named_node or self._is_first_choice(), RESTART_S, "the replica is the first choice")
+        field.expect(self._would_use_preferred, RESTART_S, "a backup would use the replica")
         backup = self._begin()
         if stops_node_of_worker:
             field.expect(self._file.exists, REACHED_S, f"the worker at {point}")
@@ -282,9 +282,11 @@ class CrashInjector:
             field.start(replica)
         return self._back_after(backup, self._preferred)
 
-    def _is_first_choice(self) -> bool:
+    def _would_use_preferred(self) -> bool:
+        """Ask the coordinator, because it reconnects to a restarted node a moment after the node serves."""
         with self._field.cluster.backups() as backups, contextlib.suppress(QuiesceError):
-            return bool(backups.preview()[0].node_id == self._preferred)
+            eligible_ids = [candidate.node_id for candidate in backups.preview() if candidate.eligible]
+            return self._preferred in (eligible_ids if self._named_node else eligible_ids[:1])
         return False
 
     def _back_after(self, backup: Backup, node: int) -> float:

@@ -98,7 +98,8 @@ async def run(
         if archive:
             await archive.turn_off()
         contents = await _judge(cluster, recorder, workloads)
-        if archive and contents is not None:
+        # After a violation, the run has not waited for the last change file, so the archive may end earlier.
+        if archive and contents is not None and not recorder.violated.is_set():
             watching.cancel()
             await cluster.end_all()
             await archive.judge(workloads, contents)
