@@ -25,7 +25,7 @@ ROOT = Path(__file__).resolve().parent.parent
 MAX_CODE_LINES = {
     "quiesce_tools": 13_755,
     "nodes": 17_112,
-    "coordinator": 10_764,
+    "coordinator": 10_766,
     "quiesce_core": 20_705,
     "quiesce": 15_178,
 }

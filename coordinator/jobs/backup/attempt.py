@@ -137,6 +137,9 @@ def _count_failure(job: Job, failed: StepFailed) -> bool:
 
 def is_replica_fault(step: BackupStep, error: QuiesceError) -> bool:
     """Return whether an error at a step is the fault of the replica, not of the repository or the request."""
+    if isinstance(error, errors.UnknownNode):
+        # After the choice, it means that an operator has removed the replica from the cluster.
+        return step in (BackupStep.LEADERSHIP, BackupStep.ACQUIRE, *_REPLICA_STEPS)
     return step in _REPLICA_STEPS and isinstance(error, _REPLICA_ERRORS)
 
 
