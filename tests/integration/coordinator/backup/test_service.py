@@ -189,7 +189,7 @@ async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluste
 @pytest.mark.parametrize(
     ("call", "error", "raised"),
     [
-        ("acquire_lease", errors.UnknownNode(node_id=2, known="1"), errors.UnknownNode),
+        ("acquire_lease", errors.InvalidRequest(detail="x"), errors.InvalidRequest),
         ("worker", errors.RepositoryFull(repository="r", detail="x"), errors.RepositoryFull),
         ("statuses", errors.WrongCluster(actual="a", expected="b"), errors.BackupFailed),
     ],
@@ -226,6 +226,15 @@ async def test_no_other_replica_waits_for_a_hanging_repository(
     with pytest.raises(errors.RepositoryStalled):
         await collect(client.create())
     assert cluster.calls["take_snapshot"] == 1
+
+
+async def test_backup_replaces_a_removed_replica(
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
+) -> None:
+    _, client = running
+    cluster.fail["acquire_lease"] = [errors.UnknownNode(node_id=2, known="1, 3")]
+    job = (await collect(client.create()))[-1].job
+    assert (job.state, job.backup.node_id) == (job_pb2.JOB_STATE_SUCCEEDED, 3)
 
 
 async def test_backup_continues_on_another_replica(
