@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 from pathlib import Path
 
 import pytest
@@ -62,10 +63,6 @@ def request(cluster, epoch, snapshot_id, **more):
     )
 
 
-def children(pid):
-    return Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-
-
 def alive(pids):
     return [pid for pid in pids if Path(f"/proc/{pid}").exists()]
 
@@ -79,10 +76,16 @@ async def nobody(pids):
 
 async def slowly(cluster, nodes, out_id, epoch, snapshot_id):
     """Start a snapshot that would take hours; return the call and the worker's process ids."""
+
+    def list_started_workers():
+        return re.findall(r"snapshot worker started .*pid=(\d+) ", cluster.nodes[out_id].log.read_text())
+
+    # Any child is not enough: the next call could then overtake this one, and be the one that is replaced.
+    earlier_count = len(list_started_workers())
     call = nodes[out_id].node.TakeSnapshot(request(cluster, epoch, snapshot_id, rate_limit=10), timeout=60)
 
     async def started():
-        return children(cluster.nodes[out_id].pid) or None
+        return list_started_workers()[earlier_count:] or None
 
     reading = asyncio.create_task(collected(call))
     return call, reading, await async_until(started, 20, "a worker")
@@ -101,7 +104,7 @@ async def test_a_worker_ends_with_its_caller_its_lease_and_its_daemon(cluster, n
     _, second, others = await slowly(cluster, nodes, out_id, epoch, "superseding")
     with pytest.raises(SnapshotWorkerFailed, match="replaced this one"):
         await reading
-    await nobody(set(workers) - set(children(cluster.nodes[out_id].pid)))
+    await nobody(workers)
 
     await typed(leader.node.ReleaseLease(node_pb2.ReleaseLeaseRequest(epoch=epoch), timeout=10))
     with pytest.raises(LeaseLost):
