@@ -815,7 +815,10 @@ def delete_manifest(site: Production) -> Case:
         for file in (get_local_repository(site) / "snapshots").rglob(f"{snapshot_id}*"):
             file.unlink()
         site.run("backup")
-        return snapshot_id in site.try_run("snapshots", "--repository", LOCAL).output
+        # A coordinator that does not lead may answer. It learns of the loss at its next refresh, within 5 s.
+        with contextlib.suppress(TimeoutError):
+            return until(lambda: snapshot_id in site.try_run("snapshots", "--repository", LOCAL).output, 6, every_s=1)
+        return False
 
     until(lose_snapshot, 60, "a snapshot is missing")
     condition = yield
