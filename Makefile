@@ -238,7 +238,7 @@ image: ## Build the container image quiesce; ENGINE=podman or buildah, BASE="ano
 package: deb sbom ## Write everything for a release to dist/: the wheels, the Debian package and the SBOM
 
 .PHONY: bench
-bench: tools ## Measure beside etcd and PostgreSQL for two to three hours, and write docs/benchmarks.md; needs Go. CASES="requests" for a part
+bench: tools ## Measure beside etcd and PostgreSQL for about 40 minutes, and write docs/benchmarks.md; needs Go. CASES="requests" for a part
 	@$(BIN)/python -m benchmarks --publish $(CASES)
 
 .PHONY: format

@@ -8,8 +8,8 @@ import shutil
 import signal
 import time
 import traceback
-from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import click
@@ -17,8 +17,6 @@ import pytest
 
 from benchmarks import (
     archiver,
-    backup_latency,
-    backup_speed,
     busy_undo,
     change_log,
     large_import,
@@ -29,44 +27,29 @@ from benchmarks import (
     recovery,
     repositories,
     repository_check,
-    request_rates,
     scale,
-    scattered_changes,
-    sql_statements,
 )
+from benchmarks.cases import CASES
 from benchmarks.etcd.cluster import require_etcd
 from benchmarks.go_programs import build_load_generator
-from benchmarks.measure import TRIAL, Findings, Plan, ProgramMissing, fresh_directory, machine_noise
+from benchmarks.measure import (
+    TRIAL,
+    Plan,
+    ProgramMissing,
+    fresh_directory,
+    machine_noise,
+    measure_processor_shares,
+    read_processor_ticks,
+)
 from benchmarks.postgresql import require_postgresql
 from benchmarks.profile import require_profiler
 from benchmarks.report import write_json
-from benchmarks.summary import render_summary
+from benchmarks.summary import Case, render_summary
 from scripts.harness.paths import ROOT
 
 PEERS = {"etcd": require_etcd, "postgresql": require_postgresql, "orientdb": orientdb_cases.require_orientdb}
-
-
-@dataclass(frozen=True, slots=True)
-class Case:
-    """A measurement whose results are in the summary. `minutes` is an estimate for two quiet cores."""
-
-    measure: Callable[[Plan, Path], Coroutine[None, None, Findings]]
-    minutes: int
-    peers: Sequence[str] = ()
-    needs_load_generator: bool = False
-
-
-CASES = {
-    "requests": Case(request_rates.measure, 7, ["etcd"], needs_load_generator=True),
-    "backup-latency": Case(backup_latency.measure, 90, ["etcd"], needs_load_generator=True),
-    "backup-speed": Case(backup_speed.measure, 11, ["etcd", "postgresql"]),
-    "scattered-changes": Case(scattered_changes.measure_uploads, 10),
-    "aged-restore": Case(scattered_changes.measure_aged_restores, 14),
-    "sql": Case(sql_statements.measure, 15, ["orientdb"]),
-    "orientdb": Case(orientdb_cases.measure, 8, ["orientdb"]),
-}
-# The others run only by name.
-DEFAULT = [*(name for name in CASES if name != "orientdb"), "busy-undo"]
+CASES_BY_NAME = {case.name: case for case in CASES}
+DEFAULT = [case.name for case in CASES if case.is_default]
 # These do not compare systems, and report by themselves.
 OTHERS: dict[str, Callable[[Path], None]] = {
     "archiver": archiver.run,
@@ -85,11 +68,11 @@ OTHERS: dict[str, Callable[[Path], None]] = {
 
 
 @click.command()
-@click.argument("names", nargs=-1, type=click.Choice([*CASES, *OTHERS]))
+@click.argument("names", nargs=-1, type=click.Choice([*CASES_BY_NAME, *OTHERS]))
 @click.option("--rounds", type=click.IntRange(1, 50), help="Rounds of each case. More give narrower intervals.")
 @click.option("--cycles", type=click.IntRange(1, 200), help="Backups of each kind in backup-latency.")
 @click.option("--without", type=click.Choice(list(PEERS)), multiple=True, help="Leave out this system. Repeatable.")
-@click.option("--trial", is_flag=True, help="Use tiny sizes, to see whether the cases of the summary run.")
+@click.option("--trial", is_flag=True, help="Use tiny sizes, to see whether the cases of the table run.")
 @click.option(
     "--directory",
     type=click.Path(file_okay=False, path_type=Path),
@@ -109,7 +92,7 @@ def main(
     profile: bool,
     publish: bool,
 ) -> None:
-    """Measure NAMES (default: busy-undo and the cases of the summary, except orientdb), and print the summary.
+    """Measure NAMES and print their rows. Without NAMES, measure the main cases, in about 40 minutes.
 
     Each result is saved when its case ends. Without --publish, the page is written beside the directory.
     """
@@ -117,7 +100,7 @@ def main(
         raise click.UsageError("The figures of --trial and --profile must not be published.")
     signal.signal(signal.SIGTERM, _interrupt_once)
     names, directory = names or DEFAULT, directory.resolve()
-    cases = [CASES[name] for name in names if name in CASES]
+    cases = [CASES_BY_NAME[name] for name in names if name in CASES_BY_NAME]
     versions = _prepare_programs(cases, without, profile)
     plan = replace(TRIAL if trial else Plan(), peers=list(versions), profiles=directory if profile else None)
     plan = replace(plan, rounds=rounds or plan.rounds, long_rounds=rounds or plan.long_rounds)
@@ -139,7 +122,10 @@ def main(
             traceback.print_exc()
             failed.append(name)
     if cases:
-        click.echo(f"\n{render_summary(page.read_results(page_path.with_suffix('')))}\n\nThe page: {page_path}")
+        stored = page.read_results(page_path.with_suffix(""))
+        # The file of a failed case is from an earlier run.
+        results = {name: result for name, result in stored.items() if name in names and name not in failed}
+        click.echo(f"\n{render_summary(cases, results)}\n\n{page.render_conditions(results)}\n\nThe page: {page_path}")
     if failed:
         raise click.ClickException(f"no new results for: {' '.join(failed)}. Repeat these cases by their names.")
 
@@ -173,14 +159,16 @@ def _prepare_programs(cases: Sequence[Case], without: Sequence[str], profile: bo
 
 def _measure(name: str, plan: Plan, versions: dict[str, str], directory: Path) -> Path:
     """Run a case, and return the file with its result."""
-    case, path = CASES[name], directory / f"{name}.json"
+    case, path = CASES_BY_NAME[name], directory / f"{name}.json"
     click.echo(f"{name}: about {case.minutes} minutes at full size", err=True)
     began_s, noise_before = time.monotonic(), machine_noise(directory)
+    ticks_before = read_processor_ticks()
     with fresh_directory(directory) as fresh:
         findings = asyncio.run(case.measure(plan, fresh))
     conditions = {
         "versions": {peer: versions[peer] for peer in case.peers if peer in versions},
         "sizes": {field: size for field, size in asdict(plan).items() if isinstance(size, int | float)},
+        "steal": measure_processor_shares(ticks_before).steal,
         "noise": [asdict(noise_before), asdict(machine_noise(directory))],
         "minutes": (time.monotonic() - began_s) / 60,
     }

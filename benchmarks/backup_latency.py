@@ -106,4 +106,5 @@ def add_p99_ratios(
             failed=sum(not request.succeeded for block in blocks[kind] for request in block),
         )
         if kind != "baseline":
-            findings.ratios[f"{name} {kind} p99_ms"] = estimate_p99_ratio(latencies_ms[kind], latencies_ms["baseline"])
+            ratio = estimate_p99_ratio(latencies_ms[kind], latencies_ms["baseline"])
+            findings.ratios[f"{name} {kind} p99_ms / {name} baseline p99_ms"] = ratio

@@ -28,6 +28,10 @@ class Estimate(NamedTuple):
     value: float
     interval: tuple[float, float] | None
 
+    def invert(self) -> Estimate:
+        """Return the estimate of the reciprocal ratio."""
+        return Estimate(1 / self.value, self.interval and (1 / self.interval[1], 1 / self.interval[0]))
+
 
 class Verdict(Enum):
     """Where a confidence interval lies, relative to a goal."""
@@ -79,11 +83,11 @@ def estimate_p99_ratio(
     return Estimate(compute_ratio(pairs), (ratios[tail], ratios[-1 - tail]))
 
 
-def judge(estimate: Estimate, goal: float, *, higher_is_better: bool) -> Verdict:
-    """Return a verdict only if the whole interval lies on one side of the goal."""
+def judge(estimate: Estimate, goal: float) -> Verdict:
+    """Return a verdict only if the whole interval lies on one side of the goal. A higher ratio is better."""
     if estimate.interval is None:
         return Verdict.UNDECIDED
-    ends_meet = [end >= goal if higher_is_better else end <= goal for end in estimate.interval]
+    ends_meet = [end >= goal for end in estimate.interval]
     return Verdict.MET if all(ends_meet) else Verdict.UNDECIDED if any(ends_meet) else Verdict.MISSED
 
 

@@ -19,6 +19,7 @@ import click
 from benchmarks.estimates import Estimate
 
 OPERATION_TIMEOUT_S = 60.0
+_PROCESSOR_STAT = Path("/proc/stat")
 
 
 class ProgramMissing(Exception):
@@ -57,7 +58,7 @@ TRIAL = Plan(
 class Findings:
     """What a case has measured. Each name in `samples` has one value for each round.
 
-    `ratios` has the estimates that do not follow from rounds, by the name of their numerator.
+    `ratios` has the estimates that do not follow from rounds, under the names "NUMERATOR / DENOMINATOR".
     """
 
     samples: dict[str, list[float]] = field(default_factory=dict)
@@ -168,9 +169,9 @@ class Noise:
 
 def machine_noise(directory: Path) -> Noise:
     """Measure the load by other programs, a fixed loop, and the fsync of a 4 KiB append (medians)."""
-    before = _processor_ticks()
+    before = read_processor_ticks()
     time.sleep(0.5)
-    used, total = (now - then for now, then in zip(_processor_ticks(), before, strict=True))
+    busy = measure_processor_shares(before).busy
     spins = []
     for _ in range(5):
         started = time.perf_counter()
@@ -187,12 +188,24 @@ def machine_noise(directory: Path) -> Noise:
             os.fdatasync(file.fileno())
             syncs.append(time.perf_counter() - started)
     path.unlink()
-    return Noise(statistics.median(spins) * 1e3, statistics.median(syncs) * 1e3, used / total if total else 0.0)
+    return Noise(statistics.median(spins) * 1e3, statistics.median(syncs) * 1e3, busy)
 
 
-def _processor_ticks() -> tuple[int, int]:
-    """Return the ticks that all processors have worked, and all their ticks; zeros if the system does not report it."""
-    stat = Path("/proc/stat")
-    ticks = [int(word) for word in stat.read_text().split("\n", 1)[0].split()[1:9]] if stat.exists() else [0] * 8
-    # Idle time, and idle time during which the disk works.
-    return sum(ticks) - ticks[3] - ticks[4], sum(ticks)
+class ProcessorShares(NamedTuple):
+    """Shares of the time of all processors: what programs used, and what the host of a virtual machine took."""
+
+    busy: float
+    steal: float
+
+
+def read_processor_ticks(stat: Path = _PROCESSOR_STAT) -> list[int]:
+    """Return the eight counters of all processors, from `user` to `steal`; zeros if the system does not report them."""
+    return [int(word) for word in stat.read_text().split()[1:9]] if stat.exists() else [0] * 8
+
+
+def measure_processor_shares(before: Sequence[int], stat: Path = _PROCESSOR_STAT) -> ProcessorShares:
+    """Return the shares of the time since `read_processor_ticks` returned `before`."""
+    ticks = [now - then for now, then in zip(read_processor_ticks(stat), before, strict=True)]
+    user, nice, system, _idle, _iowait, irq, softirq, steal = ticks
+    total = sum(ticks) or 1
+    return ProcessorShares((user + nice + system + irq + softirq) / total, steal / total)

@@ -2,6 +2,7 @@
 
 import json
 import math
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 
@@ -9,6 +10,7 @@ import pytest
 
 from benchmarks import page
 from benchmarks.backup_latency import add_p99_ratios
+from benchmarks.cases import CASES
 from benchmarks.estimates import (
     Estimate,
     Verdict,
@@ -19,18 +21,19 @@ from benchmarks.estimates import (
     judge,
 )
 from benchmarks.load import Request
-from benchmarks.measure import Findings
+from benchmarks.measure import Findings, measure_processor_shares, read_processor_ticks
+from benchmarks.plot import draw_goals
 from benchmarks.records import RECORD_BYTES, body, choose_changes
-from benchmarks.summary import render_summary
+from benchmarks.summary import Row, render_summary
 
 FOLDER = page.PAGE.with_suffix("")
 
 
-def build_result(samples, ratios=None, busy=0.0):
-    """Return a result as it is after it was stored."""
-    sizes = dict.fromkeys(("records", "small_records", "series_records", "series_backups"), 1000)
-    conditions = {"machine": {"quiesce": "9.9", "date": "2030-01-01"}, "sizes": sizes, "noise": [{"busy": busy}]}
-    return json.loads(json.dumps(conditions | {"samples": samples, "ratios": ratios or {}}))
+def render_rows(rows, samples, ratios=None, busy=0.0, steal=0.0) -> str:
+    """Return the table of one case, whose result was stored as JSON."""
+    result = {"sizes": {}, "noise": [{"busy": busy}], "steal": steal, "samples": samples, "ratios": ratios or {}}
+    case = replace(CASES[0], rows=rows)
+    return render_summary([case], {case.name: json.loads(json.dumps(result))})
 
 
 def contains(estimate: Estimate, value: float) -> bool:
@@ -48,7 +51,7 @@ def test_ratio_has_students_interval() -> None:
 def test_too_few_samples_give_no_interval_and_no_verdict() -> None:
     for estimate in (estimate_ratio([6], [3]), estimate_p99_ratio([[6]] * 7, [[3]] * 7)):
         assert estimate == (pytest.approx(2), None)
-        assert judge(estimate, 1, higher_is_better=True) is Verdict.UNDECIDED
+        assert judge(estimate, 1) is Verdict.UNDECIDED
 
 
 @pytest.mark.parametrize("rounds", [2, 5, 11])
@@ -82,16 +85,12 @@ def test_p99_interval_shows_an_effect_in_every_backup() -> None:
     quiet, slow = ([[mean * random.uniform(0, 2) for _ in range(100)] for _ in range(8)] for mean in (1, 1.5))
     estimate = estimate_p99_ratio(slow, quiet, 200)
     assert contains(estimate, 1.5)
-    assert judge(estimate, 1.15, higher_is_better=False) is Verdict.MISSED
+    assert judge(estimate.invert(), 1 / 1.15) is Verdict.MISSED
 
 
-@pytest.mark.parametrize(
-    ("goal", "if_higher_is_better", "if_lower_is_better"),
-    [(0.5, Verdict.MET, Verdict.MISSED), (1.1, Verdict.UNDECIDED, Verdict.UNDECIDED), (4, Verdict.MISSED, Verdict.MET)],
-)
-def test_verdict_needs_the_whole_interval(goal, if_higher_is_better, if_lower_is_better) -> None:
-    assert judge(Estimate(2, (1, 3)), goal, higher_is_better=True) is if_higher_is_better
-    assert judge(Estimate(2, (1, 3)), goal, higher_is_better=False) is if_lower_is_better
+@pytest.mark.parametrize(("goal", "verdict"), [(0.5, Verdict.MET), (1.1, Verdict.UNDECIDED), (4, Verdict.MISSED)])
+def test_verdict_needs_the_whole_interval(goal: float, verdict: Verdict) -> None:
+    assert judge(Estimate(2, (1, 3)), goal) is verdict
 
 
 @pytest.mark.parametrize(("effect", "is_noise"), [(1.2, True), (0.85, True), (1.3, False), (0.7, False)])
@@ -103,7 +102,7 @@ def test_request_belongs_to_the_window_in_which_it_was_due() -> None:
     findings = Findings()
     requests = [Request(0.5, 0.002, True), Request(1.9, 5, False), Request(2.5, 9, True)]
     add_p99_ratios(findings, "reads", requests, {"baseline": [(0, 1)], "backup": [(1, 2)]})
-    assert findings.ratios == {"reads backup p99_ms": (2500, None)}
+    assert findings.ratios == {"reads backup p99_ms / reads baseline p99_ms": (2500, None)}
     assert findings.samples["reads backup failed"] == [1]
 
 
@@ -115,33 +114,45 @@ def test_changes_are_scattered_and_have_new_texts() -> None:
     assert not any(changed[40:100] in body(number) for number, changed in changes.items())
 
 
-def test_summary_shows_losses_wins_and_gaps() -> None:
-    samples = {
-        "quiesce large full_s": [2, 2.02, 1.98],
-        "etcd large full_s": [1, 1, 1],
-        "limit large full_s": [1.5, 1.5, 1.5],
-        "quiesce small full_s": [1, 2, 4],
-        "etcd small full_s": [2, 2, 2],
-    }
-    text = render_summary({"backup-speed": build_result(samples, busy=0.5)})
-    assert "1 met, 1 missed, 1 not decided" in text
-    assert "| 2 s | etcd: 1 s | **0.50** (0.49 to 0.51) | ≥ 1.5 | **slower**, **goal missed** |" in text
-    assert "| ≥ 0.6 | **slower**, goal met |" in text
-    assert "| ≥ 0.6 | no difference shown, goal not decided |" in text
-    assert "| PostgreSQL |  | ≥ 1 | not measured |" in text
-    assert "These figures are rough" in text
+def test_ratio_above_one_is_better_for_costs_and_for_rates() -> None:
+    double, single = [2, 2.02, 1.98], [1, 1, 1]
+    samples = {"our_s": double, "their_s": single, "our rate": double, "their rate": single, "noisy_s": [0.5, 1, 2]}
+    rows = [
+        Row("Time", "our_s", "their_s", "peer", 1.5),
+        Row("Rate", "our rate", "their rate", "peer", 1.5, is_rate=True),
+        Row("Noise", "noisy_s", "their_s", "peer", 1.5),
+        Row("Gap", "our_s", "missing_s", "peer", 1.5),
+    ]
+    text = render_rows(rows, samples)
+    assert "Of 4 goals: 1 met, 1 missed, 1 not decided, 1 not measured" in text
+    assert "| Time | 2 s | peer: 1 s | **0.50** (0.49 to 0.51) | 1.50 | **missed** |" in text
+    assert "| Rate | 2/s | peer: 1/s | **2.00** (1.95 to 2.05) | 1.50 | met |" in text
+    assert "| Gap |  | peer |  | 1.50 | not measured |" in text
+
+
+@pytest.mark.parametrize(("busy", "steal", "is_marked"), [(0.02, 0.01, False), (0.5, 0, True), (0, 0.08, True)])
+def test_disturbed_run_is_marked(busy: float, steal: float, is_marked: bool) -> None:
+    assert ("disturbed run" in render_rows([], {}, busy=busy, steal=steal)) is is_marked
+
+
+def test_steal_time_is_counted_apart_from_work(tmp_path: Path) -> None:
+    stat = tmp_path / "stat"
+    stat.write_text("cpu  100 100 100 100 100 100 100 100 0 0\n")
+    before = read_processor_ticks(stat)
+    stat.write_text("cpu  120 101 105 140 110 102 102 120 7 0\n")
+    assert measure_processor_shares(before, stat) == (0.3, 0.2)
 
 
 @pytest.mark.parametrize(("control_high", "is_said"), [(1.1, False), (1.5, True)])
 def test_summary_says_if_the_control_is_as_noisy_as_the_effect(control_high: float, is_said: bool) -> None:
     ratios = {
-        "quiesce writes backup p99_ms": Estimate(1.4, (1.2, 1.6)),
-        "quiesce writes control p99_ms": Estimate(1.0, (0.95, control_high)),
+        "backup_ms / baseline_ms": Estimate(1.4, (1.25, 2)),
+        "control_ms / baseline_ms": Estimate(1.0, (0.95, control_high)),
     }
-    samples = {name: [5] for name in (*ratios, "quiesce writes baseline p99_ms")}
-    text = render_summary({"backup-latency": build_result(samples, ratios)})
-    assert "**1.40** (1.20 to 1.60) | ≤ 1.15 | **goal missed** |" in text
-    assert ("as noisy as the effect** for: writes of Quiesce during a backup." in text) is is_said
+    row = Row("p99", "backup_ms", "baseline_ms", "no backup", 1 / 1.15, control="control_ms")
+    text = render_rows([row], {"backup_ms": [7], "baseline_ms": [5]}, ratios)
+    assert "**0.71** (0.50 to 0.80) | 0.87 | **missed**" in text
+    assert ("within the noise" in text) is is_said
 
 
 def test_results_of_older_benchmarks_are_ignored(tmp_path: Path) -> None:
@@ -152,5 +163,5 @@ def test_results_of_older_benchmarks_are_ignored(tmp_path: Path) -> None:
 def test_page_shows_the_stored_results() -> None:
     results, text = page.read_results(FOLDER), page.PAGE.read_text()
     assert page.render_page(text, results) == text, "run: .venv/bin/python -m benchmarks.page"
-    assert {path.name: path.read_text() for path in FOLDER.glob("*.svg")} == page.draw_plots(results)
+    assert (FOLDER / page.PLOT_NAME).read_text() == draw_goals(CASES, results)
     assert page.render_page(text, {}) != text

@@ -1,0 +1,199 @@
+"""The cases of the table in docs/benchmarks.md, with their rows and goals.
+
+A case measures samples, and a row names the two samples that it compares. Above 1 is always better, so the goal
+"at most 2.5 times as long" is written `1 / 2.5`.
+"""
+
+from __future__ import annotations
+
+from benchmarks import (
+    backup_latency,
+    backup_speed,
+    command_startup,
+    orientdb_cases,
+    request_rates,
+    scattered_changes,
+    sql_statements,
+)
+from benchmarks.summary import NAMES, Case, Row
+
+
+def _compare_costs(text: str, fact: str, peer: str, goal: float | None = None) -> Row:
+    return Row(text, f"quiesce {fact}", f"{peer} {fact}", NAMES[peer], goal)
+
+
+def _compare_rates(text: str, fact: str, peer: str, goal: float | None = None) -> Row:
+    return Row(text, f"quiesce {fact}", f"{peer} {fact}", NAMES[peer], goal, is_rate=True)
+
+
+_BACKUP_SPEED = Case(
+    "backup-speed",
+    "Backups and restores",
+    backup_speed.measure,
+    minutes=11,
+    peers=["etcd", "postgresql"],
+    rows=[
+        _compare_costs("Full backup of {records} records", "large full_s", "etcd", 1.5),
+        _compare_costs("Full backup of {records} records", "large full_s", "limit", 0.7),
+        _compare_costs("Full backup of {records} records", "large full_s", "postgresql"),
+        _compare_costs("Full backup of {small_records} records", "small full_s", "etcd", 0.6),
+        Row("Backup after 1 % changed", "quiesce large changed_s", "quiesce large full_s", "full backup", 1 / 0.6),
+        _compare_costs("Backup after 1 % changed", "large changed_s", "postgresql"),
+        _compare_costs("Restore of one node", "large restore_s", "postgresql", 1.2),
+        _compare_costs("Restore of one node", "large restore_s", "etcd"),
+        _compare_costs("Restore with a unique index", "indexed restore_s", "postgresql", 1.0),
+    ],
+)
+
+
+def _compare_p99(text: str, requests: str, kind: str, goal: float | None = None) -> Row:
+    ours, baseline, control = (f"{requests} {window} p99_ms" for window in (kind, "baseline", "control"))
+    return Row(text, ours, baseline, "no backup", goal, control=None if ours == control else control)
+
+
+_BACKUP_LATENCY = Case(
+    "backup-latency",
+    "Clients during a full backup",
+    backup_latency.measure,
+    minutes=90,
+    peers=["etcd"],
+    needs_load_generator=True,
+    rows=[
+        _compare_p99("p99 of writes", "quiesce writes", "backup", 1 / 1.15),
+        _compare_p99("p99 of writes, with `--drain never`", "quiesce writes", "undrained"),
+        _compare_p99("p99 of writes, control", "quiesce writes", "control"),
+        _compare_p99("p99 of reads", "quiesce reads", "backup", 1 / 1.15),
+        _compare_p99("p99 of reads, with `--drain never`", "quiesce reads", "undrained"),
+        _compare_p99("p99 of reads, control", "quiesce reads", "control"),
+        _compare_costs("p99 of writes", "writes backup p99_ms", "etcd"),
+    ],
+)
+
+
+def _compare_bytes(text: str, share: str, fact: str, goal: float | None = None) -> Row:
+    label = f"{text} after {share} changed"
+    return Row(label, f"{share} {fact}_bytes", f"{share} full_bytes", "full backup", goal)
+
+
+_SCATTERED_CHANGES = Case(
+    "scattered-changes",
+    "Bytes of incremental backups",
+    scattered_changes.measure_uploads,
+    minutes=10,
+    rows=[
+        _compare_bytes("First upload", "0.1 %", "first_upload", 1 / 0.01),
+        _compare_bytes("Mean upload", "0.1 %", "mean_upload", 1 / 0.07),
+        _compare_bytes("Mean download", "0.1 %", "mean_download"),
+        _compare_bytes("First upload", "1 %", "first_upload", 1 / 0.03),
+        _compare_bytes("Mean upload", "1 %", "mean_upload", 1 / 0.2),
+        _compare_bytes("Mean download", "1 %", "mean_download", 1 / 0.1),
+    ],
+)
+
+_REQUESTS = Case(
+    "requests",
+    "Reads and writes",
+    request_rates.measure,
+    minutes=5,
+    peers=["etcd"],
+    needs_load_generator=True,
+    rows=[
+        _compare_rates("Single reads", "single reads rate", "grpcio", 0.65),
+        _compare_rates("Single reads", "single reads rate", "etcd"),
+        _compare_rates("Single writes", "single writes rate", "grpcio", 0.6),
+        _compare_rates("Single writes", "single writes rate", "etcd"),
+        _compare_rates("Records read in batches", "batch reads rate", "etcd", 0.9),
+        _compare_rates("Records written in batches", "batch writes rate", "etcd", 1.0),
+        _compare_rates("Records written in batches, with a unique index", "unique writes rate", "etcd"),
+    ],
+)
+
+_STARTUP = Case(
+    "startup",
+    "Processor time of commands",
+    command_startup.measure,
+    minutes=1,
+    rows=[
+        Row("`quiesce status`", "status processor_ms", "grpc processor_ms", "`import grpc`", 1 / 3),
+        Row("`quiesce console` with one SELECT", "console processor_ms", "grpc processor_ms", "`import grpc`", 1 / 4),
+    ],
+)
+
+
+def _compare_aged_restores(changes: str, snapshot: str, goal: float | None = None) -> Row:
+    return Row(f"Restore after {changes}", f"{snapshot} wall_s", "first wall_s", "first snapshot", goal)
+
+
+_AGED_RESTORE = Case(
+    "aged-restore",
+    "An aged repository in a distant bucket",
+    scattered_changes.measure_aged_restores,
+    minutes=14,
+    is_default=False,
+    rows=[
+        _compare_aged_restores("{series_backups} backups of 100 changes", "few changes", 1 / 1.5),
+        _compare_aged_restores("{series_backups} more backups of 1 %", "many changes"),
+        Row("Restore of the first snapshot", "first wall_s", "near wall_s", "no delay"),
+        Row("Download for one record", "one record fetched_bytes", "snapshot stored_bytes", "snapshot", 1 / 0.01),
+    ],
+)
+
+
+def _compare_statements(text: str, kind: str) -> Row:
+    return _compare_costs(text, f"{kind} processor_ms", "orientdb")
+
+
+def _compare_index_statements(text: str, kind: str) -> list[Row]:
+    small, large = (f"quiesce {size} {kind} processor_ms" for size in ("small", "large"))
+    return [
+        _compare_statements(text, f"small {kind}"),
+        _compare_statements(f"{text}, among {{records}}", f"large {kind}"),
+        Row(f"{text}, among {{records}}", large, small, "small database", 1 / 2),
+    ]
+
+
+_SQL = Case(
+    "sql",
+    "Processor time of SQL statements",
+    sql_statements.measure,
+    minutes=15,
+    peers=["orientdb"],
+    is_default=False,
+    rows=[
+        _compare_statements("One of {small_records} records by its key", "small point"),
+        *_compare_index_statements("Range of 100 keys", "range"),
+        *_compare_index_statements("ORDER BY a key, LIMIT 10", "order"),
+        *_compare_index_statements("Prefix of a key, 100 rows", "prefix"),
+        *_compare_index_statements("Two keys with OR", "or"),
+        _compare_statements("Scan with a condition", "small scan"),
+        _compare_statements("GROUP BY", "small group"),
+        _compare_statements("Two hops to 100 ends", "small hops"),
+        _compare_statements("CREATE EDGE between small vertices", "small edge"),
+        _compare_statements("CREATE EDGE from a vertex with edges to a tenth of all", "small hub"),
+    ],
+)
+
+_ORIENTDB = Case(
+    "orientdb",
+    "Import and export",
+    orientdb_cases.measure,
+    minutes=8,
+    peers=["orientdb"],
+    is_default=False,
+    rows=[
+        _compare_rates("Records imported from a file", "import_rate", "orientdb", 6),
+        _compare_rates("Records exported to a file", "export_rate", "orientdb"),
+    ],
+)
+
+# In the order of the table.
+CASES = [
+    _BACKUP_SPEED,
+    _BACKUP_LATENCY,
+    _SCATTERED_CHANGES,
+    _REQUESTS,
+    _STARTUP,
+    _AGED_RESTORE,
+    _SQL,
+    _ORIENTDB,
+]
