@@ -41,7 +41,7 @@ THREAD_MODULES = {
     # Reads of the store.
     "nodes/daemon.py",
     # In the process of a worker.
-    "nodes/worker/process.py",
+    "nodes/worker/orders.py",
     "nodes/worker/snapshot.py",
 }
 _DAEMON_PATH = re.compile(r"coordinator/|nodes/(?!raft/|store/)")

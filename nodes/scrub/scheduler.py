@@ -18,7 +18,8 @@ from nodes.scrub.progress import NORMAL_RATE, RATE_DURING_BACKUP, ScrubProgress,
 from nodes.state import ReplicatedState
 from nodes.state.divergence import list_diverged_members
 from nodes.state.membership import list_voter_ids
-from nodes.worker.process import WorkerOrder, WorkerProgram, run_worker
+from nodes.worker.orders import WorkerOrder
+from nodes.worker.process import WorkerProgram, run_worker
 from quiesce import reasons
 from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS, clock_ms

@@ -16,7 +16,7 @@ from nodes.scrub.progress import ScrubPosition, ScrubReport, ScrubStage, ScrubTa
 from nodes.store import keys
 from nodes.store.engine import CHANGES, META, Engine
 from nodes.store.metadata import load_state
-from nodes.worker.process import enter_worker
+from nodes.worker.orders import enter_worker
 from quiesce.errors import DamagedStore
 from quiesce_core.daemon.child_protocol import Parent
 

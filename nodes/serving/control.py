@@ -52,6 +52,7 @@ class ServingControl:
 
     Args:
         set_health: called with whether clients may use this node.
+        on_soft_drain: called when a backup has drained this node.
     """
 
     def __init__(
@@ -63,6 +64,7 @@ class ServingControl:
         proposals: Proposer,
         leadership: NodeLeadership,
         set_health: Callable[[bool], Awaitable[None]],
+        on_soft_drain: Callable[[], None] = lambda: None,
     ) -> None:
         self.lease: node_pb2.ReplicaLease | None = None
         self._node_id = consensus.node_id
@@ -73,6 +75,7 @@ class ServingControl:
         self._proposals = proposals
         self._leadership = leadership
         self._set_health = set_health
+        self._on_soft_drain = on_soft_drain
         self._wake = asyncio.Event()
         # Pulsed when another node is drained than before, and when this node stops.
         self._drain_changed = asyncio.Event()
@@ -174,6 +177,8 @@ class ServingControl:
                 "drained", epoch=own_lease.epoch, owner=own_lease.owner, reason=own_lease.reason, soft=own_lease.soft
             )
             self._step_gate(LeaseGranted(own_lease.epoch, f"{own_lease.reason}, for {own_lease.owner}", own_lease.soft))
+            if own_lease.soft:
+                self._on_soft_drain()
 
     def _step_gate(self, event: ServingEvent) -> None:
         old_state = self._gate.state

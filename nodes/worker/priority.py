@@ -2,6 +2,7 @@
 
 A worker begins at idle priority: it gets the processor time that no other process wants. If its node has clients, it
 also pauses while others want the processors. Its work slows them down even then: they share the caches and the memory.
+On a drained node it does not pause, because the other nodes answer the reads and form the quorum.
 
 On a machine that is always busy a worker gets almost nothing, and an unprivileged process cannot leave idle priority.
 So the daemon measures what the worker gets. If it is too little, another worker with a higher priority continues
@@ -79,12 +80,13 @@ class YieldingThrottle(Throttle):
     processor there are no pauses. A worker with a higher priority never pauses, because it must end.
 
     Attributes:
-        has_clients: the last order of the node. Any thread may set it.
+        has_clients, is_drained: the last order of the node. Any thread may set them.
     """
 
     def __init__(self, bytes_per_s: int) -> None:
         super().__init__(bytes_per_s)
         self.has_clients = True
+        self.is_drained = False
         self._measured_at = time.monotonic()
         self._timer = ProcessorTimer(os.getpid())
         self._timer.measure_ns()
@@ -98,7 +100,7 @@ class YieldingThrottle(Throttle):
             self._measured_at = time.monotonic()
 
     def _compute_pause_s(self) -> float:
-        had_clients, self._had_clients = self._had_clients, self.has_clients
+        had_clients, self._had_clients = self._had_clients, self.has_clients and not self.is_drained
         if not self._had_clients:
             return 0.0
         run_ns, wait_ns = self._timer.measure_ns()

@@ -1,40 +1,32 @@
 """Runs a worker at idle priority, and replaces it if it starves. See docs/decisions/0054-workers-at-idle-priority.md.
 
-`run_worker` is the side of the daemon, and `enter_worker` that of the worker.
+This is the side of the daemon, and `orders.py` is that of the worker.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import signal
-import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from importlib.metadata import distributions
-from pathlib import Path
-from typing import Any
 
-import msgspec
 import structlog
 
+from nodes.worker.orders import WorkerOrder
 from nodes.worker.priority import (
     NICE,
-    CheckpointCache,
     ProcessorShare,
-    YieldingThrottle,
-    lower_disk_priority,
     lower_priority,
 )
 from quiesce import __version__, reasons
 from quiesce.text import DAY_MS
-from quiesce_core.base.parent_death import set_parent_death_signal
-from quiesce_core.daemon.child_protocol import Parent, Report
-from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
+from quiesce_core.daemon.child_protocol import Report
+from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, start_child
 
 # A client that arrives meets a worker without pauses for this long at most.
 _POLL_S = 0.1
-_STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+_SILENCE_S = DAY_MS / 1000
 _log = structlog.get_logger("worker")
 
 
@@ -47,11 +39,13 @@ class WorkerProgram(ChildProgram[Report]):
     is_result: Callable[[Report], bool] = lambda _: True
 
 
-class WorkerOrder(msgspec.Struct, frozen=True):
-    """The maximum bytes that a worker reads per second (0: no limit), and whether it must pause for clients."""
-
-    rate_limit: int
-    has_clients: bool
+async def start_worker(
+    program: WorkerProgram[Report], *, idle: bool = True, silence_s: float = _SILENCE_S
+) -> tuple[Child[Report], bool]:
+    """Start a worker that waits for its task. Also return whether it has idle priority. Raises ChildFailed."""
+    child = await start_child(program, silence_s=silence_s)
+    # The interpreter has only just begun to start.
+    return child, lower_priority(child.pid, idle=idle)
 
 
 async def run_worker(
@@ -61,7 +55,8 @@ async def run_worker(
     node_id: int,
     choose_order: Callable[[], WorkerOrder],
     on_report: Callable[[Report], None] = lambda _: None,
-    silence_s: float = DAY_MS / 1000,
+    silence_s: float = _SILENCE_S,
+    early_start: Awaitable[tuple[Child[Report], bool]] | None = None,
 ) -> Report:
     """Run a worker, and return its result. It is dead afterwards.
 
@@ -72,6 +67,7 @@ async def run_worker(
         choose_order: is called ten times per second. To stop the worker, it raises the reason.
         on_report: gets each report. A worker that replaces another one counts from 0 again.
         silence_s: is long, because a page takes hours at a low rate. A coordinator has its own, shorter timeout.
+        early_start: a call of `start_worker` that was made before the task was known.
 
     Raises:
         SnapshotWorkerFailed: it could not be started, died, or was silent.
@@ -85,12 +81,12 @@ async def run_worker(
                 return report
         raise ChildFailed("its process sent no result")
 
-    idle = True
+    start = early_start or start_worker(program, silence_s=silence_s)
     try:
         while True:
-            async with run_child(program, task, silence_s=silence_s) as child:
-                # The interpreter has only just begun to start.
-                idle = lower_priority(child.pid, idle=idle)
+            child, idle = await start
+            async with contextlib.aclosing(child):
+                child.send_order(task)
                 _log.info(f"{program.name} started", pid=child.pid, priority="idle" if idle else f"nice {NICE}")
                 reader = asyncio.create_task(read_result(child))
                 if await _supervise(child, reader, choose_order, may_starve=idle):
@@ -98,7 +94,7 @@ async def run_worker(
                 _log.warning(f"{program.name} gets almost no processor time; starting another one", pid=child.pid)
             # A reason to stop may have come while the first worker ended.
             choose_order()
-            idle = False
+            start = start_worker(program, idle=False, silence_s=silence_s)
     except ChildFailed as failure:
         raise reasons.snapshot_worker_failed(
             node_id=node_id, detail=f"{_describe_pending_upgrade()}{failure}"
@@ -129,38 +125,3 @@ def _describe_pending_upgrade() -> str:
     if installed == __version__:
         return ""
     return f"{installed} was installed, and the node still runs {__version__}, so restart the node; "
-
-
-class WorkerStopped(BaseException):
-    """The worker must stop, because of SIGTERM or SIGINT, or because the daemon has ended."""
-
-
-@contextlib.contextmanager
-def enter_worker(checkpoint: Path, parent: Parent[Any]) -> Iterator[tuple[YieldingThrottle, CheckpointCache]]:
-    """Make this process a worker. The throttle follows the daemon's orders, and the block may get WorkerStopped."""
-    for signal_number in _STOP_SIGNALS:
-        signal.signal(signal_number, _handle_stop_signal)
-    set_parent_death_signal(signal.SIGTERM)
-    lower_disk_priority()
-    orders = parent.iter_orders(WorkerOrder)
-    first_order = next(orders)
-    throttle, cache = YieldingThrottle(first_order.rate_limit), CheckpointCache(checkpoint)
-    throttle.has_clients = first_order.has_clients
-
-    def follow_orders() -> None:
-        for order in orders:
-            throttle.set_rate(order.rate_limit)
-            throttle.has_clients = order.has_clients
-
-    threading.Thread(target=follow_orders, name="orders", daemon=True).start()
-    try:
-        yield throttle, cache
-    finally:
-        cache.drop_pages()
-
-
-def _handle_stop_signal(*_: object) -> None:
-    # A second signal must not interrupt the cleanup that the first one started.
-    for signal_number in _STOP_SIGNALS:
-        signal.signal(signal_number, signal.SIG_IGN)
-    raise WorkerStopped

@@ -11,7 +11,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from nodes.store import CheckpointReader
-from nodes.worker.process import WorkerProgram, WorkerStopped, enter_worker
+from nodes.worker.orders import WorkerStopped, enter_worker
 from nodes.worker.reuse import find_reusable_content
 from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
 from nodes.worker.walk import CheckpointWalk, SnapshotCounts, TallyMismatch, compute_content_id, select_databases
@@ -28,18 +28,6 @@ from quiesce_core.repository.upkeep.garbage import WriterLease
 from quiesce_core.snapshot.manifest import ManifestPosition, encode_manifest
 
 Request = TypeVar("Request")
-SNAPSHOT = WorkerProgram(
-    "snapshot worker",
-    f"{__name__}:create_snapshot",
-    SnapshotProgress,
-    is_result=lambda report: bool(report.manifest_draft),
-)
-VERIFICATION = WorkerProgram(
-    "verification worker",
-    f"{__name__}:verify_checkpoint",
-    ContentIdProgress,
-    is_result=lambda report: bool(report.content_id),
-)
 
 
 class CheckpointTask(msgspec.Struct, Generic[Request], frozen=True):

@@ -10,17 +10,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from concurrent.futures import Executor, Future
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 import structlog
 
 from nodes.data_directory import DataDirectory
+from nodes.state.leases import get_drained_node_id
 from nodes.store import Store, StoreState, StoreView
 from nodes.store.checkpoint_reader import read_cluster_tallies, read_snapshot_databases
-from nodes.worker.process import WorkerOrder, WorkerProgram, run_worker
-from nodes.worker.programs import SNAPSHOT, VERIFICATION, CheckpointTask
+from nodes.worker.orders import WorkerOrder
+from nodes.worker.process import WorkerProgram, run_worker, start_worker
+from nodes.worker.programs import CheckpointTask
 from nodes.worker.walk import select_databases
 from quiesce import reasons
 from quiesce.errors import DamagedStore, InvalidRequest, LeaseLost, QuiesceError, Unavailable
@@ -30,11 +32,24 @@ from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import resolve_shared_repository
 from quiesce_core.daemon.child_protocol import Report
+from quiesce_core.daemon.children import Child, ChildFailed
 from quiesce_core.snapshot.checksums import digest_definitions, digest_tallies
 from quiesce_core.snapshot.manifest import ManifestPosition
 
+SNAPSHOT = WorkerProgram(
+    "snapshot worker",
+    "nodes.worker.programs:create_snapshot",
+    SnapshotProgress,
+    is_result=lambda report: bool(report.manifest_draft),
+)
+VERIFICATION = WorkerProgram(
+    "verification worker",
+    "nodes.worker.programs:verify_checkpoint",
+    ContentIdProgress,
+    is_result=lambda report: bool(report.content_id),
+)
 _Request = TakeSnapshotRequest | ComputeContentIdRequest
-_DISK_POLL_INTERVAL_S = 1.0
+_POLL_INTERVAL_S = 1.0
 # A caller that does not read loses the oldest reports. Each report has the totals.
 _MAX_UNREAD_REPORTS = 16
 _log = structlog.get_logger("worker")
@@ -95,6 +110,12 @@ class CheckpointWorkers:
     _shutdown_error: Unavailable | None = field(default=None, init=False)
     # The epoch of the latest checkpoint, and its digests. After a restart, a worker reads them from the checkpoint.
     _digests: tuple[int, Future[CheckpointDigests]] | None = field(default=None, init=False)
+    _early_start: asyncio.Task[tuple[Child[Any], bool]] | None = field(default=None, init=False)
+
+    def start_snapshot_worker_early(self) -> None:
+        """Let a worker import its modules during the drain and the checkpoint. If unused, it ends after the drain."""
+        if self._early_start is None and self._shutdown_error is None:
+            self._early_start = asyncio.create_task(start_worker(SNAPSHOT))
 
     async def create_snapshot(self, request: TakeSnapshotRequest) -> AsyncGenerator[SnapshotProgress]:
         """Yield the progress of a snapshot. A later request replaces this one, and can reuse what was uploaded.
@@ -140,9 +161,14 @@ class CheckpointWorkers:
             self._digests = epoch, executor.submit(CheckpointDigests, state, store.open_view())
 
     async def run(self) -> None:
-        """Remove the checkpoint for verification if the disk is full. Runs until cancelled."""
+        """Stop an unused worker, and remove the checkpoint for verification if the disk is full.
+
+        Runs until cancelled.
+        """
         while True:
-            await asyncio.sleep(_DISK_POLL_INTERVAL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
+            if not self._is_drained():
+                await self._stop_unused_worker()
             lease = self.get_lease()
             if lease is None or lease.node_id == self.node_id:
                 continue
@@ -162,6 +188,20 @@ class CheckpointWorkers:
         reason = Unavailable(addresses=f"node {self.node_id}", seconds=0, detail="the node is being stopped")
         self._shutdown_error = reason
         await asyncio.gather(*(worker.stop(reason) for worker in self._running.values()))
+        await self._stop_unused_worker()
+
+    def _is_drained(self) -> bool:
+        return get_drained_node_id(self.get_lease()) == self.node_id
+
+    def _take_early_start(self) -> asyncio.Task[tuple[Child[Any], bool]] | None:
+        start, self._early_start = self._early_start, None
+        return start
+
+    async def _stop_unused_worker(self) -> None:
+        if start := self._take_early_start():
+            with suppress(ChildFailed):
+                child, _ = await start
+                await child.aclose()
 
     async def _stream_reports(self, program: WorkerProgram[Report], request: _Request) -> AsyncGenerator[Report]:
         """Run a worker in a task of its own, so that it is supervised even while the caller does not read."""
@@ -208,10 +248,13 @@ class CheckpointWorkers:
             self._check_lease(request)
             if worker.stop_reason is not None:
                 raise worker.stop_reason
-            return WorkerOrder(request.rate_limit, self.has_clients())
+            return WorkerOrder(request.rate_limit, self.has_clients(), self._is_drained())
 
+        start = self._take_early_start() if program is SNAPSHOT else None
         try:
-            await run_worker(program, task, node_id=self.node_id, choose_order=choose_order, on_report=on_report)
+            await run_worker(
+                program, task, node_id=self.node_id, choose_order=choose_order, on_report=on_report, early_start=start
+            )
         except QuiesceError as error:
             # The checkpoint is removed when the lease ends, and the worker may notice that first.
             choose_order()

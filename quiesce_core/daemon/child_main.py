@@ -12,6 +12,7 @@ import resource
 import signal
 import sys
 import traceback
+from collections.abc import Coroutine
 from typing import Any, get_type_hints
 
 from quiesce_core.base.parent_death import set_parent_death_signal
@@ -28,14 +29,15 @@ def _limit_memory(limit_bytes: int) -> None:
 
 def _call_function(module: str, name: str, parent: Parent[Any]) -> ChildDone | ChildError:
     with speed_up_imports():
-        import asyncio
-
         from quiesce.errors import QuiesceError
 
         function = getattr(importlib.import_module(module), name)
     task = decode_value(sys.stdin.buffer.readline(), get_type_hints(function)["task"])
     try:
-        if asyncio.iscoroutine(call := function(task, parent)):
+        if isinstance(call := function(task, parent), Coroutine):
+            # Imported late, because a worker starts faster without it.
+            import asyncio
+
             # The runner is not closed, because that waits for its threads.
             asyncio.Runner().run(call)
     except QuiesceError as error:

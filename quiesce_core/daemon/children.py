@@ -105,6 +105,16 @@ async def run_child(
         directory: gets its temporary files.
         user: for whom it calls the nodes.
     """
+    child = await start_child(program, silence_s=silence_s, directory=directory, user=user)
+    async with contextlib.aclosing(child):
+        child.send_order(task)
+        yield child
+
+
+async def start_child(
+    program: ChildProgram[Report], *, silence_s: float | None, directory: Path | None = None, user: str = ""
+) -> Child[Report]:
+    """Start a child as `run_child` does. It takes its first order as its task, and the caller must close it."""
     try:
         process = await asyncio.create_subprocess_exec(
             # Without -P, a user's `nodes.py` in the current directory would hide our package.
@@ -119,9 +129,7 @@ async def run_child(
         )
     except OSError as error:
         raise ChildFailed(f"no process could be started: {error}") from error
-    async with contextlib.aclosing(Child(program, process, silence_s)) as child:
-        child.send_order(task)
-        yield child
+    return Child(program, process, silence_s)
 
 
 def _build_environment(directory: Path | None, user: str) -> dict[str, str]:

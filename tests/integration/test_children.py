@@ -23,7 +23,7 @@ from coordinator.jobs.recovery.process import RECOVERY
 from coordinator.upkeep.archive_state import ARCHIVER, ArchiverTask
 from nodes.scrub.progress import ScrubPosition, ScrubTask
 from nodes.scrub.scheduler import SCRUB
-from nodes.worker.programs import SNAPSHOT, VERIFICATION
+from nodes.worker.runner import SNAPSHOT, VERIFICATION
 from quiesce.errors import FileUnusable
 from quiesce.v1.orientdb_pb2 import ExportRequest, ImportHeader
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest

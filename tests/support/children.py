@@ -4,7 +4,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from nodes.worker.process import enter_worker
+from nodes.worker.orders import enter_worker
 from quiesce_core.daemon.child_protocol import Parent
 
 

@@ -55,7 +55,7 @@ class BackupCluster(InProcessCluster):
 
         self.running_workers += 1
         try:
-            if program is programs.SNAPSHOT:
+            if program is runner.SNAPSHOT:
                 on_report(SnapshotProgress(phase=SnapshotProgress.PHASE_UPLOADING, pages_total=1))
                 await run_until_first_completes(wait_for_test(), raise_when_stopped())
             choose_order()

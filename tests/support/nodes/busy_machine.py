@@ -13,8 +13,9 @@ import sys
 from pathlib import Path
 
 from nodes.worker import priority, process
-from nodes.worker.process import WorkerOrder, run_worker
-from nodes.worker.programs import SNAPSHOT
+from nodes.worker.orders import WorkerOrder
+from nodes.worker.process import run_worker
+from nodes.worker.runner import SNAPSHOT
 from quiesce_core.repository import open_repository
 from tests.support.nodes.snapshots import build_worker_task, make_checkpoint
 

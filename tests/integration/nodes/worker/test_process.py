@@ -16,10 +16,10 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.store import Store
+from nodes.worker.orders import WorkerOrder
 from nodes.worker.priority import ProcessorShare
-from nodes.worker.process import WorkerOrder, WorkerProgram, run_worker
-from nodes.worker.programs import SNAPSHOT, VERIFICATION
-from nodes.worker.runner import CheckpointDigests, CheckpointWorkers
+from nodes.worker.process import WorkerProgram, run_worker
+from nodes.worker.runner import SNAPSHOT, VERIFICATION, CheckpointDigests, CheckpointWorkers
 from quiesce import __version__, reasons
 from quiesce.errors import DamagedStore, ErrorKind, LeaseLost, RepositoryMissing, Unavailable, UnknownDatabase
 from quiesce.v1.node_pb2 import ReplicaLease, SnapshotProgress
@@ -150,11 +150,11 @@ async def test_stopped_worker_cleans_up_and_gives_the_reason(
 
 _DAEMON = """
 import asyncio, os, pathlib, sys
-from nodes.worker import process, programs
+from nodes.worker import process, runner
 from tests.support.nodes.snapshots import build_worker_task
 process.lower_priority = lambda pid, idle: print(pid, flush=True)
 asyncio.run(process.run_worker(
-    programs.SNAPSHOT, build_worker_task(*map(pathlib.Path, sys.argv[1:])), node_id=2,
+    runner.SNAPSHOT, build_worker_task(*map(pathlib.Path, sys.argv[1:])), node_id=2,
     choose_order=lambda: process.WorkerOrder(1000, False), on_report=lambda _: os._exit(0),
 ))
 """
