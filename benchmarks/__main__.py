@@ -70,7 +70,7 @@ OTHERS: dict[str, Callable[[Path], None]] = {
 @click.command()
 @click.argument("names", nargs=-1, type=click.Choice([*CASES_BY_NAME, *OTHERS]))
 @click.option("--rounds", type=click.IntRange(1, 50), help="Rounds of each case. More give narrower intervals.")
-@click.option("--cycles", type=click.IntRange(1, 200), help="Backups of each kind in backup-latency.")
+@click.option("--cycles", type=click.IntRange(1, 200), help="Backups of each kind in the cases under load.")
 @click.option("--without", type=click.Choice(list(PEERS)), multiple=True, help="Leave out this system. Repeatable.")
 @click.option("--trial", is_flag=True, help="Use tiny sizes, to see whether the cases of the table run.")
 @click.option(

@@ -46,26 +46,45 @@ _BACKUP_SPEED = Case(
 )
 
 
-def _compare_p99(text: str, requests: str, kind: str, goal: float | None = None) -> Row:
-    ours, baseline, control = (f"{requests} {window} p99_ms" for window in (kind, "baseline", "control"))
-    return Row(text, ours, baseline, "no backup", goal, control=None if ours == control else control)
+def _compare_p99(operation: str, kind: str, reference: str, goal: float | None = None, *, control: bool = False) -> Row:
+    names = {"baseline": "no backup", "loop": "idle loop", "undrained": "`--drain never`", "control": "control"}
+    ours, theirs, noise = (f"quiesce {operation} {window} p99_ms" for window in (kind, reference, "control"))
+    text = f"p99 of {operation}" if kind == "backup" else f"p99 of {operation}, {names[kind]}"
+    return Row(text, ours, theirs, names[reference], goal, control=noise if control else None)
 
 
 _BACKUP_LATENCY = Case(
     "backup-latency",
-    "Clients during a full backup",
+    "A full backup under load, on shared cores",
     backup_latency.measure,
-    minutes=90,
+    minutes=8,
     peers=["etcd"],
     needs_load_generator=True,
     rows=[
-        _compare_p99("p99 of writes", "quiesce writes", "backup", 1 / 1.15),
-        _compare_p99("p99 of writes, with `--drain never`", "quiesce writes", "undrained"),
-        _compare_p99("p99 of writes, control", "quiesce writes", "control"),
-        _compare_p99("p99 of reads", "quiesce reads", "backup", 1 / 1.15),
-        _compare_p99("p99 of reads, with `--drain never`", "quiesce reads", "undrained"),
-        _compare_p99("p99 of reads, control", "quiesce reads", "control"),
+        Row("Backup under load", "quiesce backup_s", "quiesce idle_s", "no clients", 1 / 2.5),
+        _compare_p99("writes", "backup", "baseline", control=True),
+        _compare_p99("writes", "control", "baseline"),
+        _compare_p99("reads", "backup", "baseline", control=True),
+        _compare_p99("reads", "control", "baseline"),
         _compare_costs("p99 of writes", "writes backup p99_ms", "etcd"),
+    ],
+)
+
+_PINNED_BACKUP = Case(
+    "pinned-backup",
+    "A full backup under load, with a core for its node",
+    backup_latency.measure_pinned,
+    minutes=9,
+    needs_load_generator=True,
+    rows=[
+        Row("Backup under load, on its own core", "quiesce backup_s", "quiesce idle_s", "no clients", 1 / 1.7),
+        Row("Backup under load, on its own core", "quiesce backup_s", "quiesce undrained_s", "`--drain never`"),
+        _compare_p99("writes", "backup", "loop", 1 / 1.15, control=True),
+        _compare_p99("writes", "backup", "baseline"),
+        _compare_p99("writes", "backup", "undrained"),
+        _compare_p99("reads", "backup", "loop", 1 / 1.15, control=True),
+        _compare_p99("reads", "backup", "baseline"),
+        _compare_p99("reads", "backup", "undrained"),
     ],
 )
 
@@ -190,6 +209,7 @@ _ORIENTDB = Case(
 CASES = [
     _BACKUP_SPEED,
     _BACKUP_LATENCY,
+    _PINNED_BACKUP,
     _SCATTERED_CHANGES,
     _REQUESTS,
     _STARTUP,

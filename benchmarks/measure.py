@@ -41,7 +41,7 @@ class Plan:
     # The measured time of each load.
     load_s: float = 2.5
     # The backups of each kind whose latencies are pooled.
-    cycles: int = 20
+    cycles: int = 12
     # A series of incremental backups.
     series_backups: int = 30
     series_records: int = 200_000

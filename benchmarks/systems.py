@@ -100,10 +100,10 @@ class QuiesceSystem:
         await self.client.create_property(DATABASE, class_name, "number", "LONG")
         await self.client.create_index(DATABASE, class_name, ["number"], unique=True)
 
-    async def back_up(self, *, full: bool, drain: Drain.ValueType = DRAIN_AUTO) -> Backup:
+    async def back_up(self, *, full: bool, drain: Drain.ValueType = DRAIN_AUTO, node_id: int = 0) -> Backup:
         """Take a backup. It ends when the replica serves again."""
         began_s = time.time()
-        job = [progress.job async for progress in self.backups.create(full=full, drain=drain)][-1]
+        job = [progress.job async for progress in self.backups.create(full=full, drain=drain, node_id=node_id)][-1]
         seconds = time.time() - began_s
         if drain == DRAIN_AUTO and not job.backup.drained:
             raise RuntimeError(
