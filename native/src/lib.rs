@@ -6,7 +6,7 @@
 //!   keys of indexes, `record` prepares records for the store, `scan` packs records of the store into
 //!   the answers of a scan, and `segment` converts them to and from the format of snapshots.
 //!   `checksum` hashes them, and `change` encodes them for the change log. `columns` turns them into
-//!   the columns of a Parquet export.
+//!   the columns of a Parquet export. `delta` finds those that have changed since a snapshot.
 //! * `memory_limit` counts what Python allocates for one SQL statement.
 
 mod admission;
@@ -16,6 +16,7 @@ mod columns;
 mod configuration;
 mod convert;
 mod core;
+mod delta;
 mod elements;
 mod export;
 mod index_keys;
@@ -58,6 +59,8 @@ mod _native {
     use super::convert::{describe_snapshot, snapshot_members};
     #[pymodule_export]
     use super::core::RaftCore;
+    #[pymodule_export]
+    use super::delta::{apply_delta, encode_delta, segment_signature};
     #[pymodule_export]
     use super::elements::MessageShape;
     #[pymodule_export]

@@ -12,7 +12,7 @@ use crate::record::HEADER_BYTES;
 use crate::rows::{decode_big_endian, Rows};
 use crate::wire::Record;
 
-const PAGE_POSITIONS: u64 = 1024;
+pub const PAGE_POSITIONS: u64 = 1024;
 const MAGIC: &[u8; 4] = b"QSG\x01";
 /// The magic and the number of records.
 const START_BYTES: usize = 4 + 4;
@@ -123,14 +123,8 @@ impl<'py> PageWriter<'_, 'py> {
         }
     }
 
-    fn push(&mut self, position: u64, [version, kind, body]: [&[u8]; 3]) -> PyResult<()> {
-        let record = Record {
-            cluster: 0,
-            position,
-            version: decode_big_endian(version),
-            kind: decode_big_endian(kind),
-            body,
-        };
+    fn push(&mut self, position: u64, parts: [&[u8]; 3]) -> PyResult<()> {
+        let record = build_record(position, parts);
         if !self.columns.has_space(&record, self.most) {
             self.finish_segment()?;
         }
@@ -147,8 +141,20 @@ impl<'py> PageWriter<'_, 'py> {
     }
 }
 
+/// Returns the record for the arguments that `visit_records` passes on.
+pub fn build_record(position: u64, [version, kind, body]: [&[u8]; 3]) -> Record<'_> {
+    Record {
+        cluster: 0,
+        position,
+        version: decode_big_endian(version),
+        kind: decode_big_endian(kind),
+        body,
+    }
+}
+
+/// The records of a segment that is being written.
 #[derive(Default)]
-struct Columns {
+pub struct Columns {
     slots: Vec<u8>,
     versions: Vec<u8>,
     kinds: Vec<u8>,
@@ -157,7 +163,7 @@ struct Columns {
 }
 
 impl Columns {
-    fn record_count(&self) -> usize {
+    pub fn record_count(&self) -> usize {
         self.kinds.len()
     }
 
@@ -171,11 +177,11 @@ impl Columns {
         self.record_count() == 0 || self.size() + RECORD_BYTES + record.body.len() <= most
     }
 
-    fn encode<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyBytes>> {
+    pub fn encode<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyBytes>> {
         PyBytes::new_with(py, self.size(), |out| Ok(self.write(out)?))
     }
 
-    fn push(&mut self, record: &Record) {
+    pub fn push(&mut self, record: &Record) {
         let slot = (record.position % PAGE_POSITIONS) as u16;
         self.slots.extend(slot.to_be_bytes());
         self.versions.extend((record.version as u32).to_be_bytes());
@@ -185,7 +191,7 @@ impl Columns {
         self.bodies.extend(record.body);
     }
 
-    fn write(&self, mut out: &mut [u8]) -> std::io::Result<()> {
+    pub fn write(&self, mut out: impl Write) -> std::io::Result<()> {
         out.write_all(MAGIC)?;
         out.write_all(&(self.record_count() as u32).to_be_bytes())?;
         for column in [
@@ -244,17 +250,17 @@ pub fn segment_checksum<'py>(
 }
 
 /// Calls `visit` with the position of each record, and with its version, kind and body.
-fn visit_records(
+pub fn visit_records<'a>(
     page: u64,
-    segment: &[u8],
-    mut visit: impl FnMut(u64, [&[u8]; 3]) -> PyResult<()>,
+    segment: &'a [u8],
+    mut visit: impl FnMut(u64, [&'a [u8]; 3]) -> PyResult<()>,
 ) -> PyResult<()> {
     let [slots, versions, kinds, lengths, mut bodies] =
         split_columns(segment).ok_or_else(|| malformed("it does not begin like a segment"))?;
     let first_position = page
         .checked_mul(PAGE_POSITIONS)
         .ok_or_else(|| malformed("the number of its page is too large"))?;
-    let headers = versions.chunks_exact(4).zip(kinds);
+    let headers = versions.chunks_exact(4).zip(kinds.chunks_exact(1));
     let sizes = lengths
         .chunks_exact(4)
         .map(|length| decode_big_endian(length) as usize);
@@ -269,12 +275,12 @@ fn visit_records(
             return Err(malformed("positions are outside the page or out of order"));
         }
         min_slot = slot + 1;
-        check_kind(u64::from(*kind))?;
+        check_kind(decode_big_endian(kind))?;
         let (body, rest) = bodies
             .split_at_checked(size)
             .ok_or_else(|| malformed("it is too short for its records"))?;
         bodies = rest;
-        visit(first_position + slot, [version, &[*kind], body])?;
+        visit(first_position + slot, [version, kind, body])?;
     }
     if !bodies.is_empty() {
         return Err(malformed("it is too long for its records"));
@@ -303,6 +309,6 @@ fn check_kind(kind: u64) -> PyResult<()> {
     }
 }
 
-fn malformed(detail: &str) -> PyErr {
+pub fn malformed(detail: &str) -> PyErr {
     PyValueError::new_err(format!("a segment cannot be read: {detail}"))
 }

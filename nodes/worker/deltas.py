@@ -1,39 +1,78 @@
-"""Stores a changed segment as a delta: its difference to an older segment of the same page, which is stored in full.
+"""Stores a changed segment as a delta: the records that have another version than in its base, an older full segment.
 
-The worker downloads that base and checks it. A delta never refers to another delta, so deltas grow with each backup
-until the segment is stored in full again: docs/decisions/0137-deltas.md.
+The worker downloads only the signature of the base. A delta never refers to another delta, so deltas grow with each
+backup until the segment is stored in full again: docs/decisions/0137-deltas.md.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from concurrent.futures import Future
-from contextlib import closing
+from collections import deque
+from collections.abc import Generator, Mapping, Sequence
 from typing import NamedTuple
-
-from msgspec.structs import replace
 
 from nodes.worker.reuse import BaseSnapshot
 from quiesce import reasons
 from quiesce.errors import DamagedObject
-from quiesce_core.repository.storage.request_pool import RequestPool
-from quiesce_core.snapshot.containers import Compression, compress, compress_delta, decompress
-from quiesce_core.snapshot.pages import SEGMENT_BYTES, DeltaBase
+from quiesce_core.snapshot.containers import (
+    Compression,
+    MalformedObject,
+    compress,
+    compress_delta,
+    compress_signature,
+    decompress,
+    decompress_signature,
+)
+from quiesce_core.snapshot.pages import DeltaBase, SegmentRow
 
-# The bases of so many bytes of segments are fetched together. A request for each would be slow with a distant bucket.
-BATCH_BYTES = 8 << 20
-# One batch is fetched while the other is compressed.
-PARALLEL_BATCHES = 2
 # A delta has at most this part of the size of a full frame. So a restore fetches little more than without deltas.
 _MAX_DELTA_FRACTION = 0.5
 
 
+class VersionReused(Exception):
+    """A record has changed without a new version. So no delta against the base snapshot can be trusted."""
+
+
+class SignedBase(NamedTuple):
+    """A row of the base snapshot, with the digest of the pack and the signature of its full segment."""
+
+    row: SegmentRow
+    pack: bytes
+    signature: bytes
+
+
 class EncodedSegment(NamedTuple):
-    """A compressed segment. A delta has a `base`, which is in the pack with the digest `base_pack`."""
+    """A compressed segment. A delta has a `base`, and a full frame may have a compressed `signature`."""
 
     frame: bytes
-    base: DeltaBase | None = None
-    base_pack: bytes = b""
+    base: SignedBase | None = None
+    signature: bytes = b""
+
+
+def encode_segment(
+    raw: bytes, digest: bytes, records: int, compression: Compression, base: SignedBase | None
+) -> EncodedSegment:
+    """Return a segment as a delta if that saves enough, and otherwise as a full frame.
+
+    Raises:
+        VersionReused: the hashes in the signature show that the delta would miss a change.
+        SnapshotUnreadable: readers would get another segment from the delta.
+    """
+    # A delta has whole records, so it saves nothing for a single one.
+    if records <= 1:
+        return EncodedSegment(compress(raw, compression))
+    if base is not None:
+        row, full = base.row, base.row.full_frame
+        if (frame := compress_delta(raw, base.signature, full.digest)) is None:
+            raise VersionReused(
+                f"a record in page {row.page} of record cluster {row.cluster} has changed without a new version"
+            )
+        # The size of a full frame is estimated, because its compression is the work that a delta saves.
+        if len(frame) <= _MAX_DELTA_FRACTION * len(raw) * full.stored_length / full.raw_length:
+            # The segment can stand in for its base, because both have the records that the delta leaves out.
+            if decompress(frame, len(raw), raw) != raw:
+                raise reasons.snapshot_unreadable(object="delta", detail="it changes when it is read")
+            return EncodedSegment(frame, base)
+    return EncodedSegment(compress(raw, compression), signature=compress_signature(raw, digest))
 
 
 def _is_base_exhausted(base: DeltaBase) -> bool:
@@ -45,97 +84,59 @@ def _is_base_exhausted(base: DeltaBase) -> bool:
     return base.delta_bytes >= base.stored_length * (0.5 + 1.5 * base.digest[0] / 255)
 
 
-class _Task(NamedTuple):
-    raw: bytes
-    base: DeltaBase
-    result: Future[EncodedSegment]
+class SignatureFetcher:
+    """Downloads the signatures for changed pages, with few requests and ahead of the consumer.
 
-
-class DeltaEncoder:
-    """Compresses segments against those of an earlier snapshot, in batches and in other threads.
-
-    If the base is damaged, or the delta saves little, the result is a full frame with this `compression`.
-    `damaged_packs` has the errors of the packs with damaged bases, by their digests.
+    `pages` has their rows in the base snapshot, by (database number, cluster, page), in the order of the page table.
+    `damaged_packs` has the errors of the packs with damaged signatures, by their digests.
     """
 
-    def __init__(self, snapshot: BaseSnapshot, compression: Compression) -> None:
+    def __init__(self, snapshot: BaseSnapshot, pages: Mapping[tuple[int, int, int], Sequence[SegmentRow]]) -> None:
         self._snapshot = snapshot
-        self._compression = compression
-        self._pool = RequestPool(self._run_batch, PARALLEL_BATCHES, "deltas")
-        self._batch: list[_Task] = []
-        self._batch_bytes = 0
         self.damaged_packs: dict[bytes, DamagedObject] = {}
+        self._due = deque((page, row) for page, rows in pages.items() for row in rows if self._can_be_base(row))
+        self._frames = self._fetch_due_frames()
 
-    def submit(self, segment_key: tuple[str, int, int, int], raw: bytes) -> Future[EncodedSegment] | None:
-        """Add a segment to the next batch. Return None if it has no base, or should get a new one.
+    def fetch_bases(self, page: tuple[int, int, int]) -> dict[int, SignedBase]:
+        """Return the bases of a page, by the number of their segment. Call it in the order of the page table.
 
-        `segment_key` is (database name, cluster, page, segment). The result raises RepositoryUnusable if the storage
-        fails, or does not answer.
+        Raises:
+            RepositoryUnusable: the storage fails, or does not answer.
         """
-        base = self._snapshot.find_delta_base(*segment_key)
-        # Only a single large record makes a longer segment. Its delta would exceed the memory of a worker.
-        if base is None or max(len(raw), base.raw_length) > SEGMENT_BYTES or _is_base_exhausted(base):
-            return None
-        task = _Task(raw, base, Future())
-        self._batch.append(task)
-        self._batch_bytes += max(len(raw), base.stored_length)
-        if self._batch_bytes >= BATCH_BYTES:
-            self.start_batch()
-        return task.result
-
-    def is_waiting(self, result: Future[EncodedSegment]) -> bool:
-        """Return whether this is the first result of the next batch. It does not arrive before `start_batch`."""
-        return bool(self._batch) and self._batch[0].result is result
-
-    def start_batch(self) -> None:
-        """Start the next batch, even if it is not full."""
-        if self._batch:
-            self._pool.submit(self._batch)
-        self._batch, self._batch_bytes = [], 0
+        bases = {}
+        while self._due and self._due[0][0] <= page:
+            row_page, row = self._due.popleft()
+            try:
+                signature = self._read_next_signature(row)
+            except DamagedObject as damage:
+                self._skip_pack(self._get_pack(row), damage)
+                continue
+            if row_page == page:
+                bases[row.segment] = SignedBase(row, self._get_pack(row), signature)
+        return bases
 
     def close(self) -> None:
-        """Drop the batches that have not begun."""
-        self._pool.close()
+        """Drop the requests that have not begun."""
+        self._frames.close()
 
-    def _run_batch(self, batch: list[_Task]) -> None:
+    def _can_be_base(self, row: SegmentRow) -> bool:
+        is_usable = row.signature is not None and self._get_pack(row) in self._snapshot.usable_packs
+        return is_usable and not _is_base_exhausted(row.full_frame)
+
+    def _fetch_due_frames(self) -> Generator[bytes]:
+        return self._snapshot.fetcher.fetch_frames(row.stored_frames[-1] for _, row in list(self._due))
+
+    def _read_next_signature(self, row: SegmentRow) -> bytes:
         try:
-            base_frames = self._fetch_bases(task.base for task in batch)
-            for raw, base, result in batch:
-                delta = self._encode_delta(raw, base, base_frames[base]) if base in base_frames else None
-                result.set_result(delta or EncodedSegment(compress(raw, self._compression)))
-        except BaseException as error:  # noqa: BLE001 - the consumer raises it
-            for task in batch:
-                if not task.result.done():
-                    task.result.set_exception(error)
+            return decompress_signature(next(self._frames))
+        except MalformedObject as error:
+            raise self._snapshot.fetcher.build_frame_error(row.stored_frames[-1], error) from error
 
-    def _fetch_bases(self, bases: Iterable[DeltaBase]) -> dict[DeltaBase, bytes]:
-        """Return the frames of the bases, except of those in damaged packs."""
-        frames: dict[DeltaBase, bytes] = {}
-        missing = list(bases)
-        while missing := [base for base in missing if self._get_pack(base) not in self.damaged_packs]:
-            with closing(self._snapshot.fetcher.fetch_frames(missing)) as fetched:
-                for base in missing:
-                    try:
-                        frames[base] = next(fetched)
-                    except DamagedObject as damage:
-                        self.damaged_packs.setdefault(self._get_pack(base), damage)
-                        break
-            missing = [base for base in missing if base not in frames]
-        return frames
+    def _skip_pack(self, pack: bytes, damage: DamagedObject) -> None:
+        self.close()
+        self.damaged_packs[pack] = damage
+        self._due = deque((page, row) for page, row in self._due if self._get_pack(row) != pack)
+        self._frames = self._fetch_due_frames()
 
-    def _encode_delta(self, raw: bytes, base: DeltaBase, base_frame: bytes) -> EncodedSegment | None:
-        try:
-            base_raw = self._snapshot.fetcher.unpack_frame(base, base_frame)
-        except DamagedObject as damage:
-            self.damaged_packs.setdefault(self._get_pack(base), damage)
-            return None
-        frame = compress_delta(raw, base_raw)
-        # The size of a full frame is estimated. To compress each segment twice would double the time.
-        if len(frame) > _MAX_DELTA_FRACTION * len(raw) * base.stored_length / base.raw_length:
-            return None
-        if decompress(frame, len(raw), base_raw) != raw:
-            raise reasons.snapshot_unreadable(object="delta", detail="it changes when it is read")
-        return EncodedSegment(frame, replace(base, delta_bytes=base.delta_bytes + len(frame)), self._get_pack(base))
-
-    def _get_pack(self, base: DeltaBase) -> bytes:
-        return self._snapshot.table.packs[base.pack]
+    def _get_pack(self, row: SegmentRow) -> bytes:
+        return self._snapshot.table.packs[row.frames[0].pack]

@@ -16,7 +16,7 @@ from quiesce_core.repository import Repository
 from quiesce_core.repository.snapshots.pack_reads import PackFetcher
 from quiesce_core.repository.snapshots.recovery_point import read_checked_table
 from quiesce_core.repository.storage import storage
-from quiesce_core.snapshot.containers import PACK_BYTES, compute_pack_size
+from quiesce_core.snapshot.containers import PACK_BYTES, compute_pack_size, compute_signature_id
 from quiesce_core.snapshot.manifest import Manifest, ManifestPosition
 from quiesce_core.snapshot.pages import DeltaBase, PageTable, SegmentRow
 
@@ -153,7 +153,7 @@ def _find_sparse_packs(table: PageTable, pack_sizes: Mapping[str, int]) -> set[b
     come first, and only a small part of the data is stored again at once.
     """
     lengths: defaultdict[int, list[int]] = defaultdict(list)
-    for frame in (frame for row in table.rows for frame in row.frames):
+    for frame in (frame for row in table.rows for frame in row.stored_frames):
         lengths[frame.pack].append(frame.stored_length)
     # The index counts too. Otherwise a pack of tiny deltas would be sparse as soon as it is written.
     used_bytes = {table.packs[pack].hex(): compute_pack_size(frames) for pack, frames in lengths.items()}
@@ -263,14 +263,17 @@ class BaseSnapshot:
         row = self._rows_by_digest.get(digest)
         return SegmentLocation.from_row(self.table, row) if row and self._is_usable(row) else None
 
-    def find_delta_base(self, database_name: str, cluster: int, page: int, segment: int) -> DeltaBase | None:
-        """Return the full segment that the base has, or refers to, at this place. None: there is no usable one."""
+    def find_outdated_rows(
+        self, database_name: str, database_id: int, cluster: int, page: int, stamp: int
+    ) -> list[SegmentRow]:
+        """Return the rows of a page that has changed since the base, or whose packs must not be used.
+
+        There are none for another cluster or database, because equal versions say nothing about its records.
+        """
+        if not self.same_timeline or (database_name, database_id) not in self._databases:
+            return []
         rows = self._pages.get((database_name, cluster, page), [])
-        if segment >= len(rows):
-            return None
-        row = rows[segment]
-        base = row.base or DeltaBase(row.digest, row.raw_length, row.pack, row.offset, row.stored_length, 0)
-        return base if self.table.packs[base.pack] in self.usable_packs else None
+        return [row for row in rows if row.stamp != stamp or not self._is_usable(row)]
 
     def find_unchanged_segments(
         self, database_name: str, database_id: int, cluster: int, page: int, stamp: int
@@ -311,11 +314,10 @@ class OrphanPacks:
             except DamagedObject as damage:
                 warn(damage.message())
                 continue
-            for entry in index:
-                self._entries[entry.digest] = (
-                    pack,
-                    SegmentLocation(bytes.fromhex(pack), entry.offset, entry.stored_length),
-                )
+            extents = {entry.digest: (entry.offset, entry.stored_length) for entry in index}
+            for digest, extent in extents.items():
+                signature = extents.get(compute_signature_id(digest))
+                self._entries[digest] = pack, SegmentLocation(bytes.fromhex(pack), *extent, signature=signature)
 
     def find_segment(self, digest: bytes) -> SegmentLocation | None:
         """Return the place of the content with this digest, if a pack has it and the pack is undamaged."""
@@ -340,7 +342,7 @@ class OrphanPacks:
 class SegmentLocation(NamedTuple):
     """The place of a segment. `pack` is the digest of a pack in the repository, or the number of a pack of this run.
 
-    A delta has a `base`, which is in the pack with the digest `base_pack`.
+    A delta has a `base`, which is in the pack with the digest `base_pack`. `signature` is as in `SegmentRow`.
     """
 
     pack: bytes | int
@@ -348,9 +350,10 @@ class SegmentLocation(NamedTuple):
     stored_length: int
     base: DeltaBase | None = None
     base_pack: bytes = b""
+    signature: tuple[int, int] | None = None
 
     @classmethod
     def from_row(cls, table: PageTable, row: SegmentRow) -> SegmentLocation:
         """Return the place that a row of a table names."""
         base_pack = table.packs[row.base.pack] if row.base else b""
-        return cls(table.packs[row.pack], row.offset, row.stored_length, row.base, base_pack)
+        return cls(table.packs[row.pack], row.offset, row.stored_length, row.base, base_pack, row.signature)

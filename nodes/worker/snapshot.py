@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from nodes.worker.deltas import BATCH_BYTES, PARALLEL_BATCHES, DeltaEncoder, EncodedSegment
+from nodes.worker.deltas import EncodedSegment, SignatureFetcher, SignedBase, encode_segment
 from nodes.worker.reuse import ReusableContent, SegmentLocation
 from nodes.worker.walk import CheckpointWalk, SnapshotCounts, SnapshotSource
 from quiesce.errors import DamagedObject
@@ -26,7 +26,7 @@ from quiesce_core.repository.snapshots.users import put_user_table
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.garbage import StoredPack, put_pack
 from quiesce_core.snapshot.checksums import digest_tallies, tally_table
-from quiesce_core.snapshot.containers import Compression, PackBuilder, compress, compute_delta_id, compute_digest
+from quiesce_core.snapshot.containers import Compression, PackBuilder, compute_delta_id, compute_digest
 from quiesce_core.snapshot.manifest import (
     FORMAT_VERSION,
     FORMAT_WITH_DELTAS,
@@ -40,12 +40,10 @@ from quiesce_core.snapshot.manifest import (
     UnbuiltIndex,
     summarise_databases,
 )
-from quiesce_core.snapshot.pages import DATABASE_PAGE, PageTable, SegmentRow, TableDatabase, compute_table_content_id
+from quiesce_core.snapshot.pages import PageTable, SegmentRow, TableDatabase, compute_table_content_id
 
 # Maximum number of segments that wait for compression or packing. A segment has 4 MiB, or one record.
 _MAX_PENDING = 4
-# More may wait after a segment whose base is being fetched, up to so many bytes. Each counts with a minimum.
-MAX_PENDING_BYTES, _MIN_SEGMENT_BYTES = PARALLEL_BATCHES * BATCH_BYTES, 1 << 10
 # A pack of deltas is filled beside a pack of full segments. It is smaller, to save memory.
 _DELTA_PACK_BYTES = 8 << 20
 # Digest, number of records, raw length and checksum of a segment.
@@ -125,7 +123,12 @@ class SnapshotBuilder:
             if self._last_table is not None:
                 self._reusable.add_table(self._last_table)
             pipeline = SegmentPipeline(
-                databases, self._reusable, store_pack, self._repository.compression, self.counts.bytes_uploaded
+                databases,
+                self._reusable,
+                self._plan_signatures(databases),
+                store_pack,
+                self._repository.compression,
+                self.counts.bytes_uploaded,
             )
             try:
                 self._walk.visit_pages(databases, pipeline)
@@ -139,6 +142,18 @@ class SnapshotBuilder:
                 return table
             # The unchanged pages in these packs may be damaged, too.
             self._walk.restart(databases)
+
+    def _plan_signatures(self, databases: Sequence[Database]) -> SignatureFetcher | None:
+        """Return the source of the bases for one pass, or None if the pass must make no deltas."""
+        if (base := self._reusable.base) is None or not self._walk.trusts_stamps:
+            return None
+        pages = {
+            (number, cluster, page): rows
+            for number, database in enumerate(databases)
+            for cluster, page, stamp in self._source.iter_page_stamps(database.id)
+            if (rows := base.find_outdated_rows(database.name, database.id, cluster, page, stamp))
+        }
+        return SignatureFetcher(base, pages)
 
     def _record_damage(self, table: PageTable, pack_sizes: Mapping[str, int], now_ms: int) -> None:
         """Write a note about the damaged packs of older snapshots, for the coordinator and for other writers."""
@@ -213,6 +228,7 @@ class SegmentPipeline:
         self,
         databases: Sequence[Database],
         reusable: ReusableContent,
+        signatures: SignatureFetcher | None,
         store_pack: Callable[[PackBuilder], StoredPack],
         compression: Compression,
         bytes_uploaded: int = 0,
@@ -223,10 +239,10 @@ class SegmentPipeline:
         self._uploader = PackUploader(store_pack)
         self._uploader.bytes_uploaded = bytes_uploaded
         self._compressor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="compress")
-        self._delta_encoder = DeltaEncoder(reusable.base, compression) if reusable.base else None
+        self._signatures = signatures
+        self._page_bases: dict[int, SignedBase] = {}
         self._table_builder = TableBuilder()
         self._pending: deque[_PendingSegment] = deque()
-        self._pending_bytes = 0
         # New content of this run. None: it has no place in a pack yet.
         self._new_locations: dict[bytes, SegmentLocation | None] = {}
 
@@ -242,8 +258,8 @@ class SegmentPipeline:
 
     @property
     def damaged_packs(self) -> Mapping[bytes, DamagedObject]:
-        """After `finish`: the errors of the packs in which the base of a delta was damaged, by their digests."""
-        return self._delta_encoder.damaged_packs if self._delta_encoder else {}
+        """After `finish`: the errors of the packs in which a signature was damaged, by their digests."""
+        return self._signatures.damaged_packs if self._signatures else {}
 
     def reuse_segment(self, database: int, row: SegmentRow, location: SegmentLocation) -> None:
         """Add an unchanged segment of the base."""
@@ -258,62 +274,58 @@ class SegmentPipeline:
         """Add a segment of `page`, which is (database number, cluster, page). Return whether its content is new."""
         raw_digest = compute_digest(raw)
         content = (raw_digest, records, len(raw), checksum)
-        location = encoded = delta = None
+        location = encoded = None
+        if self._signatures and segment == 0:
+            self._page_bases = self._signatures.fetch_bases(page)
         if raw_digest not in self._new_locations:
             location = self._reusable.find_segment(raw_digest)
             if location is None:
                 self._new_locations[raw_digest] = None
-                # Every reader of a database needs its definition, so that must not depend on a second pack.
-                if self._delta_encoder and page[1] != DATABASE_PAGE:
-                    delta = self._delta_encoder.submit((self._databases[page[0]].name, *page[1:], segment), raw)
-                encoded = delta or self._compressor.submit(lambda: EncodedSegment(compress(raw, self._compression)))
-        self._enqueue_segment(_PendingSegment(page, segment, content, stamp, location, encoded, delta is not None))
+                base = self._page_bases.get(segment)
+                encoded = self._compressor.submit(encode_segment, raw, raw_digest, records, self._compression, base)
+        self._enqueue_segment(_PendingSegment(page, segment, content, stamp, location, encoded))
         return encoded is not None
 
     def finish(self) -> PageTable:
         """Return the page table after every pack that it refers to is stored."""
-        if self._delta_encoder:
-            self._delta_encoder.start_batch()
         while self._pending:
             self._pack_next_segment()
-        return self._table_builder.build(self._databases, self._uploader.finish())
+        return self._table_builder.build(self._databases, self._uploader.finish(), self._uploader.signatures)
 
     def close(self) -> None:
         """Stop. A pack that is being uploaded is either stored completely or not at all."""
-        if self._delta_encoder:
-            self._delta_encoder.close()
+        if self._signatures:
+            self._signatures.close()
         self._compressor.shutdown(wait=True, cancel_futures=True)
         self._uploader.close()
 
     def _enqueue_segment(self, pending: _PendingSegment) -> None:
         self._pending.append(pending)
-        self._pending_bytes += pending.memory_bytes
-        while len(self._pending) > _MAX_PENDING and (
-            not self._pending[0].needs_base or self._pending_bytes > MAX_PENDING_BYTES
-        ):
+        while len(self._pending) > _MAX_PENDING:
             self._pack_next_segment()
 
     def _pack_next_segment(self) -> None:
         pending = self._pending.popleft()
-        self._pending_bytes -= pending.memory_bytes
         digest, _, raw_length, _ = pending.content
         if pending.encoded is not None:
-            if self._delta_encoder and self._delta_encoder.is_waiting(pending.encoded):
-                self._delta_encoder.start_batch()
             self._new_locations[digest] = self._store_frame(digest, raw_length, pending.encoded.result())
         if (location := pending.location or self._new_locations[digest]) is None:
             raise AssertionError("a segment before its content")
         self._table_builder.add_row(pending.page, pending.segment, pending.content, pending.stamp, location)
 
     def _store_frame(self, digest: bytes, raw_length: int, encoded: EncodedSegment) -> SegmentLocation:
-        frame, base, base_pack = encoded
-        if base is not None:
-            digest = compute_delta_id(base.digest, digest)
-            # A worker that died may have uploaded this delta.
-            if location := self._reusable.find_segment(digest):
-                return location._replace(base=base, base_pack=base_pack)
-        pack, offset = self._uploader.add_frame(digest, frame, raw_length, is_delta=base is not None)
-        return SegmentLocation(pack, offset, len(frame), base, base_pack)
+        frame, base, signature = encoded
+        if base is None:
+            pack, offset = self._uploader.add_frame(digest, frame, raw_length, signature, is_delta=False)
+            return SegmentLocation(pack, offset, len(frame))
+        full = base.row.full_frame
+        delta_id = compute_delta_id(full.digest, digest)
+        # A worker that died may have uploaded this delta.
+        if (location := self._reusable.find_segment(delta_id)) is None:
+            pack, offset = self._uploader.add_frame(delta_id, frame, raw_length, is_delta=True)
+            location = SegmentLocation(pack, offset, len(frame))
+        full = replace(full, delta_bytes=full.delta_bytes + len(frame))
+        return location._replace(base=full, base_pack=base.pack, signature=base.row.signature)
 
 
 class _PendingSegment(NamedTuple):
@@ -324,11 +336,6 @@ class _PendingSegment(NamedTuple):
     # At most one of them is set. Without either, an earlier segment in the queue has the same content.
     location: SegmentLocation | None
     encoded: Future[EncodedSegment] | None = None
-    needs_base: bool = False
-
-    @property
-    def memory_bytes(self) -> int:
-        return max(self.content[2] if self.encoded else 0, _MIN_SEGMENT_BYTES)
 
 
 class PackUploader:
@@ -345,10 +352,14 @@ class PackUploader:
         self._builders: dict[bool, tuple[int, PackBuilder]] = {}
         self._digests: list[Future[tuple[int, bytes]]] = []
         self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="upload")
+        # The results of `PackBuilder.place_signatures`, by the number of the pack.
+        self.signatures: dict[bytes | int, dict[int, tuple[int, int]]] = {}
         # Only the upload thread changes this.
         self.bytes_uploaded = 0
 
-    def add_frame(self, digest: bytes, frame: bytes, raw_length: int, *, is_delta: bool) -> tuple[int, int]:
+    def add_frame(
+        self, digest: bytes, frame: bytes, raw_length: int, signature: bytes = b"", *, is_delta: bool
+    ) -> tuple[int, int]:
         """Add a compressed segment to a pack. Return the number of the pack, and the offset in it.
 
         Raises:
@@ -359,7 +370,7 @@ class PackUploader:
         if is_delta not in self._builders:
             self._builders[is_delta] = next(self._numbers), PackBuilder()
         number, builder = self._builders[is_delta]
-        offset = builder.add(digest, frame, raw_length)
+        offset = builder.add(digest, frame, raw_length, signature)
         if is_delta and builder.size >= _DELTA_PACK_BYTES:
             self._submit_pack(*self._builders.pop(is_delta))
         return number, offset
@@ -375,6 +386,7 @@ class PackUploader:
         self._executor.shutdown(wait=True, cancel_futures=True)
 
     def _submit_pack(self, number: int, builder: PackBuilder) -> None:
+        self.signatures[number] = builder.place_signatures()
         if len(self._digests) >= 2:
             self._digests[-2].result()
         self._digests.append(self._executor.submit(self._upload_pack, number, builder))
@@ -406,16 +418,24 @@ class TableBuilder:
         """Add a segment. `page` is (database number, cluster, page)."""
         base = location.base and replace(location.base, pack=self._number_pack(location.base_pack))
         location_fields = self._number_pack(location.pack), location.offset, location.stored_length
-        self._rows.append(SegmentRow(*page, segment, *content[:3], *location_fields, stamp, content[3], base))
+        self._rows.append(
+            SegmentRow(*page, segment, *content[:3], *location_fields, stamp, content[3], base, location.signature)
+        )
 
     def _number_pack(self, pack: bytes | int) -> int:
         return self._packs.setdefault(pack, len(self._packs))
 
-    def build(self, databases: Iterable[Database], uploaded_digests: Mapping[int, bytes]) -> PageTable:
-        """Return the table. `uploaded_digests` has the digests of the packs of this run, by number."""
+    def build(
+        self,
+        databases: Iterable[Database],
+        uploaded_digests: Mapping[int, bytes],
+        signatures: Mapping[bytes | int, Mapping[int, tuple[int, int]]],
+    ) -> PageTable:
+        """Return the table. `uploaded_digests` and `signatures` are those of the packs of this run, by number."""
         packs = [uploaded_digests[pack] if isinstance(pack, int) else pack for pack in self._packs]
         numbers = {pack: number for number, pack in enumerate(dict.fromkeys(packs))}
-        rows = self._rows
+        extents = [signatures.get(pack, {}) for pack in self._packs]
+        rows = [replace(row, signature=extents[row.pack].get(row.offset, row.signature)) for row in self._rows]
         if len(numbers) < len(packs):
             # A new pack can equal one that has a base: another page may get the old content of a delta's page.
             new_numbers = [numbers[pack] for pack in packs]

@@ -15,6 +15,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
+from nodes.worker.deltas import VersionReused
 from nodes.worker.reuse import BaseSnapshot, SegmentLocation
 from quiesce.errors import DamagedStore, UnknownDatabase
 from quiesce.v1.database_pb2 import Database
@@ -123,8 +124,11 @@ class CheckpointWalk:
             TallyMismatch: the table does not match, although all records were read.
         """
         while True:
-            table = build_table()
-            difference = next(describe_differences(tally_table(table), self._expected_tallies), None)
+            try:
+                table = build_table()
+                difference = next(describe_differences(tally_table(table), self._expected_tallies), None)
+            except VersionReused as error:
+                difference = str(error)
             if difference is None:
                 return table
             if not self.trusts_stamps:

@@ -17,6 +17,8 @@ import lz4.frame
 import msgspec
 from blake3 import blake3
 
+from quiesce_core._native import apply_delta, encode_delta, segment_signature
+
 if sys.version_info >= (3, 14):
     from compression import zstd
 else:
@@ -39,6 +41,10 @@ _TAIL_MAGIC = b"QPX\x01"
 # The first bytes of a Zstandard frame.
 _ZSTANDARD_MAGIC = b"\x28\xb5\x2f\xfd"
 _DELTA_ID_PREFIX = b"QDL\x01"
+_SIGNATURE_ID_PREFIX = b"QSI\x01"
+_DELTA_MAGIC = b"QDR\x01"
+# For each position of a page, a signature has a version and a hash, and a delta has a flag.
+_SIGNATURE_BYTES, _DELTA_FLAG_BYTES = 1024 * (4 + 3), 1024
 _ENTRY = struct.Struct(">32sIII")
 # BLAKE3 of the entries, number of entries, magic.
 _TAIL = struct.Struct(">32sI4s")
@@ -51,7 +57,7 @@ MAX_PACK_BYTES = 64 << 20
 class PackEntry(NamedTuple):
     """The place of a segment in a pack. Lengths and offset are bytes.
 
-    `digest` is the digest of the raw bytes, or for a delta the result of `compute_delta_id`.
+    `digest` is the digest of the raw bytes, or the result of `compute_delta_id` or `compute_signature_id`.
     """
 
     digest: bytes
@@ -70,6 +76,11 @@ def compute_delta_id(base_digest: bytes, digest: bytes) -> bytes:
     return compute_digest(_DELTA_ID_PREFIX + base_digest + digest)
 
 
+def compute_signature_id(digest: bytes) -> bytes:
+    """Return the digest that the signature of a segment has in the index of their pack."""
+    return compute_digest(_SIGNATURE_ID_PREFIX + digest)
+
+
 def compress(raw: bytes, compression: Compression = DEFAULT_COMPRESSION) -> bytes:
     """Return `raw` as one frame."""
     # Level 1 stores 30 % less than LZ4: docs/decisions/0062-zstandard.md. There is a digest of each segment, so the
@@ -78,16 +89,22 @@ def compress(raw: bytes, compression: Compression = DEFAULT_COMPRESSION) -> byte
     return frame
 
 
-def compress_delta(raw: bytes, base: bytes) -> bytes:
-    """Return `raw` as one Zstandard frame that refers to the bytes of the segment `base`."""
-    # Without long-distance matching and a window that covers both, most of a large base is not found. Level 3
-    # takes as long here as level 1 takes for a full frame.
-    options: dict[int, int] = {
-        zstd.CompressionParameter.compression_level: 3,
-        zstd.CompressionParameter.enable_long_distance_matching: 1,
-        zstd.CompressionParameter.window_log: max((len(base) + len(raw) - 1).bit_length(), 10),
-    }
-    return zstd.compress(raw, options=options, zstd_dict=zstd.ZstdDict(base, is_raw=True).as_prefix)
+def compress_signature(raw: bytes, digest: bytes) -> bytes:
+    """Return the signature of a segment of records as one frame."""
+    # No row has the digest of a signature, so its frame has a checksum.
+    options: dict[int, int] = {zstd.CompressionParameter.checksum_flag: 1}
+    return zstd.compress(segment_signature(raw, digest), options=options)
+
+
+def decompress_signature(frame: bytes) -> bytes:
+    """Return the signature in a frame. Raises MalformedObject if the frame is damaged."""
+    return decompress(frame, _SIGNATURE_BYTES)
+
+
+def compress_delta(raw: bytes, base_signature: bytes, base_digest: bytes) -> bytes | None:
+    """Return the frame of a delta, or None if a record has the same version as in the base, but other content."""
+    delta = encode_delta(raw, base_signature, base_digest)
+    return delta and _DELTA_MAGIC + compress(delta)
 
 
 def decompress(frame: bytes, raw_length: int, base: bytes = b"") -> bytes:
@@ -122,6 +139,10 @@ def decompress_frame(data: bytes, limit: int, base: bytes = b"") -> tuple[bytes,
             decompressed.
     """
     try:
+        if base and data.startswith(_DELTA_MAGIC):
+            delta, rest = decompress_frame(data.removeprefix(_DELTA_MAGIC), _DELTA_FLAG_BYTES + limit)
+            return apply_delta(base, delta), rest
+        # A delta of format 2 has its base as the prefix.
         prefix = zstd.ZstdDict(base, is_raw=True).as_prefix if base else None
         is_zstandard = base or data.startswith(_ZSTANDARD_MAGIC)
         decompressor = zstd.ZstdDecompressor(prefix) if is_zstandard else lz4.frame.LZ4FrameDecompressor()
@@ -140,24 +161,40 @@ class PackBuilder:
         self._parts: list[bytes] = [_MAGIC]
         self._entries: list[PackEntry] = []
         self.size = len(_MAGIC)
+        # The signatures that wait for `place_signatures`, with their segments, and their size with index entries.
+        self._signatures: list[tuple[PackEntry, bytes]] = []
+        self._signature_bytes = 0
 
     def __len__(self) -> int:
         return len(self._entries)
 
     def has_space_for(self, frame: bytes) -> bool:
         """Return whether `frame` fits into the pack. The first frame always fits."""
-        # With tiny segments, the index is larger than the frames. A kibibyte stays free for the tail and for
-        # `add_nonce`.
-        before_index = MAX_PACK_BYTES - len(self._entries) * _ENTRY.size - 1024
-        return not self._entries or self.size + len(frame) <= min(PACK_BYTES, before_index)
+        # With tiny segments, the index is larger than the frames. Some space stays free for the signature of the frame,
+        # for the tail and for `add_nonce`.
+        before_index = MAX_PACK_BYTES - len(self._entries) * _ENTRY.size - _SIGNATURE_BYTES - 1024
+        return not self._entries or self.size + self._signature_bytes + len(frame) <= min(PACK_BYTES, before_index)
 
-    def add(self, raw_digest: bytes, frame: bytes, raw_length: int) -> int:
-        """Append a compressed segment and return its offset in the pack."""
+    def add(self, raw_digest: bytes, frame: bytes, raw_length: int, signature: bytes = b"") -> int:
+        """Append a compressed segment and return its offset in the pack. Its signature waits for `place_signatures`."""
         offset = self.size
         self._parts.append(frame)
         self._entries.append(PackEntry(raw_digest, offset, len(frame), raw_length))
         self.size += len(frame)
+        if signature:
+            self._signatures.append((self._entries[-1], signature))
+            self._signature_bytes += len(signature) + _ENTRY.size
         return offset
+
+    def place_signatures(self) -> dict[int, tuple[int, int]]:
+        """Append the signatures after the last segment, so that one request can fetch them all.
+
+        Return offset and length of each, by the offset of its segment.
+        """
+        return {
+            entry.offset: (self.add(compute_signature_id(entry.digest), signature, entry.raw_length), len(signature))
+            for entry, signature in self._signatures
+        }
 
     def add_nonce(self, nonce: bytes) -> None:
         """Add a segment that no page table uses. So a pack with the same other segments gets another name."""

@@ -46,7 +46,9 @@ def build_snapshot_id(time_ms: int, random_bits: int) -> str:
 
 
 # Only a snapshot with deltas has the second format.
-FORMAT_VERSION, FORMAT_WITH_DELTAS = 1, 2
+FORMAT_VERSION, FORMAT_WITH_DELTAS = 1, 3
+# Format 2 has an older kind of delta, and is only read.
+_READABLE_FORMATS = (FORMAT_VERSION, 2, FORMAT_WITH_DELTAS)
 # In a manifest that only describes a state, and is never published.
 NO_DIGEST = "0" * 64
 
@@ -336,7 +338,7 @@ def decode_manifest(data: bytes) -> Manifest:
     Raises:
         MalformedObject: the object was changed, or the version of its format is unknown.
     """
-    manifest = unseal_json_as(Manifest, data, FORMAT_VERSION, FORMAT_WITH_DELTAS, upgrade=_upgrade_manifest)
+    manifest = unseal_json_as(Manifest, data, *_READABLE_FORMATS, upgrade=_upgrade_manifest)
     if not is_snapshot_id(manifest.snapshot_id):
         raise MalformedObject(f"`{manifest.snapshot_id}` is not the id of a snapshot")
     return manifest

@@ -209,8 +209,8 @@ def decode_key_owners(raw: bytes) -> list[KeyOwner]:
 # Used instead of a record cluster for the pages without records: page 0 describes the database, and the others are
 # owner pages. They sort before the records.
 DATABASE_PAGE = -1
-# The size before compression. A row takes about 100 bytes, so this is enough for 1.3 million pages. That of a delta
-# takes about 150.
+# The size before compression. A row takes about 110 bytes, so this is enough for 1.2 million pages. That of a delta
+# takes about 160.
 MAX_TABLE_BYTES = 128 << 20
 CHECKSUM_BYTES = 16
 _TABLE_MAGIC, _TABLE_WITH_DELTAS_MAGIC = b"QPT\x01", b"QPT\x02"
@@ -219,6 +219,7 @@ _SKIPPABLE_MAGIC = 0x184D2A50
 
 
 Digest = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
+_PackBytes = Annotated[int, msgspec.Meta(gt=0, le=MAX_PACK_BYTES)]
 
 
 class TableDatabase(msgspec.Struct, frozen=True, array_like=True):
@@ -249,6 +250,7 @@ class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_de
     records. It is empty for a database page, and if the writer has stored none.
 
     With a `base`, the frame at `offset` is a delta. `digest` and `raw_length` are still those of the segment.
+    `signature` has offset and length of the signature of the full frame, in the pack of that frame.
     """
 
     database: int
@@ -264,6 +266,20 @@ class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_de
     stamp: Annotated[int, msgspec.Meta(le=(1 << 63) - 1)]
     checksum: bytes = b""
     base: DeltaBase | None = None
+    signature: tuple[_PackBytes, _PackBytes] | None = None
+
+    @property
+    def full_frame(self) -> DeltaBase:
+        """The frame that a later delta of this segment would refer to."""
+        return self.base or DeltaBase(self.digest, self.raw_length, self.pack, self.offset, self.stored_length, 0)
+
+    @property
+    def stored_frames(self) -> tuple[StoredFrame, ...]:
+        """`frames`, followed by the signature if there is one. That has no records, so its `raw_length` is 0."""
+        if self.signature is None:
+            return self.frames
+        full = self.frames[0]
+        return (*self.frames, DeltaBase(full.digest, 0, full.pack, *self.signature, 0))
 
     @property
     def frames(self) -> tuple[StoredFrame, ...]:

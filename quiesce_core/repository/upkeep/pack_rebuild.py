@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from quiesce.errors import DamagedObject
+from quiesce_core._native import segment_signature
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.containers import (
@@ -20,18 +21,24 @@ from quiesce_core.snapshot.containers import (
     PackEntry,
     compress,
     compress_delta,
+    compress_signature,
     compute_delta_id,
+    compute_signature_id,
     unpack_segment,
 )
 
 
 class _StoredSegment(NamedTuple):
-    """A segment in a pack. `entry` is as in the index of the pack. A delta has a `base`."""
+    """A segment in a pack, or its signature. `entry` is as in the index of the pack. A delta has a `base`."""
 
     digest: bytes
     pack: str
     entry: PackEntry
     base: _StoredSegment | None
+
+    @property
+    def is_signature(self) -> bool:
+        return self.entry.digest == compute_signature_id(self.digest)
 
 
 def rebuild_packs(repository: Repository, packs: list[str]) -> None:
@@ -84,10 +91,12 @@ def _iter_replacements(
     if source.entry.digest == segment.entry.digest:
         # Another version of the library might compress it differently.
         yield _read_frame(repository, source)
-    if segment.base is None:
+    if segment.is_signature:
+        yield compress_signature(raw, segment.digest)
+    elif segment.base is None:
         yield from (compress(raw, compression) for compression in COMPRESSIONS)
     elif segment.base.digest in sources and (base := _read_content(repository, sources[segment.base.digest])):
-        yield compress_delta(raw, base)
+        yield compress_delta(raw, segment_signature(base, segment.base.digest), segment.base.digest) or b""
 
 
 def _list_pack_segments(repository: Repository, pack: str) -> list[_StoredSegment]:
@@ -101,7 +110,7 @@ def _list_pack_segments(repository: Repository, pack: str) -> list[_StoredSegmen
 
 
 def _iter_stored_segments(repository: Repository) -> Iterator[_StoredSegment]:
-    """Yield the segments and bases of all undamaged page tables, the newest table first."""
+    """Yield the segments, bases and signatures of all undamaged page tables, the newest table first."""
     for manifest in reversed(repository.list_snapshots(lambda _: None)):
         try:
             table = repository.read_table(manifest)
@@ -115,12 +124,16 @@ def _iter_stored_segments(repository: Repository) -> Iterator[_StoredSegment]:
                 entry = PackEntry(entry_digest, frame.offset, frame.stored_length, frame.raw_length)
                 base = _StoredSegment(frame.digest, packs[frame.pack], entry, base)
                 yield base
+            if row.signature:
+                full = row.full_frame
+                entry = PackEntry(compute_signature_id(full.digest), *row.signature, full.raw_length)
+                yield _StoredSegment(full.digest, packs[full.pack], entry, None)
 
 
 def _read_content(repository: Repository, segment: _StoredSegment) -> bytes | None:
-    """Return the content of a segment; None if it or its base is damaged."""
+    """Return the content of a segment; None if it or its base is damaged, or if it is a signature."""
     base = _read_content(repository, segment.base) if segment.base else b""
-    if base is None:
+    if base is None or segment.is_signature:
         return None
     try:
         return unpack_segment(_read_frame(repository, segment), segment.entry.raw_length, segment.digest, base)

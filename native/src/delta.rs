@@ -1,0 +1,89 @@
+//! Finds the changed records of a segment without its base; docs/formats/snapshot.md, "Deltas".
+//!
+//! All functions raise ValueError if a segment, a signature or a delta is malformed.
+
+use pyo3::prelude::*;
+use pyo3::types::PyBytes;
+
+use crate::checksum::RecordHasher;
+use crate::rows::decode_big_endian;
+use crate::segment::{build_record, malformed, visit_records, Columns, PAGE_POSITIONS};
+
+const SLOTS: usize = PAGE_POSITIONS as usize;
+const VERSION_BYTES: usize = 4;
+const HASH_BYTES: usize = 3;
+
+/// Returns the signature of a segment: a version and a short hash for each position of its page.
+///
+/// The hashes depend on `digest`, so the signature of another segment confirms no record.
+#[pyfunction]
+pub fn segment_signature(segment: &[u8], digest: &[u8]) -> PyResult<Vec<u8>> {
+    let mut versions = [[0; VERSION_BYTES]; SLOTS];
+    let mut hashes = [[0; HASH_BYTES]; SLOTS];
+    let mut hasher = RecordHasher::default();
+    visit_records(0, segment, |slot, [version, kind, body]| {
+        // 0 stands for an empty position, and imported records may have version 0.
+        versions[slot as usize] = ((decode_big_endian(version) + 1) as u32).to_be_bytes();
+        let hash = hasher.hash(slot, &[digest, version, kind, body]);
+        hashes[slot as usize].copy_from_slice(&hash.to_be_bytes()[..HASH_BYTES]);
+        Ok(())
+    })?;
+    Ok([versions.as_flattened(), hashes.as_flattened()].concat())
+}
+
+/// Returns the delta from the base with this signature and digest to `segment`.
+///
+/// Returns None if a record has the same version as in the base, but other content.
+#[pyfunction]
+pub fn encode_delta(segment: &[u8], signature: &[u8], digest: &[u8]) -> PyResult<Option<Vec<u8>>> {
+    let current = segment_signature(segment, digest)?;
+    if signature.len() != current.len() {
+        return Err(malformed("its signature has another length"));
+    }
+    let differs = |start: usize, length| current[start..][..length] != signature[start..][..length];
+    let mut delta = vec![0; SLOTS];
+    let mut changed = Columns::default();
+    let mut is_version_reused = false;
+    visit_records(0, segment, |position, parts| {
+        let slot = position as usize;
+        if differs(slot * VERSION_BYTES, VERSION_BYTES) {
+            changed.push(&build_record(position, parts));
+        } else {
+            delta[slot] = 1;
+            is_version_reused |= differs(SLOTS * VERSION_BYTES + slot * HASH_BYTES, HASH_BYTES);
+        }
+        Ok(())
+    })?;
+    if changed.record_count() > 0 {
+        changed.write(&mut delta)?;
+    }
+    Ok((!is_version_reused).then_some(delta))
+}
+
+/// Returns the segment that a delta makes of its base. The caller must compare its digest.
+#[pyfunction]
+pub fn apply_delta<'py>(
+    py: Python<'py>,
+    base: &[u8],
+    delta: &[u8],
+) -> PyResult<Bound<'py, PyBytes>> {
+    let (kept, changed) = delta
+        .split_at_checked(SLOTS)
+        .ok_or_else(|| malformed("its delta is too short"))?;
+    let mut records = [const { None }; SLOTS];
+    visit_records(0, base, |slot, parts| {
+        records[slot as usize] = (kept[slot as usize] == 1).then(|| build_record(slot, parts));
+        Ok(())
+    })?;
+    if !changed.is_empty() {
+        visit_records(0, changed, |slot, parts| {
+            records[slot as usize] = Some(build_record(slot, parts));
+            Ok(())
+        })?;
+    }
+    let mut columns = Columns::default();
+    for record in records.iter().flatten() {
+        columns.push(record);
+    }
+    columns.encode(py)
+}
