@@ -1176,7 +1176,7 @@ class SnapshotProgress(_message.Message):
     manifest_draft: _builtins.bytes
     """Only with PHASE_DONE: the draft of the manifest. The owner of the lease publishes it."""
     bytes_downloaded: _builtins.int
-    """Bytes of packs that the worker has fetched from the repository, mostly the bases of deltas."""
+    """Bytes of packs that the worker has fetched from the repository, mostly the signatures for deltas."""
     definitions_digest: _builtins.str
     """As in ContentIdProgress. Empty: the store has no checksums, so the other replicas must read their records."""
     def __init__(

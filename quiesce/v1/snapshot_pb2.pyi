@@ -339,7 +339,7 @@ class SnapshotSummary(_message.Message):
     """Size of all pages before compression."""
     bytes_uploaded: _builtins.int
     bytes_downloaded: _builtins.int
-    """Bytes of packs that the backup has fetched from the repository, mostly the bases of deltas."""
+    """Bytes of packs that the backup has fetched from the repository, mostly the signatures for deltas."""
     delta_pages: _builtins.int
     """Pages that the snapshot stores as a difference to an older version."""
     complete: _builtins.bool

@@ -45,7 +45,7 @@ def build_snapshot_id(time_ms: int, random_bits: int) -> str:
     return f"{timestamp:%Y%m%dT%H%M%SZ}-{random_bits & 0xFFFFFF:06x}"
 
 
-# Only a snapshot with deltas has the second format.
+# Only a snapshot with deltas has a format above 1.
 FORMAT_VERSION, FORMAT_WITH_DELTAS = 1, 3
 # Format 2 has an older kind of delta, and is only read.
 _READABLE_FORMATS = (FORMAT_VERSION, 2, FORMAT_WITH_DELTAS)

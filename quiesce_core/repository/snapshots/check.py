@@ -181,7 +181,7 @@ def _probe_archived_packs(repository: Repository, snapshots: Sequence[Manifest],
 
 def _count_segments(table: PageTable, findings: RepositoryFindings) -> None:
     segments = [findings.used_segments[storage.format_pack_name(pack.hex())] for pack in table.packs]
-    for frame in (frame for row in table.rows for frame in row.frames):
+    for frame in (frame for row in table.rows for frame in row.stored_frames):
         segments[frame.pack][frame.offset] = frame.raw_length, frame.stored_length
 
 

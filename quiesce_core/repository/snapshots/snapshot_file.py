@@ -135,7 +135,8 @@ def _write_packs(
                     builder = PackBuilder()
                 places[row.digest] = len(packs), builder.add(row.digest, frame, row.raw_length), len(frame)
             pack, offset, stored_length = places[row.digest]
-            rows.append(replace(row, database=number, pack=pack, offset=offset, stored_length=stored_length, base=None))
+            moved = replace(row, database=number, pack=pack, offset=offset, stored_length=stored_length)
+            rows.append(replace(moved, base=None, signature=None))
             progress(len(rows), segment_count)
     packs.append(_put_pack(repository, builder))
     table_databases = [TableDatabase(summary.name, summary.id) for summary in summaries]

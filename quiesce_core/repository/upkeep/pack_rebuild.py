@@ -24,6 +24,7 @@ from quiesce_core.snapshot.containers import (
     compress_signature,
     compute_delta_id,
     compute_signature_id,
+    decompress_signature,
     unpack_segment,
 )
 
@@ -50,7 +51,11 @@ def rebuild_packs(repository: Repository, packs: list[str]) -> None:
     while packs:
         remaining_packs = []
         for pack in packs:
-            if data := _compose_pack(repository, pack):
+            try:
+                data = _compose_pack(repository, pack)
+            except ValueError:
+                continue  # a forged page table has a signature or a delta for bytes that are no records
+            if data:
                 repository.replace_content_addressed(storage.format_pack_name(pack), data)
             else:
                 remaining_packs.append(pack)
@@ -64,7 +69,8 @@ def _compose_pack(repository: Repository, pack: str) -> bytes | None:
     wanted_digests = {part.digest for segment in damaged for part in (segment, segment.base) if part}
     sources: dict[bytes, _StoredSegment] = {}
     for source in _iter_stored_segments(repository) if damaged else ():
-        if source.digest in wanted_digests and source not in damaged and _read_content(repository, source):
+        is_wanted = source.digest in wanted_digests and not source.is_signature
+        if is_wanted and source not in damaged and _read_content(repository, source):
             sources[source.digest] = source
             wanted_digests.remove(source.digest)
             if not wanted_digests:
@@ -131,11 +137,13 @@ def _iter_stored_segments(repository: Repository) -> Iterator[_StoredSegment]:
 
 
 def _read_content(repository: Repository, segment: _StoredSegment) -> bytes | None:
-    """Return the content of a segment; None if it or its base is damaged, or if it is a signature."""
+    """Return the content of a segment or a signature; None if it or its base is damaged."""
     base = _read_content(repository, segment.base) if segment.base else b""
-    if base is None or segment.is_signature:
+    if base is None:
         return None
     try:
+        if segment.is_signature:
+            return decompress_signature(_read_frame(repository, segment))
         return unpack_segment(_read_frame(repository, segment), segment.entry.raw_length, segment.digest, base)
     except MalformedObject:
         return None

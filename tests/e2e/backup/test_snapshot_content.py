@@ -72,7 +72,7 @@ def test_the_next_snapshot_uploads_the_changed_pages_only(cluster: Cluster, peop
     people.write(DATABASE, [update(rid, {"@class": "Person", **person(rid.position, seen=1)}) for rid in changed])
     second = backup(cluster)
     assert second.delta_pages >= second.pages_uploaded == 3
-    assert 0 < 2 * second.bytes_uploaded < second.bytes_downloaded
+    assert 0 < second.bytes_downloaded < 4 * len(made)
     assert second.pages >= 10
     people.write(DATABASE, [create(person(999_999), class_name="Person")])
     third = backup(cluster)

@@ -836,7 +836,7 @@ def damage_base_of_delta(site: Production) -> Case:
         site.run("backup", "--repository", LOCAL, "--full")
         copy = shutil.copytree(repository, site.operator / "copy-of-local")
         pack = max(repository.glob("packs/*/*"), key=lambda path: path.stat().st_mtime_ns)
-        # The length stays. So only a backup that needs a base notices it.
+        # The length stays. So only a backup that needs a signature from the pack notices it.
         pack.write_bytes(pack.read_bytes()[:100].ljust(pack.stat().st_size, b"x"))
         client.write("deltas", [delete(first_rid)])
         snapshot_id = site.run_json("backup", "--repository", LOCAL)["snapshot"]["id"]

@@ -93,7 +93,7 @@ def test_restored_store_has_checksums_and_indexes_before_its_first_start(
 
 @pytest.mark.long
 @pytest.mark.parametrize("version", VERSIONS)
-def test_old_segment_becomes_the_base_of_a_delta_and_all_snapshots_restore(
+def test_old_repository_gets_deltas_and_all_snapshots_restore(
     version: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shutil.unpack_archive(ARCHIVES / f"{version}.tar.xz", tmp_path)
@@ -101,10 +101,13 @@ def test_old_segment_becomes_the_base_of_a_delta_and_all_snapshots_restore(
     repository = open_repository(tmp_path / "repository")
     old_ids = list(json.loads((tmp_path / "expected.json").read_text()))
     replica = restored.restore_replica(tmp_path / "node", repository, old_ids[-1])
-    for name, schema in replica.state.store.state.databases.items():
-        for key, _ in list(replica.state.store.engine.scan(RECORDS, *keys.get_database_range(schema.id)))[::100]:
-            replica(entries.write(entries.delete(*keys.RECORD.unpack(key)[1:]), database=name))
-    assert restored.back_up(replica, repository, "new").totals.delta_pages
+    # Old segments have no signatures, so the first change stores a page in full.
+    for snapshot_id, has_deltas in (("signed", False), ("new", True)):
+        for name, schema in replica.state.store.state.databases.items():
+            for key, _ in list(replica.state.store.engine.scan(RECORDS, *keys.get_database_range(schema.id)))[::100]:
+                replica(entries.write(entries.delete(*keys.RECORD.unpack(key)[1:]), database=name))
+        table = repository.read_table(restored.back_up(replica, repository, snapshot_id))
+        assert any(row.base and row.signature for row in table.rows) == has_deltas
     replica.state.close()
     # A restore compares its store with the content id of the snapshot.
     for snapshot_id in (*old_ids, "new"):

@@ -239,7 +239,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="a worker takes the delta of a dead worker for a full segment",
         kill="pytest tests/unit/nodes/worker/test_deltas.py -k dead_worker",
         where="nodes.worker.snapshot:SegmentPipeline._store_frame",
-        changes={"compute_delta_id(base.digest, digest)": "digest"},
+        changes={"compute_delta_id(full.digest, digest)": "digest"},
     ),
     # P7: Incremental.
     Mutant(
@@ -253,8 +253,22 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "deltas-grow-for-ever",
         breaks="a page never gets a new base, so each backup uploads more",
         kill="pytest tests/unit/nodes/worker/test_deltas.py -k new_bases",
-        where="nodes.worker.deltas:DeltaEncoder.submit",
-        changes={"_is_base_exhausted(base)": "False"},
+        where="nodes.worker.deltas:SignatureFetcher._can_be_base",
+        changes={"_is_base_exhausted(row.full_frame)": "False"},
+    ),
+    Mutant(
+        "deltas-trust-foreign-versions",
+        breaks="a backup compares its versions with those of another cluster",
+        kill="pytest tests/unit/nodes/worker/test_deltas.py -k another_cluster",
+        where="nodes.worker.reuse:BaseSnapshot.find_outdated_rows",
+        changes={"not self.same_timeline": "False"},
+    ),
+    Mutant(
+        "deltas-are-not-read-back",
+        breaks="a backup publishes a delta that gives another segment",
+        kill="pytest tests/unit/nodes/worker/test_deltas.py -k wrongly_encoded",
+        where="nodes.worker.deltas:encode_segment",
+        changes={"decompress(frame, len(raw), raw) != raw": "False"},
     ),
     # P8: Proven.
     Mutant(

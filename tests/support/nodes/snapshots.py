@@ -58,6 +58,7 @@ class MemoryStore:
     definitions: list[Database] = field(default_factory=list)
     records: dict[tuple[int, int, int], tuple[int, int, bytes]] = field(default_factory=dict)
     stamps: dict[tuple[int, int, int], int] = field(default_factory=dict)
+    last_versions: dict[tuple[int, int, int], int] = field(default_factory=dict)
     index: int = 10
     term: int = 2
     level: int = LEVEL
@@ -77,14 +78,16 @@ class MemoryStore:
         self.definitions.append(added)
         return added.id
 
-    def put(self, database_id: int, cluster: int, position: int, body: bytes | None, version: int = 1) -> None:
-        """Write one record, or delete it, at the next index."""
+    def put(self, database_id: int, cluster: int, position: int, body: bytes | None, version: int = 0) -> None:
+        """Write one record, or delete it, at the next index. By default, its version rises as in a real store."""
         self.index += 1
         self.stamps[database_id, cluster, position // PAGE_POSITIONS] = self.index
         if body is None:
             self.records.pop((database_id, cluster, position), None)
         else:
-            self.records[database_id, cluster, position] = (version, 1, body)
+            key = database_id, cluster, position
+            self.last_versions[key] = version or self.last_versions.get(key, 0) + 1
+            self.records[key] = (self.last_versions[key], 1, body)
 
     def load_records(self, database_id: int, cluster: int, segments: Iterable[PageSegment], checksum: bytes) -> None:
         for position, *fields in (record for segment in segments for record in decode_segment(*segment)):
@@ -176,9 +179,9 @@ def take_snapshot(
 def take_snapshot_with_delta(store: MemoryStore, repository: Repository | Path, snapshot_id: str) -> Manifest:
     """Make the only snapshot of a repository. The first page of `world` gets a record, and is a delta."""
     opened = repository if isinstance(repository, Repository) else open_repository(repository, create=True)
-    store.put(1, 3, 1, b'{"text":"%s"}' % Random(1).randbytes(100).hex().encode())
+    store.put(1, 3, 1, b'{"text":"%s"}' % Random(1).randbytes(200).hex().encode())
     earlier, _ = take_snapshot(store, opened, "earlier")
-    store.put(1, 3, 1, store.records[1, 3, 1][2], version=2)
+    store.put(1, 3, 0, store.records[1, 3, 0][2])
     manifest, _ = take_snapshot(store, opened, snapshot_id)
     opened.objects.delete(storage.format_manifest_name("earlier"))
     opened.objects.delete(storage.format_table_name(earlier.table.digest))

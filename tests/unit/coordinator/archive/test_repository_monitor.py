@@ -130,10 +130,10 @@ async def test_damaged_snapshot_counts_until_it_is_repaired_or_deleted(
 
     manifest = take_snapshot_with_delta(store, repository, "s1")
     copy = open_repository(str(shutil.copytree(location, tmp_path / "copy")))
-    [base] = (row.base for row in repository.read_table(manifest).rows if row.base)
-    name = storage.format_pack_name(manifest.packs[base.pack].digest)
+    [signature] = (row.stored_frames[-1] for row in repository.read_table(manifest).rows if row.base)
+    name = storage.format_pack_name(manifest.packs[signature.pack].digest)
     data = bytearray(repository.objects.get(name))
-    data[base.offset + base.stored_length // 2] ^= 1
+    data[signature.offset + signature.stored_length // 2] ^= 1
     overwrite_object(repository, name, None if damage == "missing" else bytes(data))
     assert await count_damaged() == (damage == "missing")
     if finder == "backup":

@@ -108,6 +108,25 @@ def segment_bodies(segment: bytes) -> dict[int, bytes]:
     return bodies
 
 
+def apply_delta(base: bytes, delta: bytes) -> bytes:
+    """snapshot.md, "Deltas"."""
+    records = {position: record for position, record in segment_records(base).items() if delta[position] == 1}
+    if delta[1_024:]:
+        records |= segment_records(delta[1_024:])
+    columns = zip(*sorted(records.values()), strict=True)
+    return b"QSG\x01" + len(records).to_bytes(4) + b"".join(map(b"".join, columns))
+
+
+def segment_records(segment: bytes) -> dict[int, list[bytes]]:
+    """Return the bytes that each record has in the five columns, by position in the page."""
+    bodies = segment_bodies(segment)
+    columns = [(segment[8 + start * len(bodies) :], width) for start, width in ((0, 2), (2, 4), (6, 1), (7, 4))]
+    return {
+        position: [*(column[number * width :][:width] for column, width in columns), body]
+        for number, (position, body) in enumerate(bodies.items())
+    }
+
+
 def read_frame(
     objects: Objects, pack: bytes, offset: int, length: int, digest: bytes, raw_length: int, base: bytes
 ) -> bytes:
@@ -115,7 +134,8 @@ def read_frame(
     data = objects.get("packs", pack.hex(), "pack")
     frame, entry_digest = data[offset : offset + length], digest
     if base:
-        segment: bytes = zstd.decompress(frame, zstd.ZstdDict(base, is_raw=True).as_prefix)
+        assert frame[:4] == b"QDR\x01"
+        segment = apply_delta(base, zstd.decompress(frame[4:]))
         entry_digest = blake3(b"QDL\x01" + blake3(base).digest() + digest).digest()
     else:
         segment = {"28b52ffd": zstd.decompress, "04224d18": lz4.frame.decompress}[frame[:4].hex()](frame)
@@ -130,7 +150,7 @@ def read(objects: Objects, snapshot_id: str) -> Bodies:
     name = f"snapshots/{snapshot_id}.manifest"
     manifest = unseal(objects.decrypt(name, (objects.root / name).read_bytes()))
     table = objects.get("tables", manifest["table"]["digest"], "table")
-    assert table[:4] == b"QPT" + bytes([manifest["format"]])
+    assert table[:4] == b"QPT" + bytes([min(manifest["format"], 2)])
     databases, packs, rows = msgspec.msgpack.decode(lz4.frame.LZ4FrameDecompressor().decompress(table[4:]))
     leaves, bodies = [], {}
     for number, cluster, page, index, digest, _, raw_length, pack, offset, length, *rest in rows:
@@ -162,5 +182,6 @@ def test_format_documentation_suffices_to_read_repository(tmp_path: Path, key: s
     take_snapshot(store, repository, "s1")
     store.put(1, 3, 5, b"x" * 100_000)
     store.put(1, 9, 7, b"changed")
+    store.put(1, 9, 14, None)
     assert take_snapshot(store, repository, "s2")[0].totals.delta_pages
     assert read(Objects(tmp_path / "r", key), "s2") == read_live_records(store)
