@@ -44,7 +44,8 @@ THREAD_MODULES = {
     "nodes/worker/orders.py",
     "nodes/worker/snapshot.py",
 }
-_DAEMON_PATH = re.compile(r"coordinator/|nodes/(?!raft/|store/)")
+# Readers are forks of a worker, not children of a daemon.
+_DAEMON_PATH = re.compile(r"coordinator/|nodes/(?!raft/|store/|worker/readers\.py)")
 _STARTS_PROCESS = re.compile(r"subprocess|multiprocessing|ProcessPoolExecutor|^os\.(fork|system|popen|exec|\w*spawn)")
 _CREATES_THREAD = re.compile(r"\b(Thread|Timer|ThreadPoolExecutor)$")
 # `_native` is the module of the Rust part.

@@ -152,14 +152,17 @@ class ProcessorTimer:
 
 
 def read_thread_times_ns(pid: int) -> dict[int, tuple[int, int]]:
-    """Return how long each thread of a process has run, and how long it has waited for a processor, by its id."""
-    times_ns = {}
+    """Return how long each thread of a process and its children has run and waited for a processor, by its id."""
+    times_ns: dict[int, tuple[int, int]] = {}
     # A thread, or the process, may have ended.
     with contextlib.suppress(OSError):
         for thread in Path(f"/proc/{pid}/task").iterdir():
             with contextlib.suppress(OSError):
                 run_ns, wait_ns, _ = (thread / "schedstat").read_text().split()
                 times_ns[int(thread.name)] = int(run_ns), int(wait_ns)
+                # While its readers starve, a worker only sleeps.
+                for child in (thread / "children").read_text().split():
+                    times_ns |= read_thread_times_ns(int(child))
     return times_ns
 
 

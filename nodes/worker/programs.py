@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -79,7 +80,9 @@ def create_snapshot(task: CheckpointTask[TakeSnapshotRequest], parent: Parent[Sn
                 writer_lease.excluded_names,
                 full=request.full,
             )
-            builder = SnapshotBuilder(source, repository, reusable, throttle, report_progress)
+            # Idle priority does not protect a serving node from readers that use up the CPU quota of its container.
+            cores = len(os.sched_getaffinity(0)) if throttle.is_drained else 1
+            builder = SnapshotBuilder(source, repository, reusable, throttle, report_progress, cores)
             parameters = SnapshotRequest(
                 request.snapshot_id, task.cluster_id, task.node_id, task.log_position, database_names, task.software
             )

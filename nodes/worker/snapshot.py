@@ -1,17 +1,15 @@
 """Makes a snapshot: reads changed pages, uploads new content, and drafts the manifest.
 
-Reading, compressing and uploading run in separate threads. Compressing and uploading do not hold the interpreter lock.
+The readers of the walk compress the segments. This process fills the packs in order, and a thread uploads them.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -26,7 +24,7 @@ from quiesce_core.repository.snapshots.users import put_user_table
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.garbage import StoredPack, put_pack
 from quiesce_core.snapshot.checksums import digest_tallies, tally_table
-from quiesce_core.snapshot.containers import Compression, PackBuilder, compute_delta_id, compute_digest
+from quiesce_core.snapshot.containers import Compression, PackBuilder, compute_delta_id
 from quiesce_core.snapshot.manifest import (
     FORMAT_VERSION,
     FORMAT_WITH_DELTAS,
@@ -42,8 +40,6 @@ from quiesce_core.snapshot.manifest import (
 )
 from quiesce_core.snapshot.pages import PageTable, SegmentRow, TableDatabase, compute_table_content_id
 
-# Maximum number of segments that wait for compression or packing. A segment has 4 MiB, or one record.
-_MAX_PENDING = 4
 # A pack of deltas is filled beside a pack of full segments. It is smaller, to save memory.
 _DELTA_PACK_BYTES = 8 << 20
 # Digest, number of records, raw length and checksum of a segment.
@@ -72,11 +68,12 @@ class SnapshotBuilder:
         reusable: ReusableContent,
         throttle: Throttle,
         progress: Callable[[SnapshotCounts], None],
+        cores: int = 1,
     ) -> None:
         self._source = source
         self._repository = repository
         self._reusable = reusable
-        self._walk = CheckpointWalk(source, reusable.base, throttle, progress)
+        self._walk = CheckpointWalk(source, reusable.base, throttle, progress, cores)
         self._last_table: PageTable | None = None
 
     @property
@@ -238,13 +235,10 @@ class SegmentPipeline:
         self._compression = compression
         self._uploader = PackUploader(store_pack)
         self._uploader.bytes_uploaded = bytes_uploaded
-        self._compressor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="compress")
         self._signatures = signatures
-        self._page_bases: dict[int, SignedBase] = {}
         self._table_builder = TableBuilder()
-        self._pending: deque[_PendingSegment] = deque()
-        # New content of this run. None: it has no place in a pack yet.
-        self._new_locations: dict[bytes, SegmentLocation | None] = {}
+        # New content of this run.
+        self._new_locations: dict[bytes, SegmentLocation] = {}
 
     @property
     def bytes_uploaded(self) -> int:
@@ -262,56 +256,40 @@ class SegmentPipeline:
         return self._signatures.damaged_packs if self._signatures else {}
 
     def reuse_segment(self, database: int, row: SegmentRow, location: SegmentLocation) -> None:
-        """Add an unchanged segment of the base."""
+        """Add a segment whose content has a place in a pack."""
         content = (row.digest, row.records, row.raw_length, row.checksum)
-        self._enqueue_segment(
-            _PendingSegment((database, row.cluster, row.page), row.segment, content, row.stamp, location)
-        )
+        self._table_builder.add_row((database, row.cluster, row.page), row.segment, content, row.stamp, location)
 
-    def add_segment(
-        self, page: tuple[int, int, int], segment: int, raw: bytes, records: int, stamp: int, checksum: bytes
-    ) -> bool:
-        """Add a segment of `page`, which is (database number, cluster, page). Return whether its content is new."""
-        raw_digest = compute_digest(raw)
-        content = (raw_digest, records, len(raw), checksum)
-        location = encoded = None
-        if self._signatures and segment == 0:
-            self._page_bases = self._signatures.fetch_bases(page)
-        if raw_digest not in self._new_locations:
-            location = self._reusable.find_segment(raw_digest)
-            if location is None:
-                self._new_locations[raw_digest] = None
-                base = self._page_bases.get(segment)
-                encoded = self._compressor.submit(encode_segment, raw, raw_digest, records, self._compression, base)
-        self._enqueue_segment(_PendingSegment(page, segment, content, stamp, location, encoded))
-        return encoded is not None
+    def fetch_bases(self, page: tuple[int, int, int]) -> dict[int, SignedBase]:
+        """Return the bases for the deltas of `page`, which is (database number, cluster, page)."""
+        return self._signatures.fetch_bases(page) if self._signatures else {}
+
+    def encode_segment(self, row: SegmentRow, raw: bytes, base: SignedBase | None) -> EncodedSegment | None:
+        """Compress a segment, unless the base snapshot has its content."""
+        if self._reusable.base and self._reusable.base.find_segment(row.digest):
+            return None
+        return encode_segment(raw, row.digest, row.records, self._compression, base)
+
+    def add_segment(self, row: SegmentRow, encoded: EncodedSegment | None) -> bool:
+        """Add a segment with the result of `encode_segment`. Return whether its content is new."""
+        location = self._new_locations.get(row.digest) or self._reusable.find_segment(row.digest)
+        is_new = location is None
+        if location is None:
+            if encoded is None:
+                raise AssertionError("the base has changed during a pass")
+            location = self._new_locations[row.digest] = self._store_frame(row.digest, row.raw_length, encoded)
+        self.reuse_segment(row.database, row, location)
+        return is_new
 
     def finish(self) -> PageTable:
         """Return the page table after every pack that it refers to is stored."""
-        while self._pending:
-            self._pack_next_segment()
         return self._table_builder.build(self._databases, self._uploader.finish(), self._uploader.signatures)
 
     def close(self) -> None:
         """Stop. A pack that is being uploaded is either stored completely or not at all."""
         if self._signatures:
             self._signatures.close()
-        self._compressor.shutdown(wait=True, cancel_futures=True)
         self._uploader.close()
-
-    def _enqueue_segment(self, pending: _PendingSegment) -> None:
-        self._pending.append(pending)
-        while len(self._pending) > _MAX_PENDING:
-            self._pack_next_segment()
-
-    def _pack_next_segment(self) -> None:
-        pending = self._pending.popleft()
-        digest, _, raw_length, _ = pending.content
-        if pending.encoded is not None:
-            self._new_locations[digest] = self._store_frame(digest, raw_length, pending.encoded.result())
-        if (location := pending.location or self._new_locations[digest]) is None:
-            raise AssertionError("a segment before its content")
-        self._table_builder.add_row(pending.page, pending.segment, pending.content, pending.stamp, location)
 
     def _store_frame(self, digest: bytes, raw_length: int, encoded: EncodedSegment) -> SegmentLocation:
         frame, base, signature = encoded
@@ -326,16 +304,6 @@ class SegmentPipeline:
             location = SegmentLocation(pack, offset, len(frame))
         full = replace(full, delta_bytes=full.delta_bytes + len(frame))
         return location._replace(base=full, base_pack=base.pack, signature=base.row.signature)
-
-
-class _PendingSegment(NamedTuple):
-    page: tuple[int, int, int]
-    segment: int
-    content: _Content
-    stamp: int
-    # At most one of them is set. Without either, an earlier segment in the queue has the same content.
-    location: SegmentLocation | None
-    encoded: Future[EncodedSegment] | None = None
 
 
 class PackUploader:

@@ -8,14 +8,17 @@ nothing.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from nodes.worker.deltas import VersionReused
+from nodes.worker.deltas import EncodedSegment, SignedBase, VersionReused
+from nodes.worker.readers import ReaderPool
 from nodes.worker.reuse import BaseSnapshot, SegmentLocation
 from quiesce.errors import DamagedStore, UnknownDatabase
 from quiesce.v1.database_pb2 import Database
@@ -40,6 +43,20 @@ from quiesce_core.snapshot.pages import (
     compute_table_content_id,
     encode_database_segments,
 )
+
+# Each reader holds a segment in memory, and all of them share one upload.
+_MAX_READERS = 8
+# A reader is at most so many pages ahead of the throttle. For fewer pages, it is not worth its start.
+PAGES_PER_READER = 16
+# A row without its place in a pack, and the result of `SegmentSink.encode_segment`.
+ReadSegment = tuple[SegmentRow, EncodedSegment | None]
+
+
+class _PageTask(NamedTuple):
+    # Database number, record cluster and page.
+    page: tuple[int, int, int]
+    stamp: int
+    bases: dict[int, SignedBase]
 
 
 class TallyMismatch(Exception):
@@ -70,7 +87,10 @@ class SnapshotCounts:
 
 
 class CheckpointWalk:
-    """One pass through a checkpoint. `progress` is called after every page, and may raise an error to stop."""
+    """One pass through a checkpoint. `progress` is called after every page, and may raise an error to stop.
+
+    With several `cores` this process forks, so `source` must be read-only.
+    """
 
     def __init__(
         self,
@@ -78,8 +98,10 @@ class CheckpointWalk:
         base: BaseSnapshot | None,
         throttle: Throttle,
         progress: Callable[[SnapshotCounts], None],
+        cores: int = 1,
     ) -> None:
         self._source = source
+        self._cores = cores
         self._base = base
         self._throttle = throttle
         self._progress = progress
@@ -156,26 +178,48 @@ class CheckpointWalk:
         )
 
     def visit_pages(self, databases: Sequence[Database], sink: SegmentSink) -> None:
-        """Pass every segment to `sink`. Raises the errors of `sink`, and DamagedStore."""
+        """Pass every segment to `sink`. Raises the errors of `sink`, DamagedStore and ReaderDied."""
+
+        def read_page(task: _PageTask) -> Iterator[ReadSegment]:
+            database_number, cluster, page = task.page
+            segments = self._source.iter_page_segments(databases[database_number].id, cluster, page)
+            return _encode_page(task, segments, sink)
+
+        cores = min(self._cores, _MAX_READERS, self.counts.pages_total // PAGES_PER_READER)
+        reader_count = cores if cores > 1 else 0
+        with closing(ReaderPool(read_page, reader_count)) as readers:
+            pending: deque[Callable[[], None]] = deque()
+            for add_to_sink in self._submit_pages(databases, sink, readers):
+                pending.append(add_to_sink)
+                if len(pending) > reader_count * PAGES_PER_READER:
+                    pending.popleft()()
+            for add_to_sink in pending:
+                add_to_sink()
+
+    def _submit_pages(
+        self, databases: Sequence[Database], sink: SegmentSink, readers: ReaderPool[_PageTask, ReadSegment]
+    ) -> Iterator[Callable[[], None]]:
+        """Give the changed pages to the readers. For each page, yield a function that passes it to `sink`."""
         for database_number, database in enumerate(databases):
-            self._add_definition(database_number, database, sink)
+            yield partial(self._add_definition, database_number, database, sink)
             # The owner pages come from these records on the disk. So their checksums must come from there, too.
             dictionary_clusters = self._source.list_dictionary_clusters(database)
             for cluster, page, stamp in self._iter_pages(database):
                 unchanged_segments = self._find_unchanged_segments(database, cluster, page, stamp)
                 if unchanged_segments is not None and cluster not in dictionary_clusters:
-                    self._reuse_page(database_number, unchanged_segments, sink)
-                    continue
-                segments = self._source.iter_page_segments(database.id, cluster, page)
-                self._add_page((database_number, cluster, page), stamp, segments, sink)
-                self.counts.bytes_uploaded, self.counts.bytes_downloaded = sink.bytes_uploaded, sink.bytes_downloaded
+                    yield partial(self._reuse_page, database_number, unchanged_segments, sink)
+                else:
+                    key = database_number, cluster, page
+                    yield partial(self._add_page, readers.submit(_PageTask(key, stamp, sink.fetch_bases(key))), sink)
 
     def _add_definition(self, database_number: int, database: Database, sink: SegmentSink) -> None:
         """Add the pages of a database that have no records."""
-        self._add_page((database_number, DATABASE_PAGE, 0), 0, encode_database_segments(database), sink)
+        task = _PageTask((database_number, DATABASE_PAGE, 0), stamp=0, bases={})
+        self._add_page(_encode_page(task, encode_database_segments(database), sink), sink)
         for page, raw in self._source.iter_owner_pages(database, self._count_bytes_read):
             self.counts.pages_total += 1
-            self._add_page((database_number, DATABASE_PAGE, page), 0, [(raw, 0)], sink)
+            task = _PageTask((database_number, DATABASE_PAGE, page), stamp=0, bases={})
+            self._add_page(_encode_page(task, [(raw, 0)], sink), sink)
 
     def _count_bytes_read(self, length: int) -> None:
         self._throttle.consume(length)
@@ -198,18 +242,16 @@ class CheckpointWalk:
         self.counts.pages_reused += bool(unchanged_segments)
         self._report_page_done()
 
-    def _add_page(
-        self, page: tuple[int, int, int], stamp: int, segments: Iterable[tuple[bytes, int]], sink: SegmentSink
-    ) -> None:
+    def _add_page(self, segments: Iterable[ReadSegment], sink: SegmentSink) -> None:
         matched_segments = uploaded_segments = 0
-        for segment, (raw, records) in enumerate(segments):
-            self._throttle.consume(len(raw))
-            checksum = b"" if page[1] == DATABASE_PAGE else segment_checksum(page[2], raw)
-            is_new = sink.add_segment(page, segment, raw, records, stamp, checksum)
+        for row, encoded in segments:
+            self._throttle.consume(row.raw_length)
+            is_new = sink.add_segment(row, encoded)
             uploaded_segments += is_new
             matched_segments += not is_new
-            self.counts.records += records
-            self.counts.bytes_read += len(raw)
+            self.counts.records += row.records
+            self.counts.bytes_read += row.raw_length
+        self.counts.bytes_uploaded, self.counts.bytes_downloaded = sink.bytes_uploaded, sink.bytes_downloaded
         self.counts.pages_uploaded += bool(uploaded_segments)
         self.counts.pages_matched += bool(matched_segments and not uploaded_segments)
         self._report_page_done()
@@ -217,6 +259,15 @@ class CheckpointWalk:
     def _report_page_done(self) -> None:
         self.counts.pages_done += 1
         self._progress(self.counts)
+
+
+def _encode_page(task: _PageTask, segments: Iterable[tuple[bytes, int]], sink: SegmentSink) -> Iterator[ReadSegment]:
+    """Do all work that needs the raw bytes, so that these never leave a reader."""
+    _, cluster, page = task.page
+    for segment, (raw, records) in enumerate(segments):
+        checksum = b"" if cluster == DATABASE_PAGE else segment_checksum(page, raw)
+        row = SegmentRow(*task.page, segment, compute_digest(raw), records, len(raw), 0, 0, 0, task.stamp, checksum)
+        yield row, sink.encode_segment(row, raw, task.bases.get(segment))
 
 
 def select_databases(databases: list[Database], names: tuple[str, ...]) -> list[Database]:
@@ -286,11 +337,16 @@ class DigestSink:
         """Add an unchanged segment of the base."""
         self.rows.append(replace(row, database=database))
 
-    def add_segment(
-        self, page: tuple[int, int, int], segment: int, raw: bytes, records: int, stamp: int, checksum: bytes
-    ) -> bool:
+    def fetch_bases(self, _page: tuple[int, int, int]) -> dict[int, SignedBase]:
+        """Return no bases, because nothing is stored."""
+        return {}
+
+    def encode_segment(self, _row: SegmentRow, _raw: bytes, _base: SignedBase | None) -> None:
+        """Encode nothing."""
+
+    def add_segment(self, row: SegmentRow, _encoded: EncodedSegment | None) -> bool:
         """Add a segment that was read."""
-        self.rows.append(SegmentRow(*page, segment, compute_digest(raw), records, len(raw), 0, 0, 0, stamp, checksum))
+        self.rows.append(row)
         return False
 
 
@@ -348,7 +404,11 @@ class SegmentSink(Protocol):
     def reuse_segment(self, database: int, row: SegmentRow, location: SegmentLocation) -> None:
         """Receive an unchanged segment of the base."""
 
-    def add_segment(
-        self, page: tuple[int, int, int], segment: int, raw: bytes, records: int, stamp: int, checksum: bytes
-    ) -> bool:
+    def fetch_bases(self, page: tuple[int, int, int]) -> dict[int, SignedBase]:
+        """Return the bases for the deltas of a page, by the number of their segment."""
+
+    def encode_segment(self, row: SegmentRow, raw: bytes, base: SignedBase | None) -> EncodedSegment | None:
+        """Return the second argument for `add_segment`. It may run in a reader, so it must only compute."""
+
+    def add_segment(self, row: SegmentRow, encoded: EncodedSegment | None) -> bool:
         """Receive a segment that was read. Return whether its content is new."""

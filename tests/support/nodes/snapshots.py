@@ -158,6 +158,7 @@ def take_snapshot(
     node_id: int = 2,
     publish: bool = True,
     full: bool = False,
+    cores: int = 1,
     warnings: list[str] | None = None,
 ) -> tuple[Manifest, SnapshotCounts]:
     """Make a snapshot of the store as it is, as the worker's main function does."""
@@ -168,7 +169,7 @@ def take_snapshot(
     known = find_reusable_content(
         opened, cluster_id, at, names, ([] if warnings is None else warnings).append, writing.excluded_names, full=full
     )
-    maker = SnapshotBuilder(store, opened, known, Throttle(0), lambda counts: None)
+    maker = SnapshotBuilder(store, opened, known, Throttle(0), lambda counts: None, cores)
     request = SnapshotRequest(snapshot_id, cluster_id, node_id, at, databases, "test")
     manifest = maker.run(request, started_ms=1_700_000_000_000 + store.index)
     if publish:

@@ -114,6 +114,26 @@ def test_the_time_before_clients_arrive_causes_no_pause(monkeypatch: pytest.Monk
     assert 0 < sum(pauses) < 10
 
 
+def test_worker_pauses_only_after_its_drain_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+    now_s, pauses = 100, list[float]()
+    monkeypatch.setattr(priority.time, "monotonic", lambda: now_s)
+    monkeypatch.setattr(priority.time, "sleep", pauses.append)
+    monkeypatch.setattr(priority.os, "sched_getscheduler", lambda _: os.SCHED_IDLE)
+    monkeypatch.setattr(priority, "read_thread_times_ns", lambda _: {1: (now_s * 10**9 // 2, now_s * 10**9 // 2)})
+    throttle = YieldingThrottle(0)
+    for is_drained in (True, False):
+        throttle.is_drained = is_drained
+        for _ in range(2):
+            now_s += 1
+            throttle.consume(1000)
+        assert any(pauses) is not is_drained
+
+
+def test_times_of_a_worker_include_its_children() -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+        assert child.pid in priority.read_thread_times_ns(os.getpid())
+
+
 def test_a_thread_that_ends_does_not_prevent_the_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     """Threads of requests end during a backup. The sum of all times then fell, and the pause was negative."""
     now, pauses = 100.0, list[float]()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import signal
 import subprocess
 import sys
 import threading
@@ -15,11 +17,13 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from nodes.daemon import run_until_first_completes
 from nodes.store import Store
 from nodes.worker.orders import WorkerOrder
 from nodes.worker.priority import ProcessorShare
 from nodes.worker.process import WorkerProgram, run_worker
 from nodes.worker.runner import SNAPSHOT, VERIFICATION, CheckpointDigests, CheckpointWorkers
+from nodes.worker.walk import PAGES_PER_READER
 from quiesce import __version__, reasons
 from quiesce.errors import DamagedStore, ErrorKind, LeaseLost, RepositoryMissing, Unavailable, UnknownDatabase
 from quiesce.v1.node_pb2 import ReplicaLease, SnapshotProgress
@@ -31,7 +35,7 @@ from quiesce_core.snapshot.manifest import ManifestPosition, decode_manifest
 from scripts.harness.paths import ROOT
 from scripts.harness.reference_segments import decode_segment, encode_page
 from scripts.harness.waiting import until
-from tests.support.children import is_dead
+from tests.support.children import is_dead, list_children
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_worker_task, list_object_files, make_checkpoint
 from tests.support.repository.verification import verify_snapshot
@@ -260,10 +264,9 @@ async def test_worker_hears_when_clients_leave_and_return(tmp_path: Path, monkey
     assert heard == [False, True, False]
 
 
-async def test_cancelled_waiter_does_not_cancel_termination(
-    checkpoint: Path, repository: Path, pids: list[int]
-) -> None:
-    workers = CheckpointWorkers(
+def build_workers(checkpoint: Path) -> CheckpointWorkers:
+    """Return the workers of a node that is drained under the epoch 7."""
+    return CheckpointWorkers(
         node_id=2,
         cluster_id="c1",
         data=Mock(find_checkpoint=lambda _: (checkpoint, ManifestPosition(3, 1000, 5, 7))),
@@ -272,6 +275,57 @@ async def test_cancelled_waiter_does_not_cancel_termination(
         has_clients=lambda: False,
         on_damage=Mock(),
     )
+
+
+async def test_snapshot_uses_the_worker_that_the_drain_has_started(
+    checkpoint: Path, repository: Path, pids: list[int]
+) -> None:
+    workers = build_workers(checkpoint)
+    workers.start_snapshot_worker_early()
+    request = build_worker_task(checkpoint, repository, epoch=7).request
+    for started_count in (1, 2):
+        reports = [report async for report in workers.create_snapshot(request)]
+        assert (reports[-1].records, len(pids)) == (_RECORDS, started_count)
+
+
+async def test_unused_worker_ends_with_the_drain_and_with_the_node(checkpoint: Path, pids: list[int]) -> None:
+    workers = build_workers(checkpoint)
+    workers.start_snapshot_worker_early()
+    workers.get_lease = lambda: None
+    await run_until_first_completes(workers.run(), asyncio.to_thread(until, lambda: pids and is_dead(pids[0])))
+    workers.start_snapshot_worker_early()
+    await workers.stop()
+    assert [is_dead(pid) for pid in pids] == [True, True]
+
+
+@pytest.mark.parametrize("keep_serving", [False, True])
+async def test_only_a_drained_node_has_readers(
+    tmp_path: Path, repository: Path, pids: list[int], keep_serving: bool
+) -> None:
+    checkpoint = make_checkpoint(tmp_path, 2 * PAGES_PER_READER * 1024)
+    workers = build_workers(checkpoint)
+    workers.get_lease = lambda: ReplicaLease(node_id=2, epoch=7, keep_serving=keep_serving)
+    request = build_worker_task(checkpoint, repository, epoch=7, rate_limit=500_000).request
+    async with contextlib.aclosing(workers.create_snapshot(request)) as reports:
+        while not (await anext(reports)).records:
+            pass
+        readers = await asyncio.to_thread(list_children, pids[0])
+        os.kill(pids[0], signal.SIGKILL)
+        await workers.stop()
+    assert len(readers) == (0 if keep_serving or len(os.sched_getaffinity(0)) == 1 else 2)
+    until(lambda: all(map(is_dead, readers)))
+
+
+def test_worker_imports_nothing_that_only_daemons_need() -> None:
+    code = "import sys, quiesce_core.daemon.child_main, nodes.worker.programs; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, text=True).split()
+    assert not {"asyncio", "grpc", "structlog"}.intersection(modules)
+
+
+async def test_cancelled_waiter_does_not_cancel_termination(
+    checkpoint: Path, repository: Path, pids: list[int]
+) -> None:
+    workers = build_workers(checkpoint)
     request = build_worker_task(checkpoint, repository, epoch=7, rate_limit=SLOW.rate_limit).request
     replaced, stopped = workers.create_snapshot(request), workers.create_snapshot(request)
     await anext(replaced)

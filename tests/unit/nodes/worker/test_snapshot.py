@@ -22,6 +22,7 @@ from quiesce_core.repository.upkeep.garbage import StoredPack
 from quiesce_core.snapshot import containers
 from quiesce_core.snapshot.containers import PackBuilder
 from quiesce_core.snapshot.manifest import ManifestPosition
+from quiesce_core.snapshot.pages import SegmentRow
 from quiesce_tools.cli.main import run
 from scripts.harness.reference_segments import PAGE_POSITIONS
 from tests.support.nodes.snapshots import (
@@ -303,11 +304,11 @@ def test_slow_repository_applies_backpressure(tmp_path: Path, monkeypatch: pytes
         return StoredPack(bytes(32), builder.size)
 
     known = find_reusable_content(open_repository(tmp_path, create=True), "c1", ManifestPosition(1, 1, 1, 1), [], print)
-    pipeline = SegmentPipeline([], known, put, "zstd")
+    pipeline = SegmentPipeline([], known, None, put, "zstd")
     for page in range(count):
-        pipeline.add_segment((0, 3, page), 0, os.urandom(segment), 1, 1, b"")
-        # Three packs, and the segments that wait for compression.
-        if (page + 1 - stored) * segment > 3 * pack + 5 * segment:
+        row = SegmentRow(0, 3, page, 0, os.urandom(32), 1, segment, 0, 0, 0, 1)
+        pipeline.add_segment(row, pipeline.encode_segment(row, os.urandom(segment), None))
+        if (page + 1 - stored) * segment > 3 * pack:
             too_many.set()
     pipeline.finish()
     pipeline.close()
