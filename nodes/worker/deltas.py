@@ -22,7 +22,7 @@ from quiesce_core.snapshot.containers import (
     decompress,
     decompress_signature,
 )
-from quiesce_core.snapshot.pages import DeltaBase, SegmentRow
+from quiesce_core.snapshot.pages import SEGMENT_BYTES, DeltaBase, SegmentRow
 
 # A delta has at most this part of the size of a full frame. So a restore fetches little more than without deltas.
 _MAX_DELTA_FRACTION = 0.5
@@ -57,8 +57,8 @@ def encode_segment(
         VersionReused: the hashes in the signature show that the delta would miss a change.
         SnapshotUnreadable: readers would get another segment from the delta.
     """
-    # A delta has whole records, so it saves nothing for a single one.
-    if records <= 1:
+    # Only a single large record makes a longer segment. A delta has whole records, so it would save nothing.
+    if not records or len(raw) > SEGMENT_BYTES:
         return EncodedSegment(compress(raw, compression))
     if base is not None:
         row, full = base.row, base.row.full_frame

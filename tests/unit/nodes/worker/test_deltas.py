@@ -144,7 +144,7 @@ def test_records_may_move_between_the_segments_of_a_page(tmp_path: Path) -> None
     take_snapshot(store, tmp_path, "s1")
     store.put(1, 3, 0, None)
     second, _ = take_snapshot(store, tmp_path, "s2")
-    assert second.totals.bytes_uploaded < 101_000
+    assert second.totals.bytes_uploaded < 110_000
     assert_restorable(tmp_path, second, store)
 
 

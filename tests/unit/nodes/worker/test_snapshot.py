@@ -97,7 +97,7 @@ def test_repository_chooses_the_compression_of_full_segments(tmp_path: Path, com
     store.put(1, 9, 9 * PAGE_POSITIONS, b"new")
     point = RecoveryPoint(open_repository(tmp_path), take_snapshot(store, tmp_path, "s2")[0])
     kinds = {(bool(row.base), stored[:4].hex()) for row, stored, _ in point.read_whole_packs()}
-    assert kinds == {(False, magic), (True, "28b52ffd")}
+    assert kinds == {(False, magic), (True, "51445201")}
 
 
 def test_incremental_snapshot_has_content_id_of_full_snapshot(tmp_path: Path) -> None:
@@ -303,7 +303,7 @@ def test_slow_repository_applies_backpressure(tmp_path: Path, monkeypatch: pytes
         return StoredPack(bytes(32), builder.size)
 
     known = find_reusable_content(open_repository(tmp_path, create=True), "c1", ManifestPosition(1, 1, 1, 1), [], print)
-    pipeline = SegmentPipeline([], known, put, "zstd")
+    pipeline = SegmentPipeline([], known, None, put, "zstd")
     for page in range(count):
         pipeline.add_segment((0, 3, page), 0, os.urandom(segment), 1, 1, b"")
         # Three packs, and the segments that wait for compression.
@@ -422,7 +422,7 @@ def test_page_with_different_stamp_is_read_at_any_log_position(tmp_path: Path) -
     take_snapshot(store, tmp_path, "s1")
     other = build_sample_store()
     other.stamps[1, 3, 0] -= 1
-    other.records[1, 3, 0] = (1, 1, b"another history")
+    other.records[1, 3, 0] = (2, 1, b"another history")
     manifest, counts = take_snapshot(other, tmp_path, "s2")
     assert other.pages_read == [(1, 3, 0)]
     assert counts.pages_uploaded == 1

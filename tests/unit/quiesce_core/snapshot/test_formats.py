@@ -78,8 +78,8 @@ def test_any_changed_manifest_byte_is_detected() -> None:
 
 
 def test_future_format_version_is_refused() -> None:
-    future = seal_json(msgspec.structs.replace(MANIFEST, format=3))
-    with pytest.raises(MalformedObject, match="format 3 is not known"):
+    future = seal_json(msgspec.structs.replace(MANIFEST, format=4))
+    with pytest.raises(MalformedObject, match="format 4 is not known"):
         decode_manifest(future)
 
 
