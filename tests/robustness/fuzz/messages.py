@@ -69,6 +69,8 @@ def _check_segment(data: bytes) -> None:
     with suppress(ValueError):
         _native.segment_checksum(int.from_bytes(data[-8:]), data)
     with suppress(ValueError):
+        _native.apply_delta(data, data[:1024].ljust(1024) + data)
+    with suppress(ValueError):
         # The input is a segment, and also the value of a changed record.
         changes = {_PAGE * PAGE_POSITIONS + 1: data, _PAGE * PAGE_POSITIONS + 2: b""}
         _native.merge_segments(_PAGE, [data], changes, bytes, 64, lambda _: None)

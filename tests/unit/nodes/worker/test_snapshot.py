@@ -220,7 +220,8 @@ def test_sparse_packs_are_repacked(tmp_path: Path) -> None:
         manifest, _ = take_snapshot(store, repository, f"s{day}")
         if day:
             remove_snapshot(repository, f"s{day - 1}", lambda _: None, now_ms=day)
-    used = sum(row.stored_length for row in repository.read_table(manifest).rows)
+    rows = repository.read_table(manifest).rows
+    used = containers.compute_pack_size([frame.stored_length for row in rows for frame in row.stored_frames])
     assert used > SPARSE_FRACTION * sum(pack.size for pack in manifest.packs)
     assert verify_snapshot(repository, "s39").totals.records == 49
 
@@ -305,7 +306,7 @@ def test_slow_repository_applies_backpressure(tmp_path: Path, monkeypatch: pytes
     known = find_reusable_content(open_repository(tmp_path, create=True), "c1", ManifestPosition(1, 1, 1, 1), [], print)
     pipeline = SegmentPipeline([], known, None, put, "zstd")
     for page in range(count):
-        pipeline.add_segment((0, 3, page), 0, os.urandom(segment), 1, 1, b"")
+        pipeline.add_segment((0, 3, page), 0, os.urandom(segment), 0, 1, b"")
         # Three packs, and the segments that wait for compression.
         if (page + 1 - stored) * segment > 3 * pack + 5 * segment:
             too_many.set()
