@@ -16,7 +16,7 @@ from nodes.worker.orders import WorkerStopped, enter_worker
 from nodes.worker.reuse import find_reusable_content
 from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
 from nodes.worker.walk import CheckpointWalk, SnapshotCounts, TallyMismatch, compute_content_id, select_databases
-from quiesce import __version__, reasons
+from quiesce import reasons
 from quiesce.errors import QuiesceError
 from quiesce.text import clock_ms
 from quiesce.v1.node_pb2 import SnapshotProgress, TakeSnapshotRequest
@@ -40,7 +40,7 @@ class CheckpointTask(msgspec.Struct, Generic[Request], frozen=True):
     node_id: int
     cluster_id: str
     # The version of the daemon, for the manifest.
-    software: str = f"quiesce {__version__}"
+    software: str
 
     @contextlib.contextmanager
     def name_node_in_mismatch(self) -> Iterator[None]:

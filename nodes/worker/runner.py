@@ -24,7 +24,7 @@ from nodes.worker.orders import WorkerOrder
 from nodes.worker.process import WorkerProgram, run_worker, start_worker
 from nodes.worker.programs import CheckpointTask
 from nodes.worker.walk import select_databases
-from quiesce import reasons
+from quiesce import __version__, reasons
 from quiesce.errors import DamagedStore, InvalidRequest, LeaseLost, QuiesceError, Unavailable
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import ReplicaLease, SnapshotProgress, TakeSnapshotRequest
@@ -270,7 +270,7 @@ class CheckpointWorkers:
             raise reasons.no_checkpoint(node_id=self.node_id, epoch=request.epoch)
         path, position = checkpoint
         log_position = ManifestPosition(position.term, position.index, position.time_ms, position.epoch)
-        return CheckpointTask(request, path, log_position, self.node_id, self.cluster_id)
+        return CheckpointTask(request, path, log_position, self.node_id, self.cluster_id, f"quiesce {__version__}")
 
     def _check_lease(self, request: _Request) -> None:
         lease, needs_own_lease = self.get_lease(), isinstance(request, TakeSnapshotRequest)
