@@ -16,6 +16,8 @@ from benchmarks.systems import BATCH, TIMEOUT_S, QuiesceSystem
 # A round takes about two seconds, so more rounds are a cheap way to narrow intervals.
 _ROUNDS_FACTOR = 3
 _QUIESCE = str(Path(sys.executable).with_name("quiesce"))
+# Without a policy, `quiesce status` reports an error.
+_CREATE_POLICY = [_QUIESCE, "policies", "create", "daily", "--cron", "30 2 * * *", "--keep-daily", "7"]
 _COMMANDS = {
     "grpc": [sys.executable, "-c", "import grpc"],
     "status": [_QUIESCE, "status"],
@@ -30,12 +32,14 @@ async def measure(plan: Plan, directory: Path) -> Findings:
         await quiesce.fill(range(BATCH))
         await quiesce.back_up(full=True)
         environment = os.environ | {
-            "QUIESCE_NODES": quiesce.cluster.addresses,
+            "QUIESCE_CLUSTER": quiesce.cluster.addresses,
             "QUIESCE_COORDINATOR": quiesce.cluster.coordinator_address,
+            # The user's contexts have the credentials of other clusters.
+            "XDG_CONFIG_HOME": str(directory),
             # An installation has the bytecode of all libraries. Here the first run of each command writes it.
             "PYTHONDONTWRITEBYTECODE": "",
         }
-        for command in _COMMANDS.values():
+        for command in (_CREATE_POLICY, *_COMMANDS.values()):
             _measure_processor_s(command, environment)
         for _ in range(_ROUNDS_FACTOR * plan.rounds):
             for name, command in _COMMANDS.items():

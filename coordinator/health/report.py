@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from coordinator.health.conditions import Condition
-from coordinator.health.rules import find_conditions
 from coordinator.health.state import HealthState, await_result_or_error, build_archive_status, fetch_node_state
 from quiesce.client import AsyncClient
 from quiesce.client.connections import ConnectionPool, split_addresses
@@ -74,6 +73,9 @@ async def fetch_health(
         state = replace(state, leadership_error=report)
     else:
         state = replace(state, read_error=report)
+    # Imported here, because the rules import the repository and X.509, which would slow each `quiesce status`.
+    from coordinator.health.rules import find_conditions
+
     return build_report(state, find_conditions(state)), state
 
 

@@ -10,7 +10,6 @@ from statistics import median
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from coordinator.policies.policies import BackupPolicy, find_continuous_policy
-from coordinator.upkeep.archive_state import ArchiveState
 from coordinator.upkeep.results import UpkeepResults
 from quiesce.client.admin import AsyncAdmin
 from quiesce.errors import NoAnswer, NotAuthenticated, QuiesceError, Unavailable, WrongCluster
@@ -22,7 +21,9 @@ from quiesce.v1.job_pb2 import Job
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, ClusterLevel, Member, NodeStatus
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
 
+# These import most of the coordinator, which `quiesce status` does not need.
 if TYPE_CHECKING:
+    from coordinator.upkeep.archive_state import ArchiveState
     from coordinator.upkeep.repository_monitor import RepositoryInventory
     from coordinator.upkeep.window import WindowState
 

@@ -22,8 +22,8 @@ from coordinator.policies.store import PolicyStore
 from coordinator.policies.timetable import RunRetry
 from coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from coordinator.repositories.lineage import LineageChecker, LineageDecisions
-from coordinator.state.documents import DocumentStore
-from coordinator.upkeep.results import UPKEEP_RESULTS, UpkeepResults, WorkKey, WorkKind, WorkResult
+from coordinator.state.documents import DocumentStore, define_json_class
+from coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind, WorkResult
 from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS
 from quiesce_core.server.daemon_client import DaemonClient
@@ -33,6 +33,7 @@ log = structlog.get_logger("upkeep")
 # A coordinator that does not lead may have changed a policy, or the clock may have been set.
 PLAN_INTERVAL_S = 5.0
 _RETRY_S = 2.0
+UPKEEP_RESULTS = define_json_class("Upkeep", UpkeepResults, get_key=lambda _: "results")
 
 
 class UpkeepContext(NamedTuple):

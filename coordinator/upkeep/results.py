@@ -8,7 +8,6 @@ from typing import NamedTuple
 import msgspec
 
 from coordinator.policies.policies import BackupPolicy, RunKind
-from coordinator.state.documents import define_json_class
 
 
 class WorkKind(StrEnum):
@@ -58,6 +57,3 @@ class UpkeepResults(msgspec.Struct, frozen=True):
         return any(map(policy.has_exhausted_retries, RunKind)) or any(
             self.get_copy_result(policy, name).failures > policy.spec.schedule.retries for name in policy.spec.copy_to
         )
-
-
-UPKEEP_RESULTS = define_json_class("Upkeep", UpkeepResults, get_key=lambda _: "results")

@@ -5,22 +5,18 @@ one of the daemons.
 """
 
 import contextlib
-import gc
 import sys
 from collections.abc import Iterator
+
+from quiesce_core.base.imports import freeze_imports
 
 
 @contextlib.contextmanager
 def speed_up_imports() -> Iterator[None]:
     """Make the first imports of a daemon or a worker faster.
 
-    * structlog imports `rich` if it is installed, for tracebacks in colour. Daemons do not print them.
-    * The garbage collector scans all modules several times, although they are never garbage. Later it ignores them.
+    structlog imports `rich` if it is installed, for tracebacks in colour. Daemons do not print them.
     """
     sys.modules.setdefault("rich", None)  # type: ignore[arg-type]
-    gc.disable()
-    try:
+    with freeze_imports():
         yield
-    finally:
-        gc.freeze()
-        gc.enable()

@@ -13,6 +13,7 @@ import click
 from click.shell_completion import CompletionItem, add_completion_class
 
 from quiesce_core.base.advanced_option import AdvancedOption
+from quiesce_core.base.imports import freeze_imports
 from quiesce_tools.cli.commands.completion import COMPLETION_CLASSES
 from quiesce_tools.cli.options import AddressOption, build_context_option, build_help_all_option, build_output_option
 from quiesce_tools.cli.output import Output
@@ -75,7 +76,8 @@ class LazyCommandGroup(click.Group):
         if cmd_name not in _COMMANDS:
             return None
         module, _, name = _COMMANDS[cmd_name][0].partition(":")
-        return _add_shared_options(getattr(importlib.import_module(f"quiesce_tools.cli.{module}"), name))
+        with freeze_imports():
+            return _add_shared_options(getattr(importlib.import_module(f"quiesce_tools.cli.{module}"), name))
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

@@ -5,17 +5,17 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import cache, lru_cache
-from importlib import resources
+from functools import lru_cache
 from typing import TypeAlias
 
-from lark import Lark, ParseTree, Token
+from lark import ParseTree, Token
 from lark.exceptions import UnexpectedCharacters, UnexpectedEOF, UnexpectedInput, UnexpectedToken
 
 from quiesce.errors import InvalidStatement, QuiesceError, StatementNotSupported
 from quiesce.sql.parsing.console_statements import ConsoleStatement
 from quiesce.sql.parsing.parameters import Parameters
 from quiesce.sql.parsing.syntax_builder import SyntaxBuilder, build_syntax_tree
+from quiesce.sql.parsing.tables import get_parser
 from quiesce.sql.schema_statements import SchemaStatement
 from quiesce.sql.syntax import ControlStatement, Explain, RecordStatement, Select
 
@@ -97,13 +97,6 @@ _PUNCTUATION = {"LPAR": "(", "RPAR": ")", "LSQB": "[", "RSQB": "]", "LBRACE": "{
           "EQUAL": "=", "COLON": ":"}  # fmt: skip
 _WORD = re.compile(r"\w+|\S")
 _COMMENT = re.compile(r"\s+|/\*.*?\*/|--[^\n]*", re.DOTALL)
-
-
-@cache
-def get_parser() -> Lark:
-    """Return the parser. It is created on the first call."""
-    grammar = resources.files(__package__).joinpath("grammar.lark").read_text(encoding="utf-8")
-    return Lark(grammar, parser="lalr", lexer="contextual", maybe_placeholders=False)
 
 
 @lru_cache(maxsize=256)

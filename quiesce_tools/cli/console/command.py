@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_core.base.imports import freeze_imports
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.options import LONG_TIMEOUT_S, add_yes_option, cluster_option, find_credentials
 from quiesce_tools.cli.output import Output, pass_output
@@ -65,9 +66,14 @@ def run_console(
     past = source.select_optional(snapshot, *targets)
     if past and not database:
         raise click.UsageError(f"{'--at or --before' if targets else '--snapshot'} needs --database.")
-    from quiesce.client import Client
-    from quiesce_tools.cli.console.interpreter import read_script, run_script
-    from quiesce_tools.cli.console.session import ConsoleSession, SnapshotSession
+    with freeze_imports():
+        from quiesce.client import Client
+        from quiesce.sql.parsing.tables import get_parser
+        from quiesce_tools.cli.console.interpreter import read_script, run_script
+        from quiesce_tools.cli.console.session import ConsoleSession, SnapshotSession
+
+        # Like the modules, the tables of the parser stay until the exit.
+        get_parser()
 
     session: ConsoleSession
     if past is None:

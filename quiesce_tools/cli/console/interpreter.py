@@ -78,11 +78,9 @@ from quiesce.sql.syntax import (
     get_returning,
 )
 from quiesce.sql.transactions import build_schema_statement_error
-from quiesce_core.orientdb.options import parse_import_options
 from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.console import display
 from quiesce_tools.cli.console.confirmation import describe_script_loss, describe_statement_loss, is_destructive
-from quiesce_tools.cli.console.database_check import check_database
 from quiesce_tools.cli.console.display import format_record, format_record_json, format_result_table, row_to_json
 from quiesce_tools.cli.console.session import ConsoleSession, SnapshotSession
 from quiesce_tools.cli.options import LONG_TIMEOUT_S, find_credentials
@@ -369,6 +367,9 @@ class Interpreter:
             case _:
                 if statement.arguments.lower() not in ("", "-v"):
                     raise InvalidRequest(detail=f"CHECK DATABASE takes no `{statement.arguments}`")
+                # Imported here, because it imports all code for OrientDB's files.
+                from quiesce_tools.cli.console.database_check import check_database
+
                 check_database(session, output)
 
     def _set_or_show_setting(self, statement: SetSetting | ShowSetting) -> None:
@@ -543,6 +544,7 @@ def import_database(session: ConsoleSession, output: Output, arguments: str) -> 
     Without -merge=true, the database must have no records. The import replaces it after the whole file is imported and
     checked. Until then, and if the import fails, the database stays as it is.
     """
+    from quiesce_core.orientdb.options import parse_import_options
     from quiesce_tools.cli.commands.data.import_ import run_import
 
     file, options = split_file_and_options(arguments)

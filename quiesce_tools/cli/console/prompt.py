@@ -18,7 +18,8 @@ from prompt_toolkit.history import FileHistory, History, InMemoryHistory
 from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
 
 from quiesce.errors import QuiesceError
-from quiesce.sql.parsing.parser import get_parser, is_incomplete_statement, parse_script, split_script
+from quiesce.sql.parsing.parser import is_incomplete_statement, parse_script, split_script
+from quiesce.sql.parsing.tables import get_parser
 from quiesce_tools.cli.console.interpreter import Interpreter
 from quiesce_tools.cli.console.session import ConsoleSession
 from quiesce_tools.cli.output import Output

@@ -76,6 +76,7 @@ def check_wrong_update(site: Production, client: Client) -> None:
     refused(site.try_run("backup", **stranger), NotAllowed, "in all databases")
     refused(site.try_run("undo", wrong["id"], "--yes", QUIESCE_TOKEN=site.application_token), NotAllowed, "restore")
     refused(site.try_run("undo", wrong["id"], "--yes"), reasons.undo_conflict, str(second), "`name`")
+    refused(site.try_run("undo", wrong["id"], "--yes", "--detach"), reasons.undo_conflict)
     undo = ("undo", wrong["id"], "--on-conflict", "skip")
     refused(site.try_run(*undo), reasons.confirmation_required, "1,199 reverted")
 
@@ -91,7 +92,9 @@ def check_wrong_update(site: Production, client: Client) -> None:
         entries = json.loads(site.run("users", "audit", "--call", "Recoveries/Job", "--output", "json"))["entries"]
         return [(entry["user"], entry["subject"]["undo"]) for entry in entries]
 
-    until(lambda: list_audited_jobs() == [("olga", wrong["id"])], 30, "the audit log has the undo")
+    until(lambda: ("olga", wrong["id"]) in list_audited_jobs(), 30, "the audit log has the undo")
+    # With --yes there is no dry run, so a job has found the conflict.
+    assert [statement for _, statement in list_audited_jobs()] == [wrong["id"]] * 2
 
 
 def check_script(site: Production, client: Client) -> None:

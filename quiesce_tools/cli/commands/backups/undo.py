@@ -11,7 +11,7 @@ from quiesce.v1.job_pb2 import Job, JobProgress
 from quiesce.v1.recovery_pb2 import OnConflict
 from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.commands.backups.history import PAST_TIME
-from quiesce_tools.cli.commands.backups.recover import confirm_and_run
+from quiesce_tools.cli.commands.backups.recover import confirm_and_run, follow_recovery
 from quiesce_tools.cli.completion import complete_databases
 from quiesce_tools.cli.options import MutatingCommand, add_yes_option, coordinator_option, coordinator_repository_option
 from quiesce_tools.cli.output import Output, pass_output
@@ -59,9 +59,13 @@ def undo_statement(
         raise click.UsageError("Name a STATEMENT, or select statements with --user and --since.")
     options["on_conflict"] = parse_enum_value(OnConflict.DESCRIPTOR, options["on_conflict"])
     recoveries = connect_coordinator(coordinator).recoveries
+    selection: dict[str, Any] = {"since_ms": since_ms or 0, "until_ms": until_ms or 0, "database": database}
+    # The job makes all checks of a dry run before it writes. After --detach, though, nobody would see its refusal.
+    if output.confirmed and not (dry_run or detach):
+        follow_recovery(output, recoveries.undo(*statements, **selection, **options))
+        return
 
     def start_dry_run(change_limit: int) -> Iterator[JobProgress]:
-        selection: dict[str, Any] = {"since_ms": since_ms or 0, "until_ms": until_ms or 0, "database": database}
         return recoveries.undo(*statements, **selection, **options, dry_run=True, change_limit=change_limit)
 
     def start_undo(plan: Job) -> Iterator[JobProgress]:

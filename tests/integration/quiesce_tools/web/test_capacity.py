@@ -10,7 +10,7 @@ import pytest
 from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.limits import MEBIBYTE
-from quiesce.sql.parsing.parser import get_parser
+from quiesce.sql.parsing.tables import get_parser
 from quiesce_tools.web import capacity
 from quiesce_tools.web.capacity import LimitedStatementThread
 from quiesce_tools.web.server import WebServer

@@ -22,7 +22,8 @@ from quiesce.sql.expressions.conversion import ValueType, convert, get_type
 from quiesce.sql.expressions.functions import FUNCTIONS, METHODS
 from quiesce.sql.expressions.operators import COMPARISONS, apply_arithmetic, compile_membership_test, is_between
 from quiesce.sql.expressions.values import are_equal, compare_values, make_sort_key
-from quiesce.sql.parsing.parser import get_parser, parse_statement
+from quiesce.sql.parsing.parser import parse_statement
+from quiesce.sql.parsing.tables import get_parser
 from quiesce.sql.syntax import Comparator
 from scripts.harness.paths import ROOT
 from tests.compat.interop.change_differences import CHANGE_DIFFERENCES
