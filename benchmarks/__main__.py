@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import compileall
+import os
 import shutil
 import signal
 import time
@@ -102,6 +103,8 @@ def main(
     names, directory = names or DEFAULT, directory.resolve()
     cases = [CASES_BY_NAME[name] for name in names if name in CASES_BY_NAME]
     versions = _prepare_programs(cases, without, profile)
+    # Commands must not find the user's contexts, which belong to other clusters. Go has needed its settings until here.
+    os.environ["XDG_CONFIG_HOME"] = str(directory)
     plan = replace(TRIAL if trial else Plan(), peers=list(versions), profiles=directory if profile else None)
     plan = replace(plan, rounds=rounds or plan.rounds, long_rounds=rounds or plan.long_rounds)
     plan = replace(plan, cycles=cycles or plan.cycles)

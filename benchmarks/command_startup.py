@@ -34,8 +34,6 @@ async def measure(plan: Plan, directory: Path) -> Findings:
         environment = os.environ | {
             "QUIESCE_CLUSTER": quiesce.cluster.addresses,
             "QUIESCE_COORDINATOR": quiesce.cluster.coordinator_address,
-            # The user's contexts have the credentials of other clusters.
-            "XDG_CONFIG_HOME": str(directory),
             # An installation has the bytecode of all libraries. Here the first run of each command writes it.
             "PYTHONDONTWRITEBYTECODE": "",
         }
