@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from quiesce.errors import DamagedObject
+from quiesce_core._native import segment_signature
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.containers import (
@@ -20,18 +21,25 @@ from quiesce_core.snapshot.containers import (
     PackEntry,
     compress,
     compress_delta,
+    compress_signature,
     compute_delta_id,
+    compute_signature_id,
+    decompress_signature,
     unpack_segment,
 )
 
 
 class _StoredSegment(NamedTuple):
-    """A segment in a pack. `entry` is as in the index of the pack. A delta has a `base`."""
+    """A segment in a pack, or its signature. `entry` is as in the index of the pack. A delta has a `base`."""
 
     digest: bytes
     pack: str
     entry: PackEntry
     base: _StoredSegment | None
+
+    @property
+    def is_signature(self) -> bool:
+        return self.entry.digest == compute_signature_id(self.digest)
 
 
 def rebuild_packs(repository: Repository, packs: list[str]) -> None:
@@ -43,7 +51,11 @@ def rebuild_packs(repository: Repository, packs: list[str]) -> None:
     while packs:
         remaining_packs = []
         for pack in packs:
-            if data := _compose_pack(repository, pack):
+            try:
+                data = _compose_pack(repository, pack)
+            except ValueError:
+                continue  # a forged page table has a signature or a delta for bytes that are no records
+            if data:
                 repository.replace_content_addressed(storage.format_pack_name(pack), data)
             else:
                 remaining_packs.append(pack)
@@ -57,7 +69,8 @@ def _compose_pack(repository: Repository, pack: str) -> bytes | None:
     wanted_digests = {part.digest for segment in damaged for part in (segment, segment.base) if part}
     sources: dict[bytes, _StoredSegment] = {}
     for source in _iter_stored_segments(repository) if damaged else ():
-        if source.digest in wanted_digests and source not in damaged and _read_content(repository, source):
+        is_wanted = source.digest in wanted_digests and not source.is_signature
+        if is_wanted and source not in damaged and _read_content(repository, source):
             sources[source.digest] = source
             wanted_digests.remove(source.digest)
             if not wanted_digests:
@@ -84,10 +97,12 @@ def _iter_replacements(
     if source.entry.digest == segment.entry.digest:
         # Another version of the library might compress it differently.
         yield _read_frame(repository, source)
-    if segment.base is None:
+    if segment.is_signature:
+        yield compress_signature(raw, segment.digest)
+    elif segment.base is None:
         yield from (compress(raw, compression) for compression in COMPRESSIONS)
     elif segment.base.digest in sources and (base := _read_content(repository, sources[segment.base.digest])):
-        yield compress_delta(raw, base)
+        yield compress_delta(raw, segment_signature(base, segment.base.digest), segment.base.digest) or b""
 
 
 def _list_pack_segments(repository: Repository, pack: str) -> list[_StoredSegment]:
@@ -101,7 +116,7 @@ def _list_pack_segments(repository: Repository, pack: str) -> list[_StoredSegmen
 
 
 def _iter_stored_segments(repository: Repository) -> Iterator[_StoredSegment]:
-    """Yield the segments and bases of all undamaged page tables, the newest table first."""
+    """Yield the segments, bases and signatures of all undamaged page tables, the newest table first."""
     for manifest in reversed(repository.list_snapshots(lambda _: None)):
         try:
             table = repository.read_table(manifest)
@@ -115,14 +130,20 @@ def _iter_stored_segments(repository: Repository) -> Iterator[_StoredSegment]:
                 entry = PackEntry(entry_digest, frame.offset, frame.stored_length, frame.raw_length)
                 base = _StoredSegment(frame.digest, packs[frame.pack], entry, base)
                 yield base
+            if row.signature:
+                full = row.full_frame
+                entry = PackEntry(compute_signature_id(full.digest), *row.signature, full.raw_length)
+                yield _StoredSegment(full.digest, packs[full.pack], entry, None)
 
 
 def _read_content(repository: Repository, segment: _StoredSegment) -> bytes | None:
-    """Return the content of a segment; None if it or its base is damaged."""
+    """Return the content of a segment or a signature; None if it or its base is damaged."""
     base = _read_content(repository, segment.base) if segment.base else b""
     if base is None:
         return None
     try:
+        if segment.is_signature:
+            return decompress_signature(_read_frame(repository, segment))
         return unpack_segment(_read_frame(repository, segment), segment.entry.raw_length, segment.digest, base)
     except MalformedObject:
         return None
