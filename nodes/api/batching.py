@@ -276,10 +276,9 @@ def _read_records(view: StoreView, request: GetRequest, limit_bytes: int) -> Get
     validate_get_request(request)
     limit_bytes = min(limit_bytes, get_max_response_bytes(request))
     try:
-        records, missing = view.get(request.database, request.ids, limit_bytes)
+        response = view.get(request.database, request.ids, limit_bytes)
     except ReadTooLarge:
         raise reasons.max_response_bytes_exceeded(limit=limit_bytes) from None
-    response = GetResponse(index=view.index, records=records, missing=missing)
     if response.ByteSize() > limit_bytes + _PART_BYTES:
         raise reasons.max_response_bytes_exceeded(limit=limit_bytes)
     return response

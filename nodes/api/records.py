@@ -219,8 +219,7 @@ def _get_response_limit(request: Request) -> int:
 
 
 def _get_records(view: StoreView, request: record_pb2.GetRequest, max_bytes: int) -> record_pb2.GetResponse:
-    records, missing = view.get(request.database, request.ids, max_bytes)
-    return record_pb2.GetResponse(index=view.index, records=records, missing=missing)
+    return view.get(request.database, request.ids, max_bytes)
 
 
 def _look_up_keys(view: StoreView, request: record_pb2.LookupRequest, max_bytes: int) -> record_pb2.LookupResponse:

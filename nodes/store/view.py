@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple, TypeVar
@@ -35,7 +35,7 @@ from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.audit_pb2 import AuditChainState, AuditEntry
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import ReplicaLease
-from quiesce.v1.record_pb2 import IndexEntry, LookupMatch, ReadRangesRequest, ReadRangesResponse, Record, RecordId
+from quiesce.v1.record_pb2 import GetResponse, IndexEntry, LookupMatch, ReadRangesRequest, ReadRangesResponse, Record, RecordId
 from quiesce_core._native import pack_records
 from quiesce_core.schema.compiled_schema import CompiledSchema
 
@@ -74,6 +74,8 @@ class StoreView:
         self._directory = directory
         self._release: Callable[[dict[str, RdictIter] | None], None] | None = release
         self._thread_deadline_s = math.inf
+        # The thread cannot reach its deadline before this time of the monotonic clock.
+        self._earliest_deadline_s = math.inf
         self._is_cancelled = False
 
     def __enter__(self) -> StoreView:
@@ -105,6 +107,7 @@ class StoreView:
 
         No count could replace the clock: RocksDB does not tell how many tombstones or large neighbours it has read.
         """
+        self._earliest_deadline_s = time.monotonic() + seconds
         self._thread_deadline_s = time.thread_time() + seconds
 
     def cancel(self) -> None:
@@ -113,7 +116,10 @@ class StoreView:
 
     def is_out_of_time(self) -> bool:
         """Return whether the read of the current thread must end."""
-        return self._is_cancelled or time.thread_time() >= self._thread_deadline_s
+        # The processor time needs a system call, which costs as much as the read of a record.
+        return self._is_cancelled or (
+            time.monotonic() >= self._earliest_deadline_s and time.thread_time() >= self._thread_deadline_s
+        )
 
     def _iterate_in_time(self, items: Sequence[Item]) -> Iterator[Item]:
         for item in items:
@@ -198,9 +204,7 @@ class StoreView:
 
     # --- records
 
-    def get(
-        self, database: str, ids: Iterable[RecordId], max_bytes: int | None = None
-    ) -> tuple[list[Record], list[RecordId]]:
+    def get(self, database: str, ids: Sequence[RecordId], max_bytes: int | None = None) -> GetResponse:
         """Return the records that exist, in the order of `ids`, and the ids without a record.
 
         Raises:
@@ -209,24 +213,22 @@ class StoreView:
         """
         schema = self._get_readable_schema(database)
         snapshot = self._get_family_snapshot(RECORDS)
-        ids = list(ids)
         remaining_bytes = limit_bytes = READ_RESPONSE_BYTES if max_bytes is None else max_bytes
-        records: list[Record] = []
-        missing: list[RecordId] = []
+        response = GetResponse(index=self.index)
+        add_record = response.records.add
         for rid in self._iterate_in_time(ids):
-            value = None
-            if rid.cluster <= MAX_CLUSTER_ID and not schema.is_cluster_importing(rid.cluster):
-                value = get_from_snapshot(
-                    snapshot, keys.RECORD.pack(schema.id, rid.cluster, rid.position), self._directory
-                )
+            cluster, position, value = rid.cluster, rid.position, None
+            if cluster <= MAX_CLUSTER_ID and not schema.is_cluster_importing(cluster):
+                value = get_from_snapshot(snapshot, keys.RECORD.pack(schema.id, cluster, position), self._directory)
             if value is None:
-                missing.append(rid)
-            else:
-                records.append(_decode_record(rid.cluster, rid.position, value))
-                remaining_bytes -= len(value)
-                if remaining_bytes < 0:
-                    raise ReadTooLarge(records=len(ids), limit=limit_bytes)
-        return records, missing
+                response.missing.append(rid)
+                continue
+            remaining_bytes -= len(value)
+            if remaining_bytes < 0:
+                raise ReadTooLarge(records=len(ids), limit=limit_bytes)
+            version, kind, body = keys.split_record(value)
+            add_record(cluster=cluster, position=position, version=version, kind=kind, body=body)
+        return response
 
     def scan_packed(
         self, database: str, cluster: int, after: int | None = None, limit: int | None = None

@@ -266,7 +266,7 @@ class Workload:
                 self._next(client)
                 return
             ids = [RecordId(cluster=cluster, position=position) for cluster, position in rids]
-            records, _ = view.get(DATABASE, ids) if not stale or self._there(view) else ([], [])
+            records = list(view.get(DATABASE, ids).records) if not stale or self._there(view) else []
             found: dict[Rid, tuple[int, bytes] | None] = dict.fromkeys(rids)
             for record in records:
                 found[record.cluster, record.position] = record.version, record.body

@@ -124,7 +124,7 @@ class Site(SqlDatabase):
 
     def get(self, rids: Sequence[RID]) -> list[Record]:
         with self.cluster.open_store() as view:
-            return list(map(Record.from_proto, view.get(NAME, [rid.to_proto() for rid in rids])[0]))
+            return list(map(Record.from_proto, view.get(NAME, [rid.to_proto() for rid in rids]).records))
 
     def read(self, rid: RID) -> Record:
         return self.get([rid])[0]

@@ -75,7 +75,7 @@ def test_get_exceeding_message_limit_is_refused(people: Replica, monkeypatch: py
     ids = [RecordId(cluster=6, position=n) for n in range(3)]
     monkeypatch.setattr("nodes.store.view.READ_RESPONSE_BYTES", 1000)
     with people.state.store.open_view() as view:
-        assert len(view.get("people", ids[:2])[0]) == 2
+        assert len(view.get("people", ids[:2]).records) == 2
         with pytest.raises(ReadTooLarge, match="3 records"):
             view.get("people", ids)
 
@@ -109,7 +109,7 @@ def test_closed_view_refuses_reads(people: Replica, monkeypatch: pytest.MonkeyPa
         view.get("people", [RecordId(cluster=6)])
     other = people.state.store.open_view()
     people.state.close()
-    assert len(other.get("people", [RecordId(cluster=6)])[0]) == 1
+    assert len(other.get("people", [RecordId(cluster=6)]).records) == 1
     other.close()
     with raises_error(reasons.store_closed):
         people.state.store.open_view()
@@ -123,7 +123,8 @@ def test_get_keeps_order_and_reports_missing_ids(people: Replica) -> None:
     fill(people, 3)
     ids = [RecordId(cluster=c, position=p) for c, p in ((6, 2), (6, 9), (6, 0), (70_000, 0))]
     with people.state.store.open_view() as view:
-        records, missing = view.get("people", ids)
+        response = view.get("people", ids)
+        records, missing = response.records, response.missing
     assert [r.position for r in records] == [2, 0]
     assert missing == [ids[1], ids[3]]
 
@@ -184,7 +185,7 @@ def test_views_are_consistent_during_concurrent_writes(people: Replica, monkeypa
         while not ended.is_set():
             with people.state.store.open_view() as view:
                 scanned = [r.body for batch in scan_cluster(view, "people", 3) for r in batch]
-                got = [r.body for r in view.get("people", [RecordId(cluster=3, position=n) for n in range(20)])[0]]
+                got = [r.body for r in view.get("people", [RecordId(cluster=3, position=n) for n in range(20)]).records]
                 if len({*scanned, *got, b'{"n":%d}' % (view.applied[0] - base)}) != 1:
                     problems.append(f"{view.applied} {scanned} {got}")
                 seen.add(view.applied[0])

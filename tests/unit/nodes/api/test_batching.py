@@ -267,7 +267,7 @@ async def test_small_writes_of_one_call_share_an_entry_and_have_their_own_outcom
     with log.replica.state.store.open_view() as view:
         for place, names in {0: ["Ada"], 2: ["x" * 10_000], 4: ["Bob", "Bob"]}.items():
             ids = [RecordId(cluster=one.cluster, position=one.position) for one in found[place].write.written]
-            records, _ = view.get("people", ids)
+            records = view.get("people", ids).records
             assert extract_field([record.body for record in records], "name") == names
 
 

@@ -200,7 +200,7 @@ def merging(tmp_path: Path) -> Replica:
 def test_importing_cluster_is_invisible(merging: Replica) -> None:
     merging.apply_ok(bulk_load_person(3, name="Bob"), bulk_load_person(9, name="Ada"))
     with merging.state.store.open_view() as view:
-        assert view.get("people", [RecordId(cluster=FILLED, position=3)])[0] == []
+        assert view.get("people", [RecordId(cluster=FILLED, position=3)]).records == []
         with raises_error(reasons.unknown_record_cluster):
             scan_cluster(view, "people", FILLED)
         assert view.list_class_clusters("people", "Person") == [EXISTING]
@@ -257,6 +257,6 @@ def test_reserved_ids_are_not_used(merging: Replica) -> None:
     merging.apply_ok(alter(reserve(EXISTING, 100), reserve(EXISTING, 50), reserve(60, 7)))
     merging.apply_ok(write(create("Person", name="Bob")), alter(new_class("Later")))
     with merging.state.store.open_view() as view:
-        assert view.get("people", [RecordId(cluster=EXISTING, position=100)])[0]
+        assert view.get("people", [RecordId(cluster=EXISTING, position=100)]).records
         assert view.list_class_clusters("people", "Later") == [61]
     assert merging.apply_refused(alter(reserve(40_000, 1)))[0] == "INVALID_SCHEMA_CHANGE"
