@@ -35,7 +35,15 @@ from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.audit_pb2 import AuditChainState, AuditEntry
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import ReplicaLease
-from quiesce.v1.record_pb2 import GetResponse, IndexEntry, LookupMatch, ReadRangesRequest, ReadRangesResponse, Record, RecordId
+from quiesce.v1.record_pb2 import (
+    GetResponse,
+    IndexEntry,
+    LookupMatch,
+    ReadRangesRequest,
+    ReadRangesResponse,
+    Record,
+    RecordId,
+)
 from quiesce_core._native import pack_records
 from quiesce_core.schema.compiled_schema import CompiledSchema
 

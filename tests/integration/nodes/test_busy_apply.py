@@ -3,47 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import threading
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from nodes import daemon
-from nodes.config import parse_node_config
 from nodes.serving import gate
 from nodes.state import ReplicatedState, user_work
 from quiesce import AsyncClient, create
 from quiesce.errors import BatchTooLarge
 from quiesce.records import expect
 from quiesce_core.schema import write_budget
-from scripts.harness.cluster import free_ports
 from scripts.harness.waiting import async_until
-
-
-@contextlib.asynccontextmanager
-async def run_node(
-    directory: Path, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[tuple[daemon.RunningNode, AsyncClient]]:
-    monitor, address = daemon.NodeMonitor(), f"127.0.0.1:{free_ports(1)[0]}"
-    monkeypatch.setattr(daemon, "NodeMonitor", lambda: monitor)
-    monkeypatch.setattr(daemon, "schedule_forced_exit", lambda: None)
-    settings = {"node_id": 1, "data": directory, "listen": address, "members": f"1={address}", "disk_ballast": 0}
-    running = asyncio.create_task(
-        daemon.run_daemon(parse_node_config(settings | {"cluster_name": "c1", "insecure": True}))
-    )
-    try:
-        await async_until(lambda: running.done() or monitor.is_ready())
-        node = monitor.node
-        assert node is not None
-        async with AsyncClient(address, insecure=True, timeout_s=60) as client:
-            yield node, client
-    finally:
-        running.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await running
+from tests.support.nodes.whole_node import run_node
 
 
 async def test_burst_is_throttled_and_stalled_node_is_not_ready(
@@ -59,7 +32,10 @@ async def test_burst_is_throttled_and_stalled_node_is_not_ready(
             return apply_entries(*arguments, **options)
 
     monkeypatch.setattr(ReplicatedState, "apply", apply_under_lock)
-    async with run_node(tmp_path / "node", monkeypatch) as (node, client):
+    async with (
+        run_node(tmp_path / "node", monkeypatch) as (node, address),
+        AsyncClient(address, insecure=True, timeout_s=60) as client,
+    ):
         await client.create_database("people")
         await client.create_class("people", "A")
         [(rid, _)] = await client.write("people", [create({"text": "x" * 100_000}, class_name="A")])
