@@ -17,6 +17,7 @@ from typing import Any, TypeVar, cast
 import structlog
 
 from nodes.api.batching import BatchExecutor, is_truncated_by_size
+from nodes.api.call_groups import CallGrouper
 from nodes.api.databases import strip_definition_if_too_large
 from nodes.api.validation import (
     validate_database_name,
@@ -79,6 +80,7 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         self._scan_stall_s = scan_stall_s
         self._views = OpenViews(calls, reads, scheduler, stall_s=scan_stall_s)
         self._large_slots = calls.create_pool("large_responses", LARGE_RESPONSES)
+        self._grouper = CallGrouper()
         self.writes = WriteHandler(calls, reads, proposals, authorizer)
         self._batch_executor = BatchExecutor(
             calls,
@@ -87,22 +89,19 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
             latencies,
             scheduler=scheduler,
             writes=self.writes,
-            get=self.Get,
-            lookup=self.Lookup,
+            get=self._execute_get,
+            lookup=self._execute_lookup,
         )
 
     async def Get(self, request: record_pb2.GetRequest, context: Context) -> record_pb2.GetResponse:
         """Read records by id, all at the same log index."""
-        validate_get_request(request)
-        async with self._views.acquire_view(request, context) as view:
-            return await self._run_read(context, view, _get_records, request, inline=len(request.ids) <= _INLINE_READS)
+        with await self._grouper.wait_for_group(request):
+            return await self._execute_get(request, context)
 
     async def Lookup(self, request: record_pb2.LookupRequest, context: Context) -> record_pb2.LookupResponse:
         """Read records by the keys of an index."""
-        validate_lookup_request(request)
-        async with self._views.acquire_view(request, context) as view:
-            inline = 0 < len(request.keys) * request.limit <= _INLINE_READS and request.ByteSize() <= _INLINE_BYTES
-            return await self._run_read(context, view, _look_up_keys, request, inline=inline)
+        with await self._grouper.wait_for_group(request):
+            return await self._execute_lookup(request, context)
 
     async def ReadRanges(
         self, request: record_pb2.ReadRangesRequest, context: Context
@@ -141,12 +140,14 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         self, request: record_pb2.CombineRequest, context: Context
     ) -> AsyncIterator[record_pb2.CombineResponse]:
         """Execute independent requests at the same time, and yield the answers as they come."""
-        async for response in self._batch_executor.execute(request, context):
-            yield response
+        with await self._grouper.wait_for_group(request):
+            async for response in self._batch_executor.execute(request, context):
+                yield response
 
     async def Write(self, request: record_pb2.WriteRequest, context: Context) -> record_pb2.WriteResponse:
         """Propose a batch of operations. `writes.admit_call` has already checked the call."""
-        return await self.writes.execute(request, context)
+        with await self._grouper.wait_for_group(request):
+            return await self.writes.execute(request, context)
 
     async def OpenSession(
         self, request: record_pb2.OpenSessionRequest, context: Context
@@ -158,6 +159,17 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
         return (
             await self._proposals.propose(timeout_s=timeout_s, open_session=request, session_owner=owner)
         ).open_session
+
+    async def _execute_get(self, request: record_pb2.GetRequest, context: Context) -> record_pb2.GetResponse:
+        validate_get_request(request)
+        async with self._views.acquire_view(request, context) as view:
+            return await self._run_read(context, view, _get_records, request, inline=len(request.ids) <= _INLINE_READS)
+
+    async def _execute_lookup(self, request: record_pb2.LookupRequest, context: Context) -> record_pb2.LookupResponse:
+        validate_lookup_request(request)
+        async with self._views.acquire_view(request, context) as view:
+            inline = 0 < len(request.keys) * request.limit <= _INLINE_READS and request.ByteSize() <= _INLINE_BYTES
+            return await self._run_read(context, view, _look_up_keys, request, inline=inline)
 
     async def _read_scanned_database(self, view: StoreView, name: str) -> database_pb2.Database:
         with close_on_error(view.close):

@@ -26,7 +26,7 @@ from nodes.raft.applier import Applier, Outcomes, StateMachine
 from nodes.raft.checkpoint_receiver import CheckpointReceiver
 from nodes.raft.checkpoint_sender import CheckpointSender
 from nodes.raft.membership import RemovalWatcher, parse_membership_change
-from nodes.raft.node import ConsensusStatus, Proposal, RaftEffects, RaftNode, RaftThread, WaitingReader
+from nodes.raft.node import ConsensusStatus, Proposal, RaftEffects, RaftEvent, RaftNode, RaftThread, WaitingReader
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.peers import Peers, PeerService
 from nodes.raft.startup import recover_raft_state
@@ -55,11 +55,6 @@ _READ_CONTEXT = struct.Struct("<QQQ")
 # A barrier is a round of messages, and costs up to 2 ms of processor time. With eight at a time, each serves fewer
 # readers, and throughput is half of that with two.
 _MAX_BARRIERS = 2
-# For _BATCHING_PERIOD_S after more than _BATCHING_THRESHOLD proposals were open, small ones wait for each other, so
-# that they share an entry: docs/decisions/0079-single-writes-wait-for-each-other.md.
-_BATCHING_THRESHOLD, _BATCHING_PERIOD_S = 8, 1.0
-_BATCH_DELAY_S = 0.01
-_MAX_BATCHED_BYTES = 8 << 10
 # The first waiting proposal of a principal counts as at most this part of the pool: 4 MiB by default.
 _FIRST_PROPOSAL_DIVISOR = 16
 # Without certificates, all callers are one user. Its writes must not keep out the commands of a backup.
@@ -112,9 +107,8 @@ class Consensus:
         self._min_command_bytes = self._options.waiting_bytes // self._options.waiting_proposals
         # The slots of callers who have left, each with the value of `_enqueued_commands` at that time.
         self._abandoned_slots: deque[tuple[int, Slot]] = deque()
-        # The small proposals that wait for each other, and until when further ones do so.
-        self._batched_proposals: list[Proposal] = []
-        self._batching_until_s = 0.0
+        # The proposals of the current turn of the event loop.
+        self._next_proposals: list[RaftEvent] = []
         # The number of commands that were put into the inbox, or wait for that.
         self._enqueued_commands = 0
         # All readers that wait, those of them whose barrier has not begun, and the number of barriers that have begun.
@@ -319,15 +313,10 @@ class Consensus:
             self._enqueued_commands += commands
         outcomes: asyncio.Future[Sequence[Outcome]] = self._loop.create_future()
         self._outcome_futures[proposal_id] = outcomes
-        now_s = self._loop.time()
-        if len(self._outcome_futures) > _BATCHING_THRESHOLD:
-            self._batching_until_s = now_s + _BATCHING_PERIOD_S
-        if now_s < self._batching_until_s and size <= _MAX_BATCHED_BYTES and membership_event is None:
-            self._batched_proposals.append(proposal)
-            if len(self._batched_proposals) == 1:
-                self._loop.call_later(_BATCH_DELAY_S, self._post_batched_proposals)
-        else:
-            self._post(membership_event or proposal)
+        self._next_proposals.append(membership_event or proposal)
+        if len(self._next_proposals) == 1:
+            # Wait for the end of this turn of the event loop, so that all proposals of this turn share an entry.
+            self._loop.call_soon(self._post_proposals)
         try:
             async with asyncio.timeout(timeout_s):
                 return await outcomes
@@ -345,13 +334,10 @@ class Consensus:
         while self._abandoned_slots and self._abandoned_slots[0][0] <= self._node.processed_commands:
             self._abandoned_slots.popleft()[1].release()
 
-    def _post_batched_proposals(self) -> None:
-        proposals, self._batched_proposals = self._batched_proposals, []
-        if len(proposals) == 1:
-            # It waited in vain.
-            self._batching_until_s = 0.0
-        for proposal in proposals:
+    def _post_proposals(self) -> None:
+        for proposal in self._next_proposals:
             self._post(proposal)
+        self._next_proposals.clear()
 
     def check_can_propose(self) -> None:
         """Check that this node would accept a small write of the current caller now.

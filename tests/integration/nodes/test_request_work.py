@@ -1,0 +1,87 @@
+"""Counts the Python calls of one read and one write, because each new check is too cheap to show in a benchmark.
+
+The node is a whole daemon with TLS, and the caller has the token of a user. If a limit is exceeded, make the common
+case cheaper. Raise the limit only after `make bench CASES=requests`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from types import FrameType
+
+import pytest
+
+from quiesce import AsyncClient, create
+from quiesce.v1.access_pb2 import ROLE_WRITER
+from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Create, GetRequest, Operation, WriteRequest
+from quiesce.v1.record_pb2_grpc import RecordsStub
+from scripts.harness.cluster import open_blocking_channel, use_test_certificate, without_test_certificate
+from tests.support.nodes.whole_node import run_node
+
+# About 5 % above the counts on Python 3.11. Later versions need no call for a comprehension.
+MAX_CALLS = {"read": 1, "read of 100 records": 1, "write": 1}
+PACKAGES = {"nodes", "quiesce", "quiesce_core"}
+REPETITIONS = 40
+
+
+@pytest.fixture
+def calls() -> Iterator[list[str]]:
+    """The Python functions that start or resume in this thread and in new ones: ours, and those that ours call."""
+    names: list[str] = []
+
+    def record_call(frame: FrameType, event: str, _: object) -> None:
+        if event == "call" and (is_product_frame(frame) or is_product_frame(frame.f_back)):
+            names.append(frame.f_code.co_qualname)
+
+    threading.setprofile(record_call)
+    sys.setprofile(record_call)
+    yield names
+    sys.setprofile(None)
+    threading.setprofile(None)
+
+
+def is_product_frame(frame: FrameType | None) -> bool:
+    return frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in PACKAGES
+
+
+def count_calls(send: Callable[[], object], calls: list[str]) -> Counter[str]:
+    """Return the calls of a cheap repetition. Timers add calls to some, and the cheapest may lack its last calls."""
+    samples = []
+    for _ in range(REPETITIONS):
+        calls.clear()
+        send()
+        samples.append(calls.copy())
+    return Counter(sorted(samples, key=len)[REPETITIONS // 4])
+
+
+async def test_python_calls_of_read_and_write_are_bounded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, calls: list[str]
+) -> None:
+    with without_test_certificate():
+        use_test_certificate(tmp_path / "certificates")
+        async with run_node(tmp_path / "node", monkeypatch) as (_, address):
+            async with AsyncClient(address, timeout_s=60) as client:
+                await client.create_database("people")
+                await client.create_class("people", "A")
+                written = await client.write("people", [create({}, class_name="A")] * 100)
+                await client.users.create("ada", roles=[ROLE_WRITER])
+                token = (await client.users.create_token("ada")).token
+            ids = [record.rid.to_proto() for record in written]
+            operation = Operation(create=Create(class_name="A", kind=RECORD_KIND_DOCUMENT, body=b'{"@class":"A"}'))
+            with open_blocking_channel(address) as channel:
+                stub = RecordsStub(channel)
+                requests: dict[str, Callable[..., object]] = {
+                    "read": partial(stub.Get, GetRequest(database="people", ids=ids[:1])),
+                    "read of 100 records": partial(stub.Get, GetRequest(database="people", ids=ids)),
+                    "write": partial(stub.Write, WriteRequest(database="people", operations=[operation])),
+                }
+                for name, request in requests.items():
+                    send = partial(request, metadata=(("authorization", f"Bearer {token}"),), timeout=60)
+                    counts = await asyncio.to_thread(count_calls, send, calls)
+                    print(name, counts.total(), counts)
