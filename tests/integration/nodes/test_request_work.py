@@ -25,7 +25,7 @@ from scripts.harness.cluster import open_blocking_channel, use_test_certificate,
 from tests.support.nodes.whole_node import run_node
 
 # About 5 % above the counts on Python 3.11. Later versions need no call for a comprehension.
-MAX_CALLS = {"read": 1, "read of 100 records": 1, "write": 1}
+MAX_CALLS = {"read": 166, "read of 100 records": 685, "write": 249}
 PACKAGES = {"nodes", "quiesce", "quiesce_core"}
 REPETITIONS = 40
 
@@ -84,4 +84,4 @@ async def test_python_calls_of_read_and_write_are_bounded(
                 for name, request in requests.items():
                     send = partial(request, metadata=(("authorization", f"Bearer {token}"),), timeout=60)
                     counts = await asyncio.to_thread(count_calls, send, calls)
-                    print(name, counts.total(), counts)
+                    assert MAX_CALLS[name] / 2 < counts.total() <= MAX_CALLS[name], f"{name}: {counts}"

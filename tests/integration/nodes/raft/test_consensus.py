@@ -51,7 +51,7 @@ async def test_proposal_is_applied_and_readable_on_every_node(tmp_path):
         assert set(status.peers) == {1, 2, 3}
 
 
-async def test_small_proposals_are_batched_under_load(tmp_path):
+async def test_proposals_of_one_loop_iteration_share_an_entry(tmp_path):
     async with RaftGroup(tmp_path, size=1) as group:
         consensus = (await group.leader()).consensus
 
