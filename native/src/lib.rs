@@ -77,7 +77,7 @@ mod _native {
     #[pymodule_export]
     use super::reserved_keys::{remove_invalid_keys, reserved_key_error};
     #[pymodule_export]
-    use super::scan::pack_records;
+    use super::scan::{pack_records, pack_records_by_id};
     #[pymodule_export]
     use super::segment::{merge_segments, next_segment, segment_checksum, segment_rows};
     #[pymodule_export]

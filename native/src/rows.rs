@@ -56,14 +56,7 @@ impl<'py> Rows<'py> {
         if key.as_bytes() >= end {
             return Ok(None);
         }
-        let lengths = (key.as_bytes().len(), value.as_bytes().len());
-        if lengths.0 != KEY_BYTES || lengths.1 < HEADER_BYTES {
-            return Err(PyValueError::new_err(format!(
-                "a row with a key of {} and a value of {} bytes is no record",
-                lengths.0, lengths.1
-            )));
-        }
-        Ok(Some(Row { key, value }))
+        Row::new(key, value).map(Some)
     }
 
     pub fn advance(&self) -> PyResult<()> {
@@ -76,7 +69,19 @@ pub struct Row<'py> {
     value: Bound<'py, PyBytes>,
 }
 
-impl Row<'_> {
+impl<'py> Row<'py> {
+    /// Raises ValueError: the row is not a record.
+    pub fn new(key: Bound<'py, PyBytes>, value: Bound<'py, PyBytes>) -> PyResult<Self> {
+        let lengths = (key.as_bytes().len(), value.as_bytes().len());
+        if lengths.0 != KEY_BYTES || lengths.1 < HEADER_BYTES {
+            return Err(PyValueError::new_err(format!(
+                "a row with a key of {} and a value of {} bytes is no record",
+                lengths.0, lengths.1
+            )));
+        }
+        Ok(Row { key, value })
+    }
+
     pub fn record(&self) -> Record<'_> {
         let key = self.key.as_bytes();
         let (header, body) = self.value.as_bytes().split_at(HEADER_BYTES);

@@ -30,8 +30,8 @@ pub struct Record<'data> {
 }
 
 impl<'data> Record<'data> {
-    /// Appends the record as an item of `ScanResponse.records`, or of `WriteResponse.written`, which
-    /// has the same number.
+    /// Appends the record as an item of `ScanResponse.records`, `GetResponse.records` or
+    /// `WriteResponse.written`, which have the same number.
     pub fn write(&self, out: &mut Vec<u8>) {
         let numbers = [
             (CLUSTER, self.cluster),

@@ -89,19 +89,19 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
             latencies,
             scheduler=scheduler,
             writes=self.writes,
-            get=self._execute_get,
-            lookup=self._execute_lookup,
+            get=self.execute_get,
+            lookup=self.execute_lookup,
         )
 
     async def Get(self, request: record_pb2.GetRequest, context: Context) -> record_pb2.GetResponse:
         """Read records by id, all at the same log index."""
         with await self._grouper.wait_for_group(request):
-            return await self._execute_get(request, context)
+            return await self.execute_get(request, context)
 
     async def Lookup(self, request: record_pb2.LookupRequest, context: Context) -> record_pb2.LookupResponse:
         """Read records by the keys of an index."""
         with await self._grouper.wait_for_group(request):
-            return await self._execute_lookup(request, context)
+            return await self.execute_lookup(request, context)
 
     async def ReadRanges(
         self, request: record_pb2.ReadRangesRequest, context: Context
@@ -160,12 +160,14 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
             await self._proposals.propose(timeout_s=timeout_s, open_session=request, session_owner=owner)
         ).open_session
 
-    async def _execute_get(self, request: record_pb2.GetRequest, context: Context) -> record_pb2.GetResponse:
+    async def execute_get(self, request: record_pb2.GetRequest, context: Context) -> record_pb2.GetResponse:
+        """Execute a call of `Get`, or such a part of `Combine`."""
         validate_get_request(request)
         async with self._views.acquire_view(request, context) as view:
             return await self._run_read(context, view, _get_records, request, inline=len(request.ids) <= _INLINE_READS)
 
-    async def _execute_lookup(self, request: record_pb2.LookupRequest, context: Context) -> record_pb2.LookupResponse:
+    async def execute_lookup(self, request: record_pb2.LookupRequest, context: Context) -> record_pb2.LookupResponse:
+        """Execute a call of `Lookup`, or such a part of `Combine`."""
         validate_lookup_request(request)
         async with self._views.acquire_view(request, context) as view:
             inline = 0 < len(request.keys) * request.limit <= _INLINE_READS and request.ByteSize() <= _INLINE_BYTES

@@ -1,6 +1,6 @@
 """Reads one pinned state of the store.
 
-A scan packs records directly into the wire format of ScanResponse, without a Python object for each.
+Scans and reads by id pack records directly into the wire format, without a Python object for each.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from nodes.store.engine import (
 )
 from nodes.store.metadata import StoreState
 from quiesce import reasons
-from quiesce.errors import DamagedStore, ReadTooLarge, UnknownDatabase
+from quiesce.errors import DamagedStore, QuiesceError, ReadTooLarge, UnknownDatabase
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.limits import INDEX_PAGE_ENTRIES, READ_PROCESSOR_S, READ_RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
@@ -44,7 +44,7 @@ from quiesce.v1.record_pb2 import (
     Record,
     RecordId,
 )
-from quiesce_core._native import pack_records
+from quiesce_core._native import pack_records, pack_records_by_id
 from quiesce_core.schema.compiled_schema import CompiledSchema
 
 # The limits of one step. Other threads must wait during a step, so it covers only a few blocks of a table.
@@ -221,21 +221,25 @@ class StoreView:
         """
         schema = self._get_readable_schema(database)
         snapshot = self._get_family_snapshot(RECORDS)
-        remaining_bytes = limit_bytes = READ_RESPONSE_BYTES if max_bytes is None else max_bytes
-        response = GetResponse(index=self.index)
-        add_record = response.records.add
-        for rid in self._iterate_in_time(ids):
-            cluster, position, value = rid.cluster, rid.position, None
-            if cluster <= MAX_CLUSTER_ID and not schema.is_cluster_importing(cluster):
-                value = get_from_snapshot(snapshot, keys.RECORD.pack(schema.id, cluster, position), self._directory)
-            if value is None:
-                response.missing.append(rid)
-                continue
-            remaining_bytes -= len(value)
-            if remaining_bytes < 0:
-                raise ReadTooLarge(records=len(ids), limit=limit_bytes)
-            version, kind, body = keys.split_record(value)
-            add_record(cluster=cluster, position=position, version=version, kind=kind, body=body)
+        limit_bytes = READ_RESPONSE_BYTES if max_bytes is None else max_bytes
+
+        def find_key_prefix(cluster: int) -> bytes | None:
+            is_readable = cluster <= MAX_CLUSTER_ID and not schema.is_cluster_importing(cluster)
+            return keys.CLUSTER.pack(schema.id, cluster) if is_readable else None
+
+        try:
+            packed = pack_records_by_id(snapshot, self._iterate_in_time(ids), find_key_prefix, limit_bytes)
+        except QuiesceError:
+            raise
+        except ValueError as error:
+            raise DamagedStore(path="records", detail=error) from error
+        except Exception as error:
+            raise translate_rocksdb_error(error, "reading", self._directory) from error
+        if packed is None:
+            raise ReadTooLarge(records=len(ids), limit=limit_bytes)
+        wire, missing = packed
+        response = GetResponse(index=self.index, missing=missing)
+        response.MergeFromString(wire)
         return response
 
     def scan_packed(

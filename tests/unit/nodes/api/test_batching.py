@@ -71,7 +71,7 @@ class StubRecordsService(RecordsService):
         self.limits: list[int] = []
         self.cancelled = 0
 
-    async def Get(self, request: GetRequest, context: Context) -> GetResponse:  # noqa: N802
+    async def execute_get(self, request: GetRequest, context: Context) -> GetResponse:
         self.limits.append(request.max_response_bytes)
         if request.database == "bug":
             raise ValueError("a bug")
