@@ -10,6 +10,7 @@ from benchmarks import (
     backup_latency,
     backup_speed,
     command_startup,
+    index_build,
     orientdb_cases,
     request_rates,
     scattered_changes,
@@ -119,6 +120,18 @@ _STARTUP = Case(
     ],
 )
 
+_INDEX_BUILD = Case(
+    "index-build",
+    "Build of a unique index",
+    index_build.measure,
+    minutes=15,
+    is_default=False,
+    rows=[
+        Row("Index of ten million records", "medium build_s", "medium restore_index_s", "its part of a restore", 1 / 2),
+        Row("Time for each of 30 million records", "large record_us", "small record_us", "3 million", 1 / 1.3),
+    ],
+)
+
 
 def _compare_aged_restores(changes: str, snapshot: str, goal: float | None = None) -> Row:
     return Row(f"Restore after {changes}", f"{snapshot} wall_s", "first wall_s", "first snapshot", goal)
@@ -193,6 +206,7 @@ CASES = [
     _SCATTERED_CHANGES,
     _REQUESTS,
     _STARTUP,
+    _INDEX_BUILD,
     _AGED_RESTORE,
     _SQL,
     _ORIENTDB,

@@ -1,7 +1,7 @@
 """Load, backup, restore and an index build with 10 and 100 million records: `python -m benchmarks scale`.
 
 `RECORDS=300000,1500000` in the environment sets other sizes. Each step starts a cluster, measures one operation, and
-stops the cluster. After an interruption, the same command continues: the load and the index build where they were, any
+stops the cluster. After an interruption, the same command continues: the load where it was, any
 other step from its beginning. The results so far are always printed, and are in `scale-RECORDS/scale.json`.
 """
 
@@ -50,6 +50,7 @@ CONDITIONS = (
     "sends the operations of an import, without a file. The index is unique, and its keys are in random order. Memory "
     "is the highest resident set of one process, with its program files."
 )
+SCATTERED_BACKUP = "backup after 0.1 % changed, scattered"
 _PORT = 17_100
 _COORDINATOR, _NODE = f"127.0.0.1:{_PORT}", f"127.0.0.1:{_PORT + 1}"
 _TIMEOUT_S = 600.0
@@ -63,6 +64,7 @@ _ROLES = {
     "run_drill_node": "node",
     " coordinator ": "coordinator",
     "nodes.worker": "worker",
+    "nodes.index_build": "worker",
     "restore_workers": "worker",
 }
 _TEMPLATE = b'{"@class":"%s","key":1%%012d,"text":"%%s"}' % CLASS.encode()
@@ -102,13 +104,13 @@ class ScaleRun:
         stored = json.loads(self._path.read_text())["steps"] if self._path.exists() else {}
         self.results = {name: StepResult(**fields) for name, fields in stored.items()}
 
-    def run(self) -> None:
+    def run(self, skipped_steps: Sequence[str] = ()) -> None:
         """Run all steps that are not done."""
         self._directory.mkdir(parents=True, exist_ok=True)
         steps: dict[str, Callable[[StepResult], None]] = {
             "load": partial(self._run_with_client, self._load),
             "full backup": partial(self._back_up, options=["--full"]),
-            "backup after 0.1 % changed, scattered": partial(self._back_up, change=True),
+            SCATTERED_BACKUP: partial(self._back_up, change=True),
             "restore": self._restore,
             "index build": partial(self._run_with_client, self._build_index),
             "backup of the index definition": self._back_up,
@@ -116,7 +118,7 @@ class ScaleRun:
         }
         for name, step in steps.items():
             result = self.results.setdefault(name, StepResult())
-            if not result.done:
+            if not result.done and name not in skipped_steps:
                 click.echo(f"{self.records:,} records, {name}: ", err=True, nl=False)
                 result.noise = asdict(machine_noise(self._directory))
                 step(result)
@@ -128,7 +130,7 @@ class ScaleRun:
         steps = {name: asdict(result) for name, result in self.results.items()}
         write_durably(self._path, json.dumps({"machine": machine(), "steps": steps}, indent=1).encode())
 
-    # --- steps that continue after an interruption
+    # --- steps with a client
 
     def _run_with_client(
         self, step: Callable[[AsyncClient, StepResult], Coroutine[None, None, None]], result: StepResult
@@ -170,15 +172,11 @@ class ScaleRun:
 
     async def _build_index(self, client: AsyncClient, result: StepResult) -> None:
         await client.create_property(DATABASE, CLASS, "key", "LONG")
-        creation = asyncio.create_task(client.create_index(DATABASE, CLASS, ["key"], unique=True))
-        while True:
-            await asyncio.sleep(_SAMPLE_INTERVAL_S)
-            is_created = creation.done() and creation.result()
-            builds = [index.build for index in (await client.database(DATABASE)).indexes if index.HasField("build")]
-            if builds:
-                result.records = builds[0].records
-            elif is_created:
-                return
+        # An interrupted run has left its index.
+        for index in (await client.database(DATABASE)).indexes:
+            await client.drop_index(DATABASE, index.name)
+        result.seconds = result.processor_seconds = 0.0
+        await client.create_index(DATABASE, CLASS, ["key"], unique=True)
 
     # --- steps that begin again
 

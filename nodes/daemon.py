@@ -21,7 +21,7 @@ from prometheus_client import Metric
 
 from nodes.api.audit import AuditService
 from nodes.api.changes import ChangeLogTrimmer, ChangesService
-from nodes.api.databases import DatabasesService, run_index_builds
+from nodes.api.databases import DatabasesService
 from nodes.api.node import NodeService, build_node_metrics
 from nodes.api.records import RecordsService
 from nodes.api.users import UsersService, UserTokens
@@ -32,6 +32,7 @@ from nodes.disk.ballast import Ballast, free_space_for_start, wait_for_free_spac
 from nodes.disk.compactor import Compactor
 from nodes.disk.free_space import FreeSpaceMonitor
 from nodes.disk.watermark import Watermark
+from nodes.index_build.builder import IndexBuilder
 from nodes.levels import LEVEL
 from nodes.membership.addresses import AddressReconciler
 from nodes.membership.bootstrap import (
@@ -329,6 +330,14 @@ class RunningNode:
             is_disk_full=lambda: watermark.nearly_exhausted,
             on_damage=self._on_damage,
         )
+        self._index_builder = IndexBuilder(
+            self._consensus,
+            self._state,
+            self._proposals,
+            data.index_build,
+            has_clients=self._has_clients,
+            on_damage=self._on_damage,
+        )
         self._state.may_verify = lambda: not watermark.nearly_exhausted
 
     def _create_disk_upkeep(self) -> None:
@@ -492,7 +501,7 @@ class RunningNode:
             self._scrubber.run(),
             self._address_reconciler.run(self._consensus, self._proposals),
             self._node_service.members.raise_level_when_supported(),
-            run_index_builds(self._consensus, self._state, self._proposals),
+            self._index_builder.run(),
             self._tokens.confirm_periodically(),
             self._forward_audit_entries(),
             self._become_voter(),

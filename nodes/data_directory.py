@@ -43,6 +43,7 @@ _NODE_FILES = (
     "checkpoints",
     "ballast",
     "scrub",
+    "index-build",
     "log_position",
     "log_position.part",
     BOOTSTRAP_FILE,
@@ -65,6 +66,7 @@ class DataDirectory:
         self.outgoing_checkpoints = self.raft / "outgoing"
         self.incoming_checkpoints = self.raft / "incoming"
         self.ballast = path / "ballast"
+        self.index_build = path / "index-build"
         self.scrub = path / "scrub"
         # Its parent has all files of the running step of the scrub.
         self.scrub_checkpoint = self.scrub / "step" / "checkpoint"

@@ -45,6 +45,8 @@ class IndexPlan:
     fields: tuple[KeyField, ...]
     by: tuple[int, ...]
     skips_null: tuple[bool, ...]
+    # It is being built, so each removed entry needs a tombstone.
+    is_building: bool
     # Encodes the key from the value. Set only if the index has one field and indexes it by value.
     encode_single: Callable[[Any], bytes] | None = field(default=None, compare=False)
 
@@ -96,6 +98,7 @@ def plan_index(database_id: int, index: IndexDefinition) -> IndexPlan:
         fields=fields,
         by=tuple(index_field.by for index_field in index.fields),
         skips_null=tuple(index.nulls_ignored or index_field.nulls_ignored for index_field in index.fields),
+        is_building=index.HasField("build"),
         encode_single=build_single_field_encoder(fields[0]) if by_value else None,
     )
 

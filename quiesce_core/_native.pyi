@@ -1,5 +1,5 @@
 from array import array
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from typing import Any, final
 
 # Roles are the numbers of quiesce.v1.NodeRole: 1 follower, 2 candidate, 3 leader.
@@ -159,10 +159,31 @@ def cut_records(
 ) -> tuple[list[tuple[Any, ...]], int, bool]: ...
 def maybe_dated(records: Sequence[tuple[Any, ...]]) -> list[int]: ...
 def maybe_untyped_links(records: Sequence[tuple[Any, ...]], kind: int) -> list[int]: ...
+
+@final
+class RunBuffer:
+    def __new__(cls, run_bytes: int, block_bytes: int) -> RunBuffer: ...
+    def add_segment(
+        self,
+        plan: object,
+        cluster: bytes,
+        page: int,
+        segment: bytes,
+        reference: Callable[[bytes, bytes], list[bytes]],
+        store_run: Callable[[list[bytes]], None],
+    ) -> None: ...
+    def take_run(self) -> list[bytes]: ...
+
+@final
+class RunMerger:
+    def __new__(cls, runs: list[Iterator[bytes]]) -> RunMerger: ...
+    def take_entries(
+        self, plan: object, size: int, build_duplicate_error: Callable[[bytes, bytes, bytes], Exception]
+    ) -> dict[bytes, bytes]: ...
+
 def index_keys(
     plan: object,
     rows: object,
-    least: bytes | None,
     records: int,
     size: int,
     reference: Callable[[bytes, bytes], list[bytes]],

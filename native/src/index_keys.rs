@@ -16,6 +16,8 @@ use crate::json::{
 use crate::record::{DOCUMENT, HEADER_BYTES};
 use crate::rows::{Rows, KEY_BYTES};
 
+/// Record cluster and position.
+pub const RID_BYTES: usize = 10;
 const NULL: u8 = 1;
 const VALUE: u8 = 2;
 /// `IndexField.By`
@@ -35,8 +37,9 @@ const SIGN: u64 = 1 << 63;
 /// `IndexPlan` in quiesce/indexing.py.
 #[derive(FromPyObject)]
 pub struct IndexPlan {
-    prefix: Vec<u8>,
+    pub prefix: Vec<u8>,
     unique: bool,
+    pub replaces_duplicates: bool,
     names: Vec<String>,
     fields: Vec<KeyField>,
     by: Vec<i32>,
@@ -53,7 +56,6 @@ struct KeyField {
 ///
 /// Args:
 /// * `rows`: a rocksdict iterator over records. It moves to the first row that was not read.
-/// * `least`: read backwards, down to this key. None: read forwards, to the end of the iterator.
 /// * `records`, `size`: stop after this many records, or after this many bytes of records and keys.
 /// * `reference`: called with key and value of each record that is not plain. Returns its keys.
 ///
@@ -67,27 +69,23 @@ struct KeyField {
 pub fn index_keys<'py>(
     plan: IndexPlan,
     rows: &Bound<'py, PyAny>,
-    least: Option<&[u8]>,
     records: usize,
     size: usize,
     reference: &Bound<'py, PyAny>,
     entries: &Bound<'py, PyList>,
 ) -> PyResult<(usize, usize, Option<Bound<'py, PyBytes>>)> {
     let py = rows.py();
-    let rows = Rows::new(rows, if least.is_some() { "prev" } else { "next" })?;
+    let rows = Rows::new(rows)?;
     let empty = PyBytes::new(py, b"");
     let (mut count, mut bytes) = (0, 0);
     while let Some((key, value)) = rows.current_key_value()? {
-        if least.is_some_and(|least| key.as_bytes() < least) {
-            break;
-        }
         let id = || PyBytes::new(py, key.as_bytes().get(4..).unwrap_or_default());
         let entry_value = if plan.unique { id() } else { empty.clone() };
         let mut add = |key: Bound<'py, PyBytes>| {
             bytes += key.as_bytes().len();
             entries.append((key, &entry_value))
         };
-        match plan.build_keys(key.as_bytes(), value.as_bytes()) {
+        match plan.build_row_keys(key.as_bytes(), value.as_bytes()) {
             Some(keys) => keys.iter().try_for_each(|key| add(PyBytes::new(py, key)))?,
             None => {
                 let keys = reference.call1((&key, &value))?.extract::<Vec<_>>()?;
@@ -105,10 +103,27 @@ pub fn index_keys<'py>(
 }
 
 impl IndexPlan {
-    /// Returns the keys of a record, without duplicates. None: the record is not plain.
-    fn build_keys(&self, key: &[u8], value: &[u8]) -> Option<Vec<Vec<u8>>> {
+    /// Returns the length of the value of each entry.
+    pub fn value_bytes(&self) -> usize {
+        if self.unique {
+            RID_BYTES
+        } else {
+            0
+        }
+    }
+
+    /// Calls `build_keys` for a row of the store.
+    fn build_row_keys(&self, key: &[u8], value: &[u8]) -> Option<Vec<Vec<u8>>> {
         let (header, body) = value.split_at_checked(HEADER_BYTES)?;
-        if key.len() != KEY_BYTES || header[4] != DOCUMENT {
+        if key.len() != KEY_BYTES {
+            return None;
+        }
+        self.build_keys(&key[KEY_BYTES - RID_BYTES..], header[4], body)
+    }
+
+    /// Returns the keys of a record, without duplicates. None: the record is not plain.
+    pub fn build_keys(&self, rid: &[u8], kind: u8, body: &[u8]) -> Option<Vec<Vec<u8>>> {
+        if kind != DOCUMENT {
             return None;
         }
         let values = self.find_value_offsets(body)?;
@@ -144,8 +159,7 @@ impl IndexPlan {
             keys.retain(|key| seen.insert(key.clone()));
         }
         if !self.unique {
-            keys.iter_mut()
-                .for_each(|index_key| index_key.extend(&key[4..]));
+            keys.iter_mut().for_each(|index_key| index_key.extend(rid));
         }
         Some(keys)
     }

@@ -24,6 +24,7 @@ pub fn skip_string(data: &[u8], at: usize) -> Option<usize> {
     }
     let mut at = at + 1;
     loop {
+        at = skip_plain_words(data, at);
         match *data.get(at)? {
             b'"' => return Some(at + 1),
             b'\\' => at = skip_escape(data, at)?,
@@ -31,6 +32,25 @@ pub fn skip_string(data: &[u8], at: usize) -> Option<usize> {
             _ => at += 1,
         }
     }
+}
+
+/// Skips to the next quote, backslash or control character, or to the last seven bytes.
+///
+/// Most bytes of a document are in strings, so this tests eight at once. See "Determine if a word has
+/// a byte less than n" in Sean Anderson's Bit Twiddling Hacks. The lowest match is exact.
+fn skip_plain_words(data: &[u8], mut at: usize) -> usize {
+    let repeat = |byte: u8| u64::from_le_bytes([byte; 8]);
+    let below = |word: u64, byte: u8| word.wrapping_sub(repeat(byte)) & !word & repeat(0x80);
+    while let Some(bytes) = data.get(at..).and_then(<[u8]>::first_chunk) {
+        let word = u64::from_le_bytes(*bytes);
+        let matches =
+            below(word, b' ') | below(word ^ repeat(b'"'), 1) | below(word ^ repeat(b'\\'), 1);
+        if matches != 0 {
+            return at + matches.trailing_zeros() as usize / 8;
+        }
+        at += bytes.len();
+    }
+    at
 }
 
 fn skip_escape(data: &[u8], at: usize) -> Option<usize> {

@@ -6,7 +6,7 @@
 //!   keys of indexes, `record` prepares records for the store, `scan` packs records of the store into
 //!   the answers of a scan, and `segment` converts them to and from the format of snapshots.
 //!   `checksum` hashes them, and `change` encodes them for the change log. `columns` turns them into
-//!   the columns of a Parquet export.
+//!   the columns of a Parquet export, and `index_sort` into sorted index entries.
 //! * `memory_limit` counts what Python allocates for one SQL statement.
 
 mod admission;
@@ -19,6 +19,7 @@ mod core;
 mod elements;
 mod export;
 mod index_keys;
+mod index_sort;
 mod java_syntax;
 mod json;
 mod memory_limit;
@@ -64,6 +65,8 @@ mod _native {
     use super::export::{cut_records, maybe_dated, maybe_untyped_links, KnownRecords, RecordTexts};
     #[pymodule_export]
     use super::index_keys::index_keys;
+    #[pymodule_export]
+    use super::index_sort::{RunBuffer, RunMerger};
     #[pymodule_export]
     use super::memory_limit::MemoryLimit;
     #[pymodule_export]

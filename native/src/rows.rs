@@ -22,13 +22,12 @@ pub struct Rows<'py> {
 }
 
 impl<'py> Rows<'py> {
-    /// `step` is the method that moves the iterator: `next` or `prev`.
-    pub fn new(iterator: &Bound<'py, PyAny>, step: &str) -> PyResult<Self> {
+    pub fn new(iterator: &Bound<'py, PyAny>) -> PyResult<Self> {
         Ok(Rows {
             iterator: iterator.clone(),
             key: iterator.getattr("key")?,
             value: iterator.getattr("value")?,
-            step: iterator.getattr(step)?,
+            step: iterator.getattr("next")?,
         })
     }
 

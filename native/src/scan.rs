@@ -25,7 +25,7 @@ pub fn pack_records<'py>(
     most: usize,
     enough: usize,
 ) -> PyResult<(Bound<'py, PyBytes>, usize, bool)> {
-    let rows = Rows::new(rows, "next")?;
+    let rows = Rows::new(rows)?;
     let mut out = Vec::with_capacity(enough + enough / 8);
     let (mut count, mut size) = (0, 0);
     while count < most && size < enough {

@@ -35,7 +35,7 @@ pub fn next_segment<'py>(
     end: &[u8],
     most: usize,
 ) -> PyResult<Option<(Bound<'py, PyBytes>, usize)>> {
-    let rows = Rows::new(rows, "next")?;
+    let rows = Rows::new(rows)?;
     let mut columns = Columns::default();
     while let Some(row) = rows.current(end)? {
         let record = row.record();
@@ -244,7 +244,7 @@ pub fn segment_checksum<'py>(
 }
 
 /// Calls `visit` with the position of each record, and with its version, kind and body.
-fn visit_records(
+pub fn visit_records(
     page: u64,
     segment: &[u8],
     mut visit: impl FnMut(u64, [&[u8]; 3]) -> PyResult<()>,

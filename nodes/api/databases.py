@@ -3,12 +3,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import time
 from collections.abc import Iterable
-
-import structlog
 
 from nodes.api.validation import (
     needs_stepwise_index_build,
@@ -18,15 +14,12 @@ from nodes.api.validation import (
     validate_used_ids,
 )
 from nodes.api.views import ReadScheduler, ViewProvider
-from nodes.raft import Consensus
 from nodes.serving.calls import ClientCalls
 from nodes.serving.proposals import Proposer
-from nodes.state import ReplicatedState
-from quiesce.errors import BatchTooLarge, InvalidRequest, QuiesceError, UnknownDatabase
-from quiesce.limits import BATCH_OPERATIONS, INDEX_BUILD_BATCH_RECORDS, MEBIBYTE, REQUEST_ID_CHARACTERS
+from quiesce.errors import BatchTooLarge, InvalidRequest, UnknownDatabase
+from quiesce.limits import BATCH_OPERATIONS, REQUEST_ID_CHARACTERS
 from quiesce.v1 import database_pb2, database_pb2_grpc, record_pb2
 from quiesce.v1.access_pb2 import RIGHT_MONITOR, RIGHT_READ
-from quiesce.v1.peer_pb2 import BuildIndex
 from quiesce_core.schema.patterns import check_pattern_steps, list_new_patterns
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, Caller
@@ -34,14 +27,8 @@ from quiesce_core.server.admission import get_max_response_bytes, paginate
 from quiesce_core.server.calls import Context
 from quiesce_core.server.shares import PRINCIPAL
 
-# Pauses of `run_index_builds`: if there is nothing to build, and after an error, such as a full disk.
-_POLL_INTERVAL_S = 0.1
-_ERROR_BACKOFF_S = 1.0
-_PROPOSE_TIMEOUT_S = 10.0
-_STEP_BYTES = 4 * MEBIBYTE
 # One user gets only one of them.
 _PATTERN_THREADS = 2
-_log = structlog.get_logger("indexes")
 
 
 class DatabasesService(database_pb2_grpc.DatabasesServicer):
@@ -74,7 +61,7 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
         return database_pb2.DropDatabaseResponse()
 
     async def AlterSchema(self, request: database_pb2.AlterSchemaRequest, context: Context) -> database_pb2.Database:
-        """Propose changes of a schema. Either all of them take effect, or none. `run_index_builds` fills large ones."""
+        """Propose changes of a schema. Either all of them take effect, or none. `IndexBuilder` fills large ones."""
         validate_alter_request(request)
         limit = get_max_response_bytes(request)
         # Only this node needs the limit. It is no part of the command in the log.
@@ -186,34 +173,3 @@ def strip_definition_if_too_large(database: database_pb2.Database, limit_bytes: 
 
 def _is_listed_by_default(database: database_pb2.Database) -> bool:
     return database.name != SYSTEM and database.state != database_pb2.DATABASE_STATE_IMPORTING
-
-
-async def run_index_builds(consensus: Consensus, state: ReplicatedState, proposals: Proposer) -> None:
-    """Fill new indexes, step by step, while this node leads. Runs until cancelled.
-
-    Source: docs/decisions/0059-indexes-are-built-in-steps.md.
-    """
-    while True:
-        step = _find_next_build_step(state) if consensus.is_leader else None
-        if step is None:
-            await asyncio.sleep(_POLL_INTERVAL_S)
-            continue
-        started_s = time.monotonic()
-        try:
-            await proposals.propose(timeout_s=_PROPOSE_TIMEOUT_S, build_index=step)
-        except QuiesceError as error:
-            _log.info("the build of an index is interrupted", error=str(error))
-            await asyncio.sleep(_ERROR_BACKOFF_S)
-        else:
-            # Other commands get at least half of the time.
-            await asyncio.sleep(time.monotonic() - started_s)
-
-
-def _find_next_build_step(state: ReplicatedState) -> BuildIndex | None:
-    """Return the next step, or None if no index is being built."""
-    for schema in state.store.state.databases.values():
-        for index in schema.building_indexes:
-            return BuildIndex(
-                database_id=schema.id, index_id=index.id, records=INDEX_BUILD_BATCH_RECORDS, bytes=_STEP_BYTES
-            )
-    return None

@@ -87,7 +87,8 @@ def _remove_ballast(data: DataDirectory) -> None:
 
 
 def _remove_checkpoints(data: DataDirectory) -> None:
-    for directory in (data.checkpoints, data.outgoing_checkpoints, data.incoming_checkpoints, data.scrub_checkpoint):
+    state_transfers = data.outgoing_checkpoints, data.incoming_checkpoints
+    for directory in (data.checkpoints, *state_transfers, data.scrub_checkpoint, data.index_build):
         if directory.exists():
             _log.warning("disk full: checkpoints are removed", path=str(directory))
             remove_tree(directory)

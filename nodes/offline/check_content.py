@@ -360,8 +360,7 @@ class IndexCheck:
                 continue
             index_ref = _INDEX_KEY_PREFIX.unpack_from(key)
             checksum = actual.setdefault(index_ref, _EntryChecksum())
-            if index_ref in building and len(key) == _INDEX_KEY_PREFIX.size:
-                # The place of the build.
+            if index_ref in building and not keys.is_index_entry(key):
                 continue
             index = self._get_index_plan(index_ref) if index_ref in maintained or index_ref in building else None
             if index is None or not (index.replaces_duplicates or index_ref in building):
@@ -403,8 +402,8 @@ class IndexCheck:
         for key, value in self._engine.scan(INDEXES, begin, _END_KEY):
             index_ref = _INDEX_KEY_PREFIX.unpack_from(key.ljust(_INDEX_KEY_PREFIX.size, b"\xff"))
             is_building = index_ref in self._building
-            # No query reads the entries of other indexes. The prefix alone is the place of a build.
-            if index_ref in self._maintained or (is_building and len(key) > _INDEX_KEY_PREFIX.size):
+            # No query reads the entries of other indexes.
+            if index_ref in self._maintained or (is_building and keys.is_index_entry(key)):
                 index = self._get_index_plan(index_ref)
                 if (problem := self._find_entry_problem(index_ref[0], index, key, value)) is not None:
                     self._add_finding(_format_index_entry(index, key), problem)

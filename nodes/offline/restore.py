@@ -208,14 +208,14 @@ def load_store(
 def _fill_store(loader: StoreLoader, load: SnapshotLoad, index: int, term: int) -> None:
     """Load the databases, build their indexes, and finish the store at a log position."""
     snapshot = load.point.snapshot
-    load.run(loader)
-    if snapshot.policies is not None or snapshot.repositories:
-        # The old cluster has used an id for `system`, too. A new id would change the ids of later databases.
-        used_ids = {database.id for database in load.point.manifest.databases}
-        database_id = min(set(range(1, len(used_ids) + 2)) - used_ids)
-        load_system_database(loader, snapshot, database_id, staging=load.progress.exclusions.staging)
-    load.report_index_progress(0)
     try:
+        load.run(loader)
+        if snapshot.policies is not None or snapshot.repositories:
+            # The old cluster has used an id for `system`, too. A new id would change the ids of later databases.
+            used_ids = {database.id for database in load.point.manifest.databases}
+            database_id = min(set(range(1, len(used_ids) + 2)) - used_ids)
+            load_system_database(loader, snapshot, database_id, staging=load.progress.exclusions.staging)
+        load.report_index_progress(0)
         entries = loader.finish(index, term, load.report_index_progress, load.read_key_owners)
     except UnfitIndex as error:
         option = shlex.join(("--without-index", f"{error.database}/{error.index}"))

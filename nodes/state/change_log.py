@@ -175,8 +175,9 @@ def check_dictionary_keys(entry_keys: Iterable[bytes]) -> None:
 def _add_key_owners(change: Change, schema: CompiledSchema, entries: Changes) -> None:
     """Add the changed entries of DICTIONARY indexes. Unlike other entries, they do not follow from the records."""
     prefix_size = keys.INDEX.size
-    # The key that is only a prefix holds the progress of a build.
-    entry_keys = [key for key in entries if key[:prefix_size] in schema.dictionary_prefixes and len(key) > prefix_size]
+    entry_keys = [
+        key for key in entries if key[:prefix_size] in schema.dictionary_prefixes and keys.is_index_entry(key)
+    ]
     check_dictionary_keys(entry_keys)
     for key in sorted(entry_keys):
         owner = change.key_owners.add(index_id=keys.INDEX.unpack_from(key)[1], key=key[prefix_size:])

@@ -121,8 +121,12 @@ def apply_command(working: WorkingState, command: Command, position: CommandPosi
 
 def to_failure_outcome(error: QuiesceError) -> Outcome:
     """Return the message that represents an error in an outcome."""
+    return Outcome(failure=_shorten_failure(error))
+
+
+def _shorten_failure(error: QuiesceError | Failure) -> Failure:
     fields = {name: text[:_MAX_ERROR_FIELD_LENGTH] for name, text in error.fields.items()}
-    return Outcome(failure=Failure(reason=error.reason, fields=fields))
+    return Failure(reason=error.reason, fields=fields)
 
 
 def _log_unexpected_fault(position: CommandPosition, error: Exception) -> QuiesceError:
@@ -266,7 +270,10 @@ def _change_account(working: WorkingState, request: ChangeAccount, log_index: in
 
 
 def _apply_index_build_step(working: WorkingState, request: BuildIndex, position: CommandPosition) -> None:
-    """Make a step of a build. Every error of a command ends the build: the next step would have the same error."""
+    """Make a step of a build. Every error of a command ends the build: the index would lack the step's entries."""
+    if request.failure.reason:
+        databases.fail_index_build(working, request, _shorten_failure(request.failure), position.index)
+        return
     try:
         databases.build_index_step(working, request, position.index)
     except (QuiesceError, *_DETERMINISTIC_EXCEPTIONS) as error:

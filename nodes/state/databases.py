@@ -6,17 +6,15 @@ once. `commands.py` does both.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from itertools import islice
-
 from nodes.state.change_log import check_dictionary_keys
 from nodes.state.used_ids import remember_used_ids
 from nodes.state.working import WorkingState
 from nodes.store import index_entries, keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS
 from nodes.store.index_entries import IndexClusters
+from nodes.store.metadata import StoreState
 from quiesce import reasons
-from quiesce.errors import DatabaseExists, InvalidSchemaChange
+from quiesce.errors import DatabaseExists, InvalidRequest, InvalidSchemaChange
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.limits import DATABASES, DEFINITIONS_BYTES, SCHEMA_CHANGE_WORK
 from quiesce.v1.database_pb2 import (
@@ -29,8 +27,6 @@ from quiesce.v1.database_pb2 import (
     PublishDatabaseRequest,
 )
 from quiesce.v1.peer_pb2 import BuildIndex, Failure
-from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT
-from quiesce_core.schema.bodies import make_field_reader
 from quiesce_core.schema.changes import (
     SchemaResult,
     build_new_database,
@@ -40,7 +36,7 @@ from quiesce_core.schema.changes import (
 )
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.patterns import check_pattern_steps, list_class_patterns, list_new_patterns
-from quiesce_core.schema.write_budget import ClassPrices, WriteBudget, price_definition
+from quiesce_core.schema.write_budget import WriteBudget, price_definition
 
 
 def create_database(working: WorkingState, request: CreateDatabaseRequest, log_index: int) -> Database:
@@ -194,97 +190,52 @@ def _find_unaffordable_index(
         )
         if any(
             budget.spent > SCHEMA_CHANGE_WORK
-            for _ in _pay_for_entries(schema, index, rows, budget, checks_keys=checks_keys)
+            for _ in index_entries.pay_for_entries(schema, index, rows, budget, checks_keys=checks_keys)
         ):
             return index
     return None
 
 
-def _needs_key_check(schema: CompiledSchema, index: IndexPlan) -> bool:
-    """Other indexes add one key to a record. And a recovery must bring back all that has existed."""
-    return bool(index.list_fields) and not schema.importing
-
-
-def _pay_for_entries(
-    schema: CompiledSchema,
-    index: IndexPlan,
-    rows: Iterable[tuple[bytes, bytes]],
-    budget: WriteBudget,
-    *,
-    checks_keys: bool,
-) -> Iterator[None]:
-    """Pay for the entries of stored records in an index, and yield after each record.
-
-    With `checks_keys`, a write must accept the keys of each record. Otherwise the index would prevent its updates.
-
-    Raises:
-        InvalidDocument: a record has too many keys in this index, or in all indexes of its class.
-    """
-    field_positions = {name: position for position, name in enumerate(dict.fromkeys(index.names))}
-    read_fields, prices = make_field_reader(list(field_positions)), ClassPrices(0, [index], (), field_positions)
-    checks_keys = checks_keys and _needs_key_check(schema, index)
-    for key, value in rows:
-        _, cluster, position = keys.RECORD.unpack(key)
-        _, kind, body = keys.split_record(value)
-        if checks_keys and (plan := schema.get_cluster_plan(cluster)) and plan.read_fields:
-            read_fields, prices = plan.read_fields, plan.prices
-        budget.pay_for_class(prices)
-        budget.pay_for_stored_record(len(value))
-        if kind == RECORD_KIND_DOCUMENT:
-            budget.pay_for_document(body)
-            location = keys.format_rid(cluster, position)
-            budget.pay_for_keys(prices, read_fields(body)[1], location, stored_before=not checks_keys)
-        yield
-
-
 def build_index_step(working: WorkingState, request: BuildIndex, log_index: int) -> None:
-    """Add the next records to an index that is being built.
+    """Add sorted entries to an index that is being built, or put it into service.
 
     Raises:
-        DuplicateKey, InvalidDocument, ChangeTooLarge: a record does not fit. The caller must call `fail_index_build`.
+        DuplicateKey, ChangeTooLarge, InvalidRequest: the entries do not fit. Call `fail_index_build`.
     """
-    build = _find_index_build(working, request)
+    build = find_index_build(working.state, request)
     if build is None:
         return
     schema, definition = build
-    plan = plan_index(schema.id, definition)
-    clusters = working.list_filled_clusters(schema.id, schema.list_cluster_ids(definition.class_name))
-    engine, max_records = working.store.engine, request.records
-    if plan.list_fields:
-        # The bytes of a step do not bound its work, because repeated items give only one key.
-        rows = islice(index_entries.scan_unbuilt_records(engine, schema.id, plan, clusters), max_records)
-        budget = WriteBudget(enforced=True)
-        payments = _pay_for_entries(schema, plan, rows, budget, checks_keys=True)
-        max_records = next(
-            (max(count, 1) for count, _ in enumerate(payments) if budget.spent > SCHEMA_CHANGE_WORK // 2), max_records
-        )
-    step = index_entries.compute_build_step(
-        engine, schema.id, plan, clusters, max_records=max_records, max_bytes=request.bytes
-    )
+    plan, pending = plan_index(schema.id, definition), working.pending
+    if request.complete:
+        _finish_index_build(working, schema, definition.id, log_index, None)
+        pending.deleted_ranges.append((INDEXES, *keys.get_build_range(schema.id, definition.id)))
+        return
+    if len(request.keys) != len(request.values):
+        raise InvalidRequest(detail=f"a step has {len(request.keys)} keys, but {len(request.values)} values")
+    entries = dict(zip(request.keys[:], request.values[:], strict=True))
+    changes = index_entries.reconcile_with_writes(working.store.engine, plan, entries) if entries else {}
     if plan.replaces_duplicates and working.state.change_log is not None:
         # A later refusal would not end the build, and the leader would repeat this step for ever.
-        check_dictionary_keys(step.entries)
-    if step.cursor is None:
-        _finish_index_build(working, schema, definition.id, log_index, None)
-    pending = working.pending
-    pending.put(INDEXES, plan.prefix, step.cursor)
+        check_dictionary_keys(changes)
+    pending.put(INDEXES, plan.prefix, keys.BUILD_VALUE.pack(request.records_read, request.entries_added))
     # Nothing can fail after this.
-    pending.families[INDEXES].update(step.entries)
-    pending.index_bytes += sum(map(len, step.entries))
+    pending.families[INDEXES].update(changes)
+    pending.index_bytes += sum(map(len, changes))
 
 
 def fail_index_build(working: WorkingState, request: BuildIndex, failure: Failure, log_index: int) -> None:
     """End a build with an error. The index loses its entries, and its definition gets the error."""
-    build = _find_index_build(working, request)
+    build = find_index_build(working.state, request)
     if build is not None:
         schema, definition = build
         _finish_index_build(working, schema, definition.id, log_index, failure)
         working.pending.deleted_ranges.append((INDEXES, *keys.get_index_range(schema.id, definition.id)))
 
 
-def _find_index_build(working: WorkingState, request: BuildIndex) -> tuple[CompiledSchema, IndexDefinition] | None:
+def find_index_build(state: StoreState, request: BuildIndex) -> tuple[CompiledSchema, IndexDefinition] | None:
     """Return the index that a step belongs to, or None if it is not being built any more."""
-    for schema in working.state.databases.values():
+    for schema in state.databases.values():
         if schema.id == request.database_id:
             return next(
                 ((schema, definition) for definition in schema.building_indexes if definition.id == request.index_id),

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from nodes.state.pending import Changes
 from nodes.state.working import WriteSet
 from nodes.store.index_entries import build_duplicate_key_error
+from nodes.store.keys import tombstone_key
 from quiesce.indexing import IndexPlan
 
 # An index, its new keys, and the record id of each key.
@@ -50,6 +51,9 @@ class IndexChanges:
             for key in _subtract_keys(old, new):
                 if not index.unique or write_set.get_index_entry(key) == rid:
                     indexes[key] = None
+                if index.is_building:
+                    # The checkpoint of the build may still have this entry.
+                    indexes[tombstone_key(key, rid if index.unique else b"")] = b""
             new_keys = _subtract_keys(new, old)
             added.append((index, new_keys, [rid] * len(new_keys)))
         for index, new_keys, rids in _group_by_index(added):

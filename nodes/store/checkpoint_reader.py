@@ -15,9 +15,9 @@ from quiesce.errors import DamagedStore
 from quiesce.unicode import to_upper_case
 from quiesce.v1.database_pb2 import Database, IndexDefinition
 from quiesce.v1.peer_pb2 import Account, Membership
-from quiesce_core._native import next_segment
+from quiesce_core._native import next_segment, segment_checksum
 from quiesce_core.schema.system import SYSTEM
-from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, RecordTally
+from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, RecordTally, sum_checksums
 from quiesce_core.snapshot.pages import OWNER_PAGE_BITS, SEGMENT_BYTES, encode_key_owners
 
 # Yields the keys and values of the column family META from one key up to, but not including, another.
@@ -187,6 +187,18 @@ class SnapshotReader:
             raise DamagedStore(path="records", detail=error) from error
         except Exception as error:
             raise translate_rocksdb_error(error, "reading", self._engine.directory) from error
+
+    def iter_verified_segments(self, database_id: int, cluster: int) -> Iterator[tuple[int, bytes, int]]:
+        """Yield (page number, bytes, number of records) of a record cluster, and then compare its checksum."""
+        checksum = EMPTY_CHECKSUM
+        for key, _ in self._engine.scan(PAGES, *keys.get_cluster_range(database_id, cluster)):
+            page = keys.RECORD.unpack(key)[2]
+            for raw, record_count in self.iter_page_segments(database_id, cluster, page):
+                checksum = sum_checksums([checksum, segment_checksum(page, raw)])
+                yield page, raw, record_count
+        if checksum != (self._engine.get(META, keys.checksum_key(database_id, cluster)) or EMPTY_CHECKSUM):
+            detail = f"record cluster {cluster} of database {database_id} does not match its checksum"
+            raise DamagedStore(path="records", detail=detail)
 
 
 class CheckpointReader(SnapshotReader):

@@ -245,13 +245,6 @@ class Engine:
         self._cursors.add(cursor)
         return cursor
 
-    def open_cursor_at_end(self, family: str, end: bytes) -> Cursor:
-        """Return the same cursor as `open_cursor`, at the last entry."""
-        cursor = self.open_cursor(family, end)
-        with self.translate_errors("reading"):
-            cursor.rows.seek_to_last()
-        return cursor
-
     def create_snapshots(self) -> Mapping[str, Snapshot]:
         """Return snapshots of the column families in which readers look up single keys, for `get_from_snapshot`.
 

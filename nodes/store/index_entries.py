@@ -12,14 +12,14 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
+from itertools import islice, starmap
 
 import msgspec
 
 from nodes.store import keys
 from nodes.store.engine import INDEXES, RECORDS, Batch, Engine
-from nodes.store.keys import BUILD_VALUE, ENTRY_RID, RECORD, format_rid, split_record
+from nodes.store.keys import ENTRY_RID, RECORD, format_rid, split_record
 from quiesce.errors import DuplicateKey, InvalidDocument, InvalidRequest
 from quiesce.indexing import (
     IndexPlan,
@@ -29,20 +29,18 @@ from quiesce.indexing import (
     is_updated_by_writes,
     plan_index,
 )
-from quiesce.records.types import MAX_CLUSTER_ID
 from quiesce.unicode import to_lower_case
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core._native import index_keys
 from quiesce_core.schema.bodies import make_field_reader
 from quiesce_core.schema.compiled_schema import CompiledSchema
+from quiesce_core.schema.write_budget import ClassPrices, WriteBudget
 from quiesce_core.snapshot.pages import KeyOwner
 
 # The most records whose keys are computed at once, and their size with the keys: usually up to 10,000 entries. Native
 # code holds the interpreter lock meanwhile, so the node does nothing else.
 BATCH_RECORDS = 5_000
 _BATCH_BYTES = 256 << 10
-# The most entries of a step that are sorted at once. This also holds the lock.
-_BATCH_ENTRIES = 10_000
 # Indexes, each with the record clusters whose records are added to it or removed from it.
 IndexClusters = list[tuple[IndexPlan, list[int]]]
 # Keys and values of an index.
@@ -111,83 +109,90 @@ def remove_clusters_from_index(
         # In a DICTIONARY index, another record can have the key.
         stored = _read_stored_values(engine, dict(computed)) if index.unique else dict(computed)
         engine.add_changes(batch, {INDEXES: {key: None for key, value in computed if stored[key] == value}})
+        if index.is_building:
+            engine.add_changes(batch, {INDEXES: dict.fromkeys(starmap(keys.tombstone_key, computed), b"")})
 
 
-@dataclass(frozen=True, slots=True)
-class IndexBuildStep:
-    """The next part of an index that is being built: new entries, and the value of the key for its place."""
+def reconcile_with_writes(engine: Engine, index: IndexPlan, entries: dict[bytes, bytes]) -> dict[bytes, bytes | None]:
+    """Return what the store gets for some neighbouring entries from a checkpoint, at least one.
 
-    entries: dict[bytes, bytes]
-    # None: all records are in the index.
-    cursor: bytes | None
-
-
-def compute_build_step(
-    engine: Engine, database: int, index: IndexPlan, clusters: list[int], *, max_records: int, max_bytes: int
-) -> IndexBuildStep:
-    """Return the entries of the next records, from the last record to the first. Nothing is written.
-
-    So new records are never ahead of the build. Existing entries come from later records or from newer writes, and are
-    not replaced.
-
-    Args:
-        engine: the store. It must contain all changes.
-        database: the id of the database.
-        index: the index.
-        clusters: the record clusters of its class.
-        max_records: the step ends after this many records,
-        max_bytes: or after this many bytes of records and keys.
+    Writes have precedence: an entry with a tombstone is left out, and an entry in the store is never replaced.
 
     Raises:
-        DuplicateKey, InvalidDocument: as `fill_new_index`.
+        DuplicateKey: a write has given a key to another record, and the index is no DICTIONARY.
+        InvalidRequest: a key belongs to another index.
     """
-    count, ranges = _read_build_progress(engine, database, index, clusters)
-    compute_keys = build_key_extractor(index)
-    entries: dict[bytes, bytes] = {}
-    for begin, end in ranges:
-        scan = engine.open_cursor_at_end(RECORDS, end)
-        last_rid: bytes | None = begin
-        while last_rid is not None:
-            computed: IndexEntries = []
-            try:
-                with engine.translate_errors("reading"):
-                    records_read, bytes_read, last_rid = index_keys(
-                        index, scan.rows, begin, max_records, min(max_bytes, _BATCH_BYTES), compute_keys, computed
-                    )
-            finally:
-                # If a record is refused, an earlier one can have a duplicate key. Every replica must name that error.
-                _claim_keys(index, computed, entries)
-            count, max_records, max_bytes = count + records_read, max_records - records_read, max_bytes - bytes_read
-            if last_rid is not None and (max_records <= 0 or max_bytes <= 0):
-                cursor = BUILD_VALUE.pack(*ENTRY_RID.unpack(last_rid), count)
-                return IndexBuildStep(_select_missing_entries(engine, index, entries), cursor)
-    return IndexBuildStep(_select_missing_entries(engine, index, entries), None)
+    first, last = min(entries), max(entries)
+    if not all(key.startswith(index.prefix) and keys.is_index_entry(key) for key in (first, last)):
+        raise InvalidRequest(detail=f"a step of the build has keys that do not belong to index `{index.name}`")
+    changes: dict[bytes, bytes | None] = dict(entries)
+    bounds = keys.tombstone_key(first, entries[first]), keys.tombstone_key(last, entries[last])
+    for tombstone in _read_neighbours(engine, starmap(keys.tombstone_key, entries.items()), len(entries), *bounds):
+        key, value = keys.parse_tombstone_key(tombstone, unique=index.unique)
+        if entries.get(key) == value:
+            # Through this deletion, the change log learns that no record has the key of a DICTIONARY index.
+            changes[key] = None
+    for key, holder in _read_neighbours(engine, entries, len(entries), first, last).items():
+        rid = changes.pop(key, None)
+        if rid is not None and rid != holder and not index.replaces_duplicates:
+            raise build_duplicate_key_error(index, key, holder, rid)
+    return changes
 
 
-def _read_build_progress(
-    engine: Engine, database: int, index: IndexPlan, clusters: list[int]
-) -> tuple[int, list[tuple[bytes, bytes]]]:
-    """Return the number of records that a build has added, and the key ranges of the others, the last one first."""
-    value = engine.get(INDEXES, index.prefix)
-    cluster, position, count = (MAX_CLUSTER_ID + 1, 0, 0) if value is None else keys.unpack_value(BUILD_VALUE, value)
-    ranges = []
-    for cluster_id in sorted((cluster_id for cluster_id in clusters if cluster_id <= cluster), reverse=True):
-        begin, end = keys.get_cluster_range(database, cluster_id)
-        ranges.append((begin, RECORD.pack(database, cluster_id, position) if cluster_id == cluster else end))
-    return count, ranges
+def _read_neighbours(
+    engine: Engine, entry_keys: Iterable[bytes], count: int, first: bytes, last: bytes
+) -> dict[bytes, bytes]:
+    """Return the stored values of `count` keys from `first` to `last` in order, and perhaps of other keys between them.
+
+    The range is usually almost empty, so one scan replaces all lookups. But writes may have put millions of keys there.
+    """
+    rows = dict(islice(engine.scan(INDEXES, first, last + b"\x00"), count + 1))
+    if len(rows) <= count:
+        return rows
+    return {key: value for key, value in _read_stored_values(engine, entry_keys).items() if value is not None}
 
 
-def scan_unbuilt_records(
-    engine: Engine, database: int, index: IndexPlan, clusters: list[int]
-) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the keys and values of the records that a new index does not have yet, in the order of its build."""
-    for begin, end in _read_build_progress(engine, database, index, clusters)[1]:
-        scan = engine.open_cursor_at_end(RECORDS, end)
-        with engine.translate_errors("reading"):
-            while scan.rows.valid() and (key := scan.rows.key()) >= begin:
-                yield key, scan.rows.value()
-                scan.rows.prev()
-            scan.rows.status()
+def check_key_work(schema: CompiledSchema, index: IndexPlan, rows: Iterable[tuple[bytes, bytes]]) -> None:
+    """Raise InvalidDocument if a write would refuse a stored record, because it has too many keys with a new index."""
+    for _ in pay_for_entries(schema, index, rows, WriteBudget(enforced=True), checks_keys=True):
+        pass
+
+
+def _needs_key_check(schema: CompiledSchema, index: IndexPlan) -> bool:
+    """Other indexes add one key to a record. And a recovery must bring back all that has existed."""
+    return bool(index.list_fields) and not schema.importing
+
+
+def pay_for_entries(
+    schema: CompiledSchema,
+    index: IndexPlan,
+    rows: Iterable[tuple[bytes, bytes]],
+    budget: WriteBudget,
+    *,
+    checks_keys: bool,
+) -> Iterator[None]:
+    """Pay for the entries of stored records in an index, and yield after each record.
+
+    With `checks_keys`, a write must accept the keys of each record. Otherwise the index would prevent its updates.
+
+    Raises:
+        InvalidDocument: a record has too many keys in this index, or in all indexes of its class.
+    """
+    field_positions = {name: position for position, name in enumerate(dict.fromkeys(index.names))}
+    read_fields, prices = make_field_reader(list(field_positions)), ClassPrices(0, [index], (), field_positions)
+    checks_keys = checks_keys and _needs_key_check(schema, index)
+    for key, value in rows:
+        _, cluster, position = keys.RECORD.unpack(key)
+        _, kind, body = keys.split_record(value)
+        if checks_keys and (plan := schema.get_cluster_plan(cluster)) and plan.read_fields:
+            read_fields, prices = plan.read_fields, plan.prices
+        budget.pay_for_class(prices)
+        budget.pay_for_stored_record(len(value))
+        if kind == RecordKind.RECORD_KIND_DOCUMENT:
+            budget.pay_for_document(body)
+            location = keys.format_rid(cluster, position)
+            budget.pay_for_keys(prices, read_fields(body)[1], location, stored_before=not checks_keys)
+        yield
 
 
 def _select_entries_to_write(
@@ -203,7 +208,8 @@ def _select_entries_to_write(
         # The last record has the key.
         return dict(computed)
     if not index.unique:
-        return _select_missing_entries(engine, index, dict(computed))
+        # RocksDB writes sorted keys faster.
+        return dict(sorted(computed))
     stored = _read_stored_values(engine, dict(computed))
     for key, rid in computed:
         holder = claimed.setdefault(key, rid)
@@ -212,44 +218,6 @@ def _select_entries_to_write(
         if holder != rid:
             raise build_duplicate_key_error(index, key, holder, rid)
     return {key: claimed[key] for key, holder in stored.items() if holder is None}
-
-
-def _claim_keys(index: IndexPlan, computed: IndexEntries, claimed: dict[bytes, bytes]) -> None:
-    """Add entries to `claimed`, except for keys that are there.
-
-    Raises:
-        DuplicateKey: another record has the key in a unique index that is no DICTIONARY.
-    """
-    if not index.unique:
-        claimed.update(computed)
-        return
-    for key, rid in computed:
-        holder = claimed.setdefault(key, rid)
-        if holder != rid and not index.replaces_duplicates:
-            raise build_duplicate_key_error(index, key, holder, rid)
-
-
-def _select_missing_entries(engine: Engine, index: IndexPlan, entries: dict[bytes, bytes]) -> dict[bytes, bytes]:
-    """Return the entries whose keys are not in the store. Each batch is sorted: RocksDB writes it faster then.
-
-    Raises:
-        DuplicateKey: a key belongs to another record in the store, and the index is no DICTIONARY.
-    """
-    missing: dict[bytes, bytes] = {}
-    entry_keys = list(entries)
-    for start in range(0, len(entry_keys), _BATCH_ENTRIES):
-        batch = entry_keys[start : start + _BATCH_ENTRIES]
-        if not index.unique:
-            missing.update(dict.fromkeys(sorted(batch), b""))
-            continue
-        stored = _read_stored_values(engine, batch)
-        if not index.replaces_duplicates:
-            for key in batch:
-                rid = entries[key]
-                if (stored[key] or rid) != rid:
-                    raise build_duplicate_key_error(index, key, stored[key] or rid, rid)
-        missing.update((key, entries[key]) for key, holder in stored.items() if holder is None)
-    return missing
 
 
 def _read_stored_values(engine: Engine, entry_keys: Iterable[bytes]) -> dict[bytes, bytes | None]:
@@ -290,7 +258,7 @@ def compute_entries(
                 computed: IndexEntries = []
                 try:
                     _, bytes_read, last_rid = index_keys(
-                        index, scan.rows, None, BATCH_RECORDS, _BATCH_BYTES, compute_keys, computed
+                        index, scan.rows, BATCH_RECORDS, _BATCH_BYTES, compute_keys, computed
                     )
                 finally:
                     # Also if a record is refused: an earlier one can have a duplicate key. Then this is the error.

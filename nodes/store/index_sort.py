@@ -1,124 +1,88 @@
-"""Sorts the entries of an index for a restore, in bounded memory: an external merge sort.
+"""Sorts the entries of indexes in bounded memory, for a restore or an index build: an external merge sort.
 
-Sorted entries go straight into table files. Through the memtables, RocksDB would rewrite each entry once per level, and
-a unique index would need a lookup for each key. Both grow with the index.
+In the order of the records, RocksDB would rewrite each entry once per level, and a unique index would need a lookup for
+each key. Both grow with the index. The loops are in native/src/index_sort.rs.
 """
 
 from __future__ import annotations
 
+import contextlib
 import zlib
-from bisect import bisect_right
-from collections.abc import Generator, Iterable, Iterator
-from itertools import pairwise
+from array import array
+from collections.abc import Iterable, Iterator
+from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import IO
 
-import msgspec
-
-from nodes.store.index_entries import IndexEntries, build_duplicate_key_error
-from nodes.store.keys import ENTRY_RID
+from nodes.store.index_entries import build_duplicate_key_error, build_key_extractor
 from quiesce.errors import DiskFailed
 from quiesce.indexing import IndexPlan
+from quiesce_core._native import RunBuffer, RunMerger
 
 # The memory for the entries that are sorted at once, which form a run, and for a block of each run during the merge.
-RUN_BYTES, BLOCK_BYTES = 64 << 20, 64 << 10
-# The memory for an entry, besides its bytes.
-_ENTRY_BYTES = 56
-_decode_block = msgspec.msgpack.Decoder(list[bytes]).decode
+RUN_BYTES, BLOCK_BYTES = 32 << 20, 16 << 10
+# About 8,000 entries with numbers as keys. A node applies a batch without interruption, and writes wait meanwhile.
+BATCH_BYTES = 224 << 10
 
 
-def sort_entries(index: IndexPlan, batches: Iterable[IndexEntries], directory: Path) -> Generator[IndexEntries]:
-    """Yield the entries in the order of their keys, each key once. `directory` gets a temporary file.
+class IndexSorter:
+    """Takes segments first, and then yields their entries. `directory` gets a temporary file until `close`.
 
-    In a DICTIONARY index, the highest record id gets a key.
+    Any number of indexes share the memory, because each key begins with the prefix of its index.
 
     Raises:
-        DuplicateKey: two records have the same key in a unique index.
-        DiskFailed, OSError: the temporary file cannot be written or read.
+        DiskFailed, OSError: the temporary file cannot be written or read. Any method may raise this.
     """
-    # No key is the beginning of another key. So key and value can be sorted as one string, which is much faster.
-    joined = ([key + value for key, value in batch] for batch in batches)
-    with TemporaryFile(dir=directory) as file:
-        merged = _merge_runs([_read_run(file, blocks, directory) for blocks in _write_runs(file, joined)])
-        if index.unique:
-            yield from _select_owners(index, merged)
-        else:
-            # Equal entries are in the same run, and a run has each entry once.
-            yield from ([(key, b"") for key in entries] for entries in merged)
 
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._file = TemporaryFile(dir=directory)  # noqa: SIM115 - `close` closes it
+        self._buffer = RunBuffer(RUN_BYTES, BLOCK_BYTES)
+        self._runs: list[Iterator[bytes]] = []
+        self._merger: RunMerger | None = None
+        self._get_key_extractor = cache(build_key_extractor)
 
-# Offset, length and CRC-32 of each block of a run.
-_Blocks = list[tuple[int, int, int]]
+    def add_segment(self, index: IndexPlan, key_prefix: bytes, page: int, raw: bytes) -> None:
+        """Add the records of a well-formed segment to an index. `key_prefix` has their database and record cluster.
 
+        Raises:
+            InvalidDocument: a value in a record does not fit the type of the key.
+        """
+        self._buffer.add_segment(index, key_prefix, page, raw, self._get_key_extractor(index), self._write_run)
 
-def _write_runs(file: IO[bytes], batches: Iterable[list[bytes]]) -> list[_Blocks]:
-    runs: list[_Blocks] = []
-    entries: list[bytes] = []
-    size_bytes = 0
-    for batch in batches:
-        # A record may have a key twice. All keys of a record are in one batch.
-        entries += dict.fromkeys(batch)
-        size_bytes += sum(map(len, batch)) + len(batch) * _ENTRY_BYTES
-        if size_bytes >= RUN_BYTES:
-            runs.append(_write_run(file, entries, size_bytes))
-            entries, size_bytes = [], 0
-    return [*runs, _write_run(file, entries, size_bytes)] if entries else runs
+    def iter_batches(self, index: IndexPlan, batch_bytes: int = BATCH_BYTES) -> Iterator[dict[bytes, bytes]]:
+        """Yield the entries of an index in the order of their keys. All indexes with a lower prefix must be read first.
 
+        In a DICTIONARY index, the highest record id gets a key.
 
-def _write_run(file: IO[bytes], entries: list[bytes], size_bytes: int) -> _Blocks:
-    entries.sort()
-    blocks, step = [], max(1, len(entries) * BLOCK_BYTES // size_bytes)
-    for start in range(0, len(entries), step):
-        block = msgspec.msgpack.encode(entries[start : start + step])
-        blocks.append((file.tell(), len(block), zlib.crc32(block)))
-        file.write(block)
-    return blocks
+        Raises:
+            DuplicateKey: two records have the same key in a unique index.
+        """
+        if self._merger is None:
+            self._write_run(self._buffer.take_run())
+            self._merger = RunMerger(self._runs)
+        while batch := self._merger.take_entries(index, batch_bytes, partial(build_duplicate_key_error, index)):
+            yield batch
 
+    def close(self) -> None:
+        """Remove the temporary file."""
+        # The garbage collector cannot see the references of the merger to this object.
+        self._merger = None
+        # On a full disk, the flush of the buffer fails. Its content is not needed any more.
+        with contextlib.suppress(OSError):
+            self._file.close()
 
-def _read_run(file: IO[bytes], blocks: _Blocks, directory: Path) -> Iterator[list[bytes]]:
-    for offset, length, crc in blocks:
-        file.seek(offset)
-        # A restore compares the records with the snapshot, but it has nothing to compare an index with.
-        if zlib.crc32(block := file.read(length)) != crc:
-            raise DiskFailed(operation="read", path=directory, detail="a temporary file has changed on the disk")
-        yield _decode_block(block)
+    def _write_run(self, blocks: list[bytes]) -> None:
+        lengths, crcs = array("I", map(len, blocks)), array("I", map(zlib.crc32, blocks))
+        self._runs.append(self._read_run(self._file.tell(), lengths, crcs))
+        self._file.writelines(blocks)
 
-
-def _merge_runs(runs: list[Iterator[list[bytes]]]) -> Iterator[list[bytes]]:
-    """Yield all entries of the runs, sorted. `list.sort` merges blocks several times faster than a heap would."""
-    # Each run, its entries that were read and not yielded, and the length of its last block.
-    sources = [(run, list[bytes](), 1) for run in runs]
-    while True:
-        # With at least a block of each run, a step takes about a block of each.
-        for number, (run, entries, block_length) in enumerate(sources):
-            if len(entries) < block_length:
-                entries.extend(block := next(run, ()))
-                sources[number] = run, entries, len(block)
-        if not (sources := [source for source in sources if source[1]]):
-            return
-        # All entries that are not read yet come after this one.
-        last_entry = min(entries[-1] for _, entries, _ in sources)
-        merged: list[bytes] = []
-        for _, entries, _ in sources:
-            count = bisect_right(entries, last_entry)
-            merged += entries[:count]
-            del entries[:count]
-        merged.sort()
-        yield merged
-
-
-def _select_owners(index: IndexPlan, parts: Iterable[list[bytes]]) -> Iterator[IndexEntries]:
-    """Split sorted entries of a unique index into key and record id, and keep the last entry of each key."""
-    split = -ENTRY_RID.size
-    # The next part may continue with the same key.
-    held: IndexEntries = []
-    for part in parts:
-        entries = held + [(entry[:split], entry[split:]) for entry in part]
-        owners = dict(entries)
-        if len(owners) < len(entries) and not index.replaces_duplicates:
-            (key, holder), (_, other) = next(pair for pair in pairwise(entries) if pair[0][0] == pair[1][0])
-            raise build_duplicate_key_error(index, key, holder, other)
-        held = [owners.popitem()]
-        yield list(owners.items())
-    yield held
+    def _read_run(self, offset: int, lengths: Iterable[int], crcs: Iterable[int]) -> Iterator[bytes]:
+        for length, crc in zip(lengths, crcs, strict=True):
+            self._file.seek(offset)
+            # Records are compared with their checksums later, but there is nothing to compare an index with.
+            if zlib.crc32(block := self._file.read(length)) != crc:
+                detail = "a temporary file has changed on the disk"
+                raise DiskFailed(operation="read", path=self._directory, detail=detail)
+            yield block
+            offset += length

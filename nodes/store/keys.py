@@ -47,9 +47,10 @@ VERSION_VALUE = struct.Struct(">I")
 ALLOCATION_VALUE = struct.Struct(">II")
 SESSION_VALUE = struct.Struct(">QQ")
 WORK_VALUE = struct.Struct(">Q")
-# The place of an unfinished build, under the prefix of the index: record cluster and position of the last record that
-# was added, and the number of records so far.
-BUILD_VALUE = struct.Struct(">HQQ")
+# The progress of an index build, under the prefix of the index: the records that were read, and the added entries.
+BUILD_VALUE = struct.Struct(">QQ")
+# After the prefix of an index, a tombstone has the first byte, and an entry has at least the second.
+_TOMBSTONE_TAG, _MIN_ENTRY_TAG = b"\x00", b"\x01"
 
 _COUNTERS = struct.Struct(">cIH")
 _ALLOCATION = struct.Struct(">cI")
@@ -137,6 +138,28 @@ def get_index_range(database: int, index: int) -> tuple[bytes, bytes]:
     """Return the key range of an index in the column family for indexes."""
     prefix = INDEX.pack(database, index)
     return prefix, get_prefix_end(prefix)
+
+
+def get_build_range(database: int, index: int) -> tuple[bytes, bytes]:
+    """Return the range of the keys that an index has only during its build: the progress, and the tombstones."""
+    prefix = INDEX.pack(database, index)
+    return prefix, prefix + _MIN_ENTRY_TAG
+
+
+def is_index_entry(key: bytes) -> bool:
+    """Return whether a key of an index is outside of `get_build_range`."""
+    return key[INDEX.size :] >= _MIN_ENTRY_TAG
+
+
+def tombstone_key(key: bytes, value: bytes) -> bytes:
+    """Return the key which says that an entry was removed during the build of its index. It keeps their order."""
+    return key[: INDEX.size] + _TOMBSTONE_TAG + key[INDEX.size :] + value
+
+
+def parse_tombstone_key(tombstone: bytes, *, unique: bool) -> tuple[bytes, bytes]:
+    """Return key and value of the entry for a key from `tombstone_key`."""
+    entry = tombstone[: INDEX.size] + tombstone[INDEX.size + len(_TOMBSTONE_TAG) :]
+    return (entry[: -ENTRY_RID.size], entry[-ENTRY_RID.size :]) if unique else (entry, b"")
 
 
 def get_prefix_end(prefix: bytes) -> bytes:

@@ -7,18 +7,17 @@ store cannot be mistaken for a complete one.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing
-from itertools import chain
+from functools import partial
+from itertools import chain, islice
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from nodes.store import keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA, close_on_error, write_table
-from nodes.store.index_entries import IndexEntries, compute_entries
-from nodes.store.index_sort import sort_entries
+from nodes.store.index_sort import BATCH_BYTES, IndexSorter
 from nodes.store.metadata import STORE_FORMAT, encode_database
 from nodes.store.restore_workers import (
     PageSegment,
@@ -30,7 +29,7 @@ from nodes.store.restore_workers import (
 from nodes.store.store import Store
 from quiesce import reasons
 from quiesce.errors import DuplicateKey, InvalidDocument, InvalidRequest
-from quiesce.indexing import plan_index
+from quiesce.indexing import IndexPlan, plan_index
 from quiesce.v1.database_pb2 import Database, IndexDefinition
 from quiesce.v1.peer_pb2 import Account
 from quiesce_core._native import segment_checksum
@@ -69,15 +68,17 @@ class StoreLoader:
         # What a `CheckpointReader` can open after `finish`.
         self.directory = self._engine.directory
         self._table_directory = directory / "store-loading"
-        with close_on_error(self.close):
+        with close_on_error(partial(self._store.close, sync=False)):
             self._table_directory.mkdir()
             # The tables are imported at the end. Until then, the store must not look like a new one.
             batch = self._engine.create_batch()
             self._engine.add_changes(batch, {META: {keys.CLOCK: bytes(8)}})
             self._engine.write(batch)
+            self._sorter = IndexSorter(self._table_directory)
         self._databases: dict[int, CompiledSchema] = {}
         # (next position, number of records) by (database, record cluster).
         self._counters: dict[tuple[int, int], tuple[int, int]] = {}
+        self._indexes_by_cluster: defaultdict[tuple[int, int], list[IndexPlan]] = defaultdict(list)
         self._hash_sums: Counter[tuple[int, int]] = Counter()
         # The values of the allocation keys, by database.
         self._allocations: dict[int, bytes] = {}
@@ -107,7 +108,12 @@ class StoreLoader:
             self._counters[message.id, cluster.id] = (cluster.next_position, 0)
             cluster.ClearField("next_position")
             cluster.ClearField("records")
-        self._databases[message.id] = CompiledSchema(message)
+        schema = self._databases[message.id] = CompiledSchema(message)
+        for definition in message.indexes:
+            if definition.maintained:
+                index = plan_index(message.id, definition)
+                for cluster_id in schema.list_cluster_ids(definition.class_name):
+                    self._indexes_by_cluster[message.id, cluster_id].append(index)
         return message.id
 
     def add_accounts(self, accounts: Iterable[Account]) -> None:
@@ -125,6 +131,7 @@ class StoreLoader:
         Raises:
             UnknownRecordCluster: the database has no such record cluster.
             DamagedStore: the records are not in order.
+            UnfitIndex: a record does not fit an index.
         """
         self._databases[database_id].get_cluster(cluster)
         if checksum:
@@ -150,7 +157,7 @@ class StoreLoader:
     def _take_table_segments(
         self, database_id: int, cluster: int, segments: Iterable[PageSegment]
     ) -> Iterator[PageSegment]:
-        """Yield the segments for one table, and count their records."""
+        """Yield the segments for one table, count their records, and pass them to the sort of the indexes."""
         # At the end, all wait for the last table. So a table is a small part of all.
         end_bytes = self._loaded_bytes + min(max(self._loaded_bytes // 16, MIN_TABLE_BYTES), MAX_TABLE_BYTES)
         for page, raw in segments:
@@ -159,9 +166,18 @@ class StoreLoader:
             self._counters[database_id, cluster] = (next_position, count + parse_record_count(raw))
             self._pages.add(keys.RECORD.pack(database_id, cluster, page))
             self._loaded_bytes += len(raw)
+            self._index_segment(database_id, cluster, page, raw)
             yield page, raw
             if self._loaded_bytes >= end_bytes:
                 return
+
+    def _index_segment(self, database_id: int, cluster: int, page: int, raw: bytes) -> None:
+        for index in self._indexes_by_cluster[database_id, cluster]:
+            try:
+                self._sorter.add_segment(index, keys.CLUSTER.pack(database_id, cluster), page, raw)
+            except InvalidDocument as error:
+                detail = "record {where} does not fit: {detail}".format_map(error.fields)
+                raise UnfitIndex(self._databases[database_id].name, index.name, detail) from None
 
     def finish(
         self,
@@ -178,9 +194,6 @@ class StoreLoader:
         Raises:
             UnfitIndex: the records do not fit an index.
         """
-        self._workers.wait_for_results()
-        if self._record_tables:
-            self._engine.ingest_tables(RECORDS, self._record_tables)
         entry_count = 0
 
         def count_written_entries(count: int) -> None:
@@ -194,6 +207,10 @@ class StoreLoader:
                     self._build_index(
                         schema, definition, get_owner_pages(database_id, definition.id), count_written_entries
                     )
+        self._sorter.close()
+        self._workers.wait_for_results()
+        if self._record_tables:
+            self._engine.ingest_tables(RECORDS, self._record_tables)
         self._write_page_stamps(index)
         self._engine.flush()
         batch = self._engine.create_batch()
@@ -221,6 +238,7 @@ class StoreLoader:
 
     def close(self) -> None:
         """Close the store, so that its directory can be removed. Does nothing after `finish`."""
+        self._sorter.close()
         self._store.close(sync=False)
 
     def _build_index(
@@ -230,16 +248,11 @@ class StoreLoader:
         owner_pages: Iterable[list[KeyOwner]],
         on_written: Callable[[int], None],
     ) -> None:
-        plan, clusters = plan_index(schema.id, definition), schema.list_cluster_ids(definition.class_name)
-        batches = compute_entries(self._engine, schema.id, plan, clusters, lambda _: on_written(0))
+        plan = plan_index(schema.id, definition)
         try:
-            with closing(sort_entries(plan, batches, self._table_directory)) as parts:
-                self._write_index_tables(filter(None, parts), on_written)
+            self._write_index_tables(self._sorter.iter_batches(plan), on_written)
         except DuplicateKey as error:
             detail = "records {rid} and {other} have the same key {key}".format_map(error.fields)
-            raise UnfitIndex(schema.name, definition.name, detail) from None
-        except InvalidDocument as error:
-            detail = "record {where} does not fit: {detail}".format_map(error.fields)
             raise UnfitIndex(schema.name, definition.name, detail) from None
         for owners in owner_pages:
             entries = {plan.prefix + key: None if rid is None else keys.ENTRY_RID.pack(*rid) for key, rid in owners}
@@ -248,15 +261,11 @@ class StoreLoader:
             self._engine.write(batch, wal=False)
             on_written(0)
 
-    def _write_index_tables(self, parts: Iterator[IndexEntries], on_written: Callable[[int], None]) -> None:
-        def take_table_parts(first: IndexEntries) -> Iterator[IndexEntries]:
-            size_bytes = 0
-            for part in chain([first], parts):
-                yield part
+    def _write_index_tables(self, parts: Iterator[dict[bytes, bytes]], on_written: Callable[[int], None]) -> None:
+        def take_table_parts(first: dict[bytes, bytes]) -> Iterator[Iterable[tuple[bytes, bytes]]]:
+            for part in islice(chain([first], parts), max(1, MAX_TABLE_BYTES // BATCH_BYTES)):
+                yield part.items()
                 on_written(len(part))
-                size_bytes += len(part) * sum(map(len, part[0]))
-                if size_bytes >= MAX_TABLE_BYTES:
-                    return
 
         tables = []
         for first in parts:

@@ -16,7 +16,7 @@ from nodes.store.engine import META, RECORDS, SCHEMA, Engine
 from nodes.store.keys import get_prefix_end
 from quiesce.errors import DamagedStore
 from quiesce.records.changes import ChangePosition
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.database_pb2 import Database, IndexDefinition
 from quiesce.v1.node_pb2 import ClusterLevel, ReplicaLease
 from quiesce.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
 
@@ -58,6 +58,11 @@ class StoreState(Struct, frozen=True):
         if self.commands_applied:
             return ChangePosition(self.applied[0] + 1, self.commands_applied - 1)
         return ChangePosition(self.applied[0])
+
+    def list_index_builds(self) -> list[tuple[CompiledSchema, IndexDefinition]]:
+        """Return the indexes that are being built, in the order in which they are built."""
+        builds = [(schema, index) for schema in self.databases.values() for index in schema.building_indexes]
+        return sorted(builds, key=lambda build: (build[0].id, build[1].id))
 
     @property
     def dropped_databases(self) -> int:

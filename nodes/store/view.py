@@ -418,12 +418,12 @@ class StoreView:
         begin, end = keys.get_counters_range(schema.id)
         by_id = {cluster.id: cluster for cluster in message.clusters}
         for index in schema.building_indexes:
-            cursor = get_from_snapshot(
+            progress = get_from_snapshot(
                 self._get_family_snapshot(INDEXES), keys.INDEX.pack(schema.id, index.id), self._directory
             )
-            if cursor is not None:
-                records = keys.unpack_value(keys.BUILD_VALUE, cursor)[2]
-                next(definition for definition in message.indexes if definition.id == index.id).build.records = records
+            if progress is not None:
+                build = next(definition for definition in message.indexes if definition.id == index.id).build
+                build.records, build.entries = keys.unpack_value(keys.BUILD_VALUE, progress)
         for key, value in self._scan_range(META, begin, end):
             # The counters of a dropped record cluster stay, so that its positions are never used again.
             cluster = by_id.get(keys.parse_counters_key(key)[1])

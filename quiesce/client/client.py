@@ -692,9 +692,9 @@ class AsyncClient:
                     ):
                         await self.drop_index(database.name, index.name)
                     raise reasons.build_error_from_reason(index.build.failure, dict(index.build.fields))
-            indexed_count = sum(index.build.records for index in building)
-            if indexed_count != last_count:
-                last_count, last_progress_s = indexed_count, time.monotonic()
+            progress_count = sum(index.build.records + index.build.entries for index in building)
+            if progress_count != last_count:
+                last_count, last_progress_s = progress_count, time.monotonic()
             elif time.monotonic() - last_progress_s > stall_timeout_s:
                 detail = (
                     f"index `{building[0].name}` is still being built, and made no progress for {stall_timeout_s:g} s"

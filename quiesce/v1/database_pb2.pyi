@@ -467,12 +467,15 @@ class IndexBuild(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
     FIELDS_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
     records: _builtins.int
-    """The number of records that are in the index already."""
+    """The number of records that the build has read. It reads all of them before it adds the first entry."""
     failure: _builtins.str
     """Not empty: the build has failed for this reason, such as DUPLICATE_KEY, and the index has no entries. Drop the index,
     or create it again.
     """
+    entries: _builtins.int
+    """The number of entries that the build has added. Both numbers begin at 0 again under a new leader."""
     @_builtins.property
     def fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The values in the error, by name."""
@@ -483,10 +486,11 @@ class IndexBuild(_message.Message):
         records: _builtins.int = ...,
         failure: _builtins.str = ...,
         fields: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        entries: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "fields", b"fields", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "failure", b"failure", "fields", b"fields", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

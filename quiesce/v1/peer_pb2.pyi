@@ -917,32 +917,52 @@ Global___TrimChanges: _TypeAlias = TrimChanges  # noqa: Y015
 
 @_typing.final
 class BuildIndex(_message.Message):
-    """Adds the next records to an index that is being built. Does nothing if there is no such build."""
+    """A step of an index build. It may be repeated. Does nothing if there is no such build."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     DATABASE_ID_FIELD_NUMBER: _builtins.int
     INDEX_ID_FIELD_NUMBER: _builtins.int
-    RECORDS_FIELD_NUMBER: _builtins.int
-    BYTES_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    RECORDS_READ_FIELD_NUMBER: _builtins.int
+    ENTRIES_ADDED_FIELD_NUMBER: _builtins.int
+    COMPLETE_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
     database_id: _builtins.int
     index_id: _builtins.int
-    records: _builtins.int
-    """The step ends after this many records, or after this many bytes of records and keys."""
-    bytes: _builtins.int
+    records_read: _builtins.int
+    """The progress, for IndexBuild."""
+    entries_added: _builtins.int
+    complete: _builtins.bool
+    """All entries of the checkpoint are in earlier steps."""
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Entries as the store has them, sorted. They come from a checkpoint in which the index was being built already."""
+
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def failure(self) -> Global___Failure: ...
     def __init__(
         self,
         *,
         database_id: _builtins.int = ...,
         index_id: _builtins.int = ...,
-        records: _builtins.int = ...,
-        bytes: _builtins.int = ...,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        values: _abc.Iterable[_builtins.bytes] | None = ...,
+        records_read: _builtins.int = ...,
+        entries_added: _builtins.int = ...,
+        complete: _builtins.bool = ...,
+        failure: Global___Failure | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "end", b"end", "failure", b"failure"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "database_id", b"database_id", "index_id", b"index_id", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "database_id", b"database_id", "end", b"end", "entries_added", b"entries_added", "failure", b"failure", "index_id", b"index_id", "keys", b"keys", "records_read", b"records_read", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType_end: _TypeAlias = _typing.Literal["complete", "failure"]  # noqa: Y015
+    _WhichOneofArgType_end: _TypeAlias = _typing.Literal["end", b"end"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_end) -> _WhichOneofReturnType_end | None: ...
 
 Global___BuildIndex: _TypeAlias = BuildIndex  # noqa: Y015
 

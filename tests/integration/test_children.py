@@ -21,6 +21,7 @@ from coordinator.jobs.drill.temporary_cluster import DRILL_CHECK, DRILL_NODE
 from coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from coordinator.jobs.recovery.process import RECOVERY
 from coordinator.upkeep.archive_state import ARCHIVER, ArchiverTask
+from nodes.index_build.builder import SORTER
 from nodes.scrub.progress import ScrubPosition, ScrubTask
 from nodes.scrub.scheduler import SCRUB
 from nodes.worker.programs import SNAPSHOT, VERIFICATION
@@ -46,6 +47,7 @@ TASKS: dict[ChildProgram[Any], object] = {
     EXPORT: ExportTask("", Path(), ExportRequest(database="shop")),
     SNAPSHOT: build_worker_task(Path(), Path()),
     VERIFICATION: msgspec.structs.replace(build_worker_task(Path(), Path()), request=ComputeContentIdRequest()),
+    SORTER: Path(),
     SCRUB: ScrubTask(Path(), ScrubPosition(), 1.0),
 }
 # The statement that a child runs, and the error that follows.

@@ -19,7 +19,7 @@ from tests.support.e2e.people import DATABASE, check_all, contents, hammer, make
 @pytest.mark.long
 def test_an_index_is_built_while_clients_write_and_the_leader_dies(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster, cluster.client() as client, ThreadPoolExecutor() as threads:
-        make_database(client, 10 * INDEX_BUILD_BATCH_RECORDS)
+        make_database(client, 30 * INDEX_BUILD_BATCH_RECORDS)
         writers = hammer(client, 2)
 
         def build() -> bool:
@@ -28,7 +28,7 @@ def test_an_index_is_built_while_clients_write_and_the_leader_dies(tmp_path: Pat
             made = threads.submit(client.create_index, DATABASE, "Person", ["name"], unique=True)
 
             def begun() -> bool:
-                return made.done() or any(index.build.records for index in client.database(DATABASE).indexes)
+                return made.done() or any(index.build.entries for index in client.database(DATABASE).indexes)
 
             until(begun, 30, "the first step")
             cluster.nodes[leader].kill()

@@ -9,11 +9,12 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from quiesce.indexing import KeyField, encode_key
+from nodes.store import index_sort
+from nodes.store.keys import ENTRY_RID, INDEX
+from quiesce.indexing import VALUE, KeyField, encode_key
 from quiesce.limits import (
     BATCH_BYTES,
     BATCH_OPERATIONS,
-    INDEX_BUILD_BATCH_RECORDS,
     INDEX_RANGES,
     MESSAGE_BYTES,
     RECORD_BYTES,
@@ -84,6 +85,13 @@ _CHOICES: dict[str, tuple[Any, ...]] = {
     "constraint": ("none", "type", "pattern", "bounds", "read only", "respelled", "escaped name"),
     "late_indexes": (False, False, True),
 }
+
+
+def _build_largest_index_step() -> Command:
+    """The work of a step does not depend on the records. It is largest with the shortest keys."""
+    prefix, rid = INDEX.pack(1, 1) + VALUE, ENTRY_RID.pack(_FIRST_CLUSTER, 0)
+    keys = [prefix + number.to_bytes(2) for number in range(index_sort.BATCH_BYTES // len(prefix + rid))]
+    return entries.command(build_index={"database_id": 1, "index_id": 1, "keys": keys, "values": [rid] * len(keys)})
 
 
 @dataclass(frozen=True)
@@ -246,7 +254,7 @@ class Case:
         if self.command in WRITES:
             return entries.write(*map(self._build_operation, range(self.operations)))
         if self.command == "build step":
-            return entries.build_index_step(records=INDEX_BUILD_BATCH_RECORDS, size=4 << 20)
+            return _build_largest_index_step()
         if self.command == "drop database":
             return entries.command(drop_database={"name": "people"})
         if self.command == "publish":

@@ -63,7 +63,7 @@ def check(data: bytes) -> None:
     _, text, _ = _TEXTS.format_scan(ScanResponse(records=[record]).SerializeToString())
     plan, extract_keys = _INDEXES[sum(data[:1]) % len(_INDEXES)]
     value, entries = keys.RECORD_HEADER.pack(1, DOCUMENT) + body, list[tuple[bytes, bytes]]()
-    _native.index_keys(plan, SimulatedIterator(Table({_KEY: value}, 0)), None, 9, 1 << 30, lambda *_: [], entries)
+    _native.index_keys(plan, SimulatedIterator(Table({_KEY: value}, 0)), 9, 1 << 30, lambda *_: [], entries)
 
     if not _native.doubtful_bodies([body]):
         validate_strictly_and_read_class(body, "")

@@ -286,6 +286,42 @@ self.store.commit(self.pending.drain_to_batch(), state)
         where="quiesce_core.repository.upkeep.archive_upkeep:prune_archive",
         changes={"_find_first_pinned_group(archive, now_ms, first_group) < first_group": "False"},
     ),
+    # Index builds.
+    Mutant(
+        "index-build-misses-deletions",
+        breaks="a new index has the entry of a record that was deleted during its build",
+        kill="pytest tests/unit/nodes/state/test_index_builds.py -k key_may_move",
+        where="nodes.state.index_changes:IndexChanges.apply_to",
+        changes={"index.is_building": "False"},
+    ),
+    Mutant(
+        "index-build-keeps-a-dropped-class",
+        breaks="a new index has the entries of a class that was dropped during its build",
+        kill="pytest tests/unit/nodes/state/test_index_builds.py -k class_that_leaves",
+        where="nodes.store.index_entries:remove_clusters_from_index",
+        changes={"index.is_building": "False"},
+    ),
+    Mutant(
+        "index-build-accepts-a-duplicate",
+        breaks="a unique index is built although a write has taken the key of another record",
+        kill="pytest tests/unit/nodes/state/test_index_builds.py -k duplicate_key_ends",
+        where="nodes.store.index_entries:reconcile_with_writes",
+        changes={"rid != holder": "False"},
+    ),
+    Mutant(
+        "index-build-skips-a-lost-step",
+        breaks="a new index lacks the entries of a proposal that was lost",
+        kill="pytest tests/integration/nodes/index_build/test_builder.py -k lost_step",
+        where="nodes.index_build.builder:IndexBuilder._propose_step",
+        changes={"await asyncio.sleep(ERROR_BACKOFF_S)": "return True"},
+    ),
+    Mutant(
+        "index-build-spreads-damage",
+        breaks="the damaged record of a leader gets into the index of all replicas",
+        kill="pytest tests/integration/nodes/index_build/test_builder.py -k damaged_leader",
+        where="nodes.store.checkpoint_reader:SnapshotReader.iter_verified_segments",
+        changes={"if checksum !=": "if False and checksum !="},
+    ),
     # P10: OrientDB both ways.
     Mutant(
         "dangling-ids-are-given-again",

@@ -118,9 +118,6 @@ class SimulatedIterator:
     def seek_for_prev(self, key: bytes) -> None:
         self._at = min(bisect.bisect_right(self._table.keys, key), self._end) - 1
 
-    def seek_to_last(self) -> None:
-        self._at = self._end - 1
-
     def valid(self) -> bool:
         return 0 <= self._at < self._end
 
@@ -191,6 +188,8 @@ class SimulatedEngine(Engine):
 
     def open_iterator(self, family: str, end: bytes) -> Any:
         return SimulatedIterator(self.image.newest[family], end)
+
+    open_bulk_iterator = open_iterator
 
     def open_cursor(self, family: str, end: bytes) -> Cursor:
         return Cursor(self.open_iterator(family, end))

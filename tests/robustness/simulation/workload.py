@@ -12,7 +12,7 @@ from nodes.store import StoreView
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import node_pb2
-from quiesce.v1.peer_pb2 import BuildIndex, Command, Outcome
+from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce.v1.record_pb2 import Operation, RecordId, WriteRequest
 from tests.robustness.simulation import schema
 from tests.robustness.simulation.clients import SimulatedClient
@@ -21,7 +21,7 @@ from tests.robustness.simulation.operators import initial_members
 from tests.robustness.simulation.schema import BALANCE, DATABASE
 from tests.robustness.simulation.violation import require
 from tests.support.nodes.changes import set_change_log, trim
-from tests.support.nodes.entries import scan_cluster
+from tests.support.nodes.entries import scan_cluster, sort_index
 
 if TYPE_CHECKING:
     from tests.robustness.simulation.simulator import Simulator
@@ -50,6 +50,8 @@ class Workload:
         # By record: the latest version and fields that were returned to a client.
         self._known: dict[Rid, tuple[int, dict[str, object]]] = {}
         self._epoch = 0
+        # The steps of a sorted index that are not known to be applied.
+        self._build_steps: list[Command] = []
         self._kinds = [kind for kind, weight in world.plan.weights.items() for _ in range(weight)]
         self.clients = [
             SimulatedClient(
@@ -358,9 +360,8 @@ class Workload:
                 field, kind = self._rng.choice((("note", "UNIQUE"), ("colour", "UNIQUE"), ("colour", "NOTUNIQUE")))
                 command = Command(alter_schema=schema.late_index(field, kind), builds_indexes_in_steps=True)
             elif found.HasField("build") and not found.build.failure:
-                step = BuildIndex(database_id=database.id, index_id=found.id, records=self._rng.randint(1, 3))
-                step.bytes = self._rng.choice((1, 1 << 20))
-                command = Command(build_index=step)
+                self._continue_index_build(client)
+                return
             else:
                 self._world.counts["indexes built" if found.maintained else "indexes not built"] += 1
                 change = db.SchemaChange(drop_index=schema.LATE)
@@ -370,6 +371,24 @@ class Workload:
             client.request(command, lambda _: follow_up(client), again=True)
 
         client.read(look, lambda: self._next(client), stale=False)
+
+    def _continue_index_build(self, client: SimulatedClient) -> None:
+        """Propose the next step. Sometimes begin again from the state of any node, as a new leader does."""
+        node = self._world.nodes[self._rng.choice(self._world.ids)]
+        if node.up and (not self._build_steps or self._rng.random() < 0.1):
+            self._build_steps = sort_index(node.state.store, self._rng.choice((1, 100, 1 << 20)))
+        if not (steps := self._build_steps):
+            self._next(client)
+            return
+        step = steps[0]
+        follow_up = self._index if self._rng.random() < 0.6 else self._next
+
+        def ended(outcome: Outcome | None) -> None:
+            if outcome is not None and outcome.HasField("done") and step in steps:
+                steps.remove(step)
+            follow_up(client)
+
+        client.request(Command(build_index=step.build_index), ended, again=True)
 
 
 def _write(operations: list[Operation]) -> Command:

@@ -10,7 +10,7 @@ from concurrent.futures import Executor, Future
 from typing import Any, NoReturn
 
 from nodes.api.changes import ChangesService
-from nodes.api.databases import DatabasesService, run_index_builds
+from nodes.api.databases import DatabasesService
 from nodes.api.node import NodeService
 from nodes.api.records import RecordsService
 from nodes.api.views import ReadScheduler, ViewProvider
@@ -25,7 +25,9 @@ from nodes.serving.control import ServingControl
 from nodes.serving.gate import CaughtUp, GateState, ServingGate
 from nodes.serving.leadership import NodeLeadership
 from nodes.serving.proposals import LogClock, Proposer
+from nodes.store.index_sort import BATCH_BYTES
 from nodes.worker.runner import CheckpointWorkers
+from quiesce.errors import QuiesceError
 from quiesce.limits import CHANGE_LOG_BYTES
 from quiesce.text import clock_ms
 from quiesce.v1 import change_pb2_grpc, database_pb2_grpc, node_pb2_grpc, record_pb2_grpc
@@ -34,7 +36,7 @@ from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.snapshot.lineage import Lineage
 from scripts.harness.waiting import async_until
 from tests.support.cluster.network import Services
-from tests.support.nodes.entries import Replica
+from tests.support.nodes.entries import Replica, sort_index
 
 _PACKED_METHODS = {f"/quiesce.v1.{method}" for method in ("Records/Scan", "Changes/Watch", "Changes/WatchAll")}
 _STALL_S = 600.0
@@ -157,7 +159,12 @@ class NodeServices(Services):
         )
 
     async def _run_index_builds(self) -> None:
-        await run_index_builds(self._consensus, self._state, self._proposals)
+        """Sort without a child process, because virtual time would not wait for one."""
+        try:
+            for step in sort_index(self._state.store, BATCH_BYTES):
+                await self._proposals.propose(timeout_s=10, build_index=step.build_index)
+        except QuiesceError:
+            await asyncio.sleep(1)
 
     def _run_until(self, work: Callable[[], Coroutine[Any, Any, None]], is_idle: Callable[[], bool]) -> None:
         async def run() -> None:

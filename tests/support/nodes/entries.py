@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import tempfile
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -9,8 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from nodes.index_build.steps import iter_build_steps
 from nodes.state import ReplicatedState
-from nodes.store import keys
+from nodes.store import SnapshotReader, keys
 from nodes.store.engine import FAMILIES, PAGES
 from nodes.store.store import Store, StoreFileSystem
 from nodes.store.view import StoreView
@@ -92,16 +94,21 @@ def alter(*changes: db.SchemaChange, database: str = "people") -> peer_pb2.Comma
 
 
 def alter_in_steps(*changes: db.SchemaChange, database: str = "people") -> peer_pb2.Command:
-    """Schema changes whose new indexes are filled by `build_index_step` afterwards."""
+    """Schema changes whose new indexes are filled by the steps of `sort_index` afterwards."""
     made = alter(*changes, database=database)
     made.builds_indexes_in_steps = True
     return made
 
 
-def build_index_step(index: int = 1, records: int = 1, *, database: int = 1, size: int = 1 << 20) -> peer_pb2.Command:
-    """The next step of a build."""
-    step = peer_pb2.BuildIndex(database_id=database, index_id=index, records=records, bytes=size)
-    return command(build_index=step)
+def sort_index(store: Store, step_bytes: int = 1) -> list[peer_pb2.Command]:
+    """Return the steps that a leader with this state proposes for the first build: one for each entry, and the end."""
+    reader, directory = SnapshotReader(store.engine), Path(tempfile.gettempdir())
+    return [
+        command(build_index=step)
+        for schema, index in store.state.list_index_builds()[:1]
+        for step in iter_build_steps(reader, schema, index, directory, step_bytes)
+        if step.keys or step.WhichOneof("end")
+    ]
 
 
 def new_database(name: str = "people", *, importing: bool = False, request_id: str = "") -> peer_pb2.Command:
@@ -214,6 +221,10 @@ class Replica:
         with self.state.store.open_view() as view:
             entries = [entry for batch in view.scan_index(database, name, 2) for entry in batch]
         return [(entry.key, entry.id.cluster, entry.id.position) for entry in entries]
+
+    def build_index(self) -> None:
+        """Apply all steps of the first build."""
+        self.apply_ok(*sort_index(self.state.store))
 
     def reopen(self) -> None:
         self.state.close()

@@ -180,9 +180,7 @@ class OriginalAndRestored(RuleBasedStateMachine):
     @rule(name=DATABASES, index=NEW_INDEXES, steps=st.integers(0, 4))
     def build_index_in_steps(self, name: str, index: db.SchemaChange, steps: int) -> None:
         self.apply(entries.alter_in_steps(index, database=name))
-        definition = self.definition(name)
-        for index_id in [index.id for index in definition.indexes if index.HasField("build")]:
-            self.apply(*[entries.build_index_step(index_id, 3, database=definition.id)] * steps)
+        self.apply(*entries.sort_index(self.original.state.store, step_bytes=60)[:steps])
 
     @rule(name=DATABASES, records=st.lists(st.tuples(CLASSES, DOCUMENTS), min_size=1, max_size=4))
     def insert(self, name: str, records: list[tuple[str, dict[str, Any]]]) -> None:

@@ -145,7 +145,8 @@ def test_the_largest_float_restores(people: Replica, repository: Repository, ove
 
 def test_show_and_restore_name_what_is_left_out(people: Replica, repository: Repository, capsys: Capture) -> None:
     people.write(create("A", k="same"), create("A", k="same"))
-    people.apply_ok(entries.alter_in_steps(new_index("A", "k"), new_index("A", "n")), entries.build_index_step(1, 10))
+    people.apply_ok(entries.alter_in_steps(new_index("A", "k"), new_index("A", "n")))
+    people.build_index()
     back_up(people, repository, "s1")
     for arguments in (
         ["snapshots", "show", "s1", f"--repository={repository.location}"],

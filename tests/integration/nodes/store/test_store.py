@@ -419,19 +419,6 @@ def test_engine_scan_stays_in_range(tmp_path: Path) -> None:
     engine.write(batch)
     assert [key for key, _ in engine.scan(RECORDS, b"\x01", keys.get_prefix_end(b"\x01"))] == [b"\x01", b"\x01\xff"]
     assert len(list(engine.scan(RECORDS, b"", keys.get_prefix_end(b"")))) == 5
-    for flushed in (False, True):
-        if flushed:
-            engine.flush()
-        for begin, end in (
-            (b"\x01", b"\x02"),
-            (b"\x01", b"\x01\xff"),
-            (b"", keys.get_prefix_end(b"")),
-            (b"\x03", b"\x04"),
-        ):
-            rows = engine.open_cursor_at_end(RECORDS, end).rows
-            for key, _ in reversed(list(engine.scan(RECORDS, begin, end))):
-                assert rows.key() == key
-                rows.prev()
     assert keys.get_prefix_end(b"\x01\xff\xff") == b"\x02"
 
 

@@ -61,7 +61,7 @@ def source(tmp_path: Path) -> Iterator[ArchivedReplica]:
         yield source
 
 
-def choose_command(random: Random) -> Command:
+def choose_command(random: Random, build_steps: list[Command]) -> Command:
     """Return a command of any kind that changes data. Many of them fail, and must leave no trace."""
     name, other = random.choices(("people", "other", "filling"), (8, 1, 1), k=2)
     class_name, cluster, position = random.choice("AB"), random.choice(CLUSTERS[:2]), random.choice(POSITIONS)
@@ -89,12 +89,13 @@ def choose_command(random: Random) -> Command:
         20: write(random.choice(operations), database=name),
         3: write(entries.fill(9, (position, 7, body(**fields))), database=name),
         6: alter(*random.choice(changes), database=name),
-        2: random.choice((entries.alter_in_steps(new_index("B", "k", kind="DICTIONARY")), entries.build_index_step(2))),
+        2: build_steps[0] if build_steps else entries.alter_in_steps(new_index("B", "k", kind="DICTIONARY")),
         2.5: new_database(other if name == "people" else name, importing=name == "filling"),
         0.2: command(drop_database=db.DropDatabaseRequest(name=random.choice(("other", "filling")))),
         1: command(publish_database=db.PublishDatabaseRequest(name="filling", replaces=random.choice(("", "other")))),
     }
-    return random.choices(list(commands.values()), list(commands))[0]
+    [chosen] = random.choices(list(commands.values()), list(commands))
+    return build_steps.pop(0) if chosen.HasField("build_index") else chosen
 
 
 def describe_store(replica: Replica) -> dict[str, Any]:
@@ -142,8 +143,10 @@ def test_each_position_has_the_state_of_the_store(
     twin = Replica(tmp_path / "twin")
     list(twin.state.apply(source.replica.log))
     snapshots, states = [source.back_up("s0")], dict[ChangePosition, dict[str, Any]]()
+    build_steps: list[Command] = []
     for number in range(60):
-        commands = [choose_command(random) for _ in range(random.choice((1, 1, 4)))]
+        build_steps = build_steps or entries.sort_index(twin.state.store)
+        commands = [choose_command(random, build_steps) for _ in range(random.choice((1, 1, 4)))]
         source.apply(*commands)
         for offset, one_command in enumerate(commands):
             twin(one_command)

@@ -33,7 +33,6 @@ from tests.support.nodes.entries import (
     alter,
     alter_in_steps,
     body,
-    build_index_step,
     command,
     copy_open_store,
     create,
@@ -44,6 +43,7 @@ from tests.support.nodes.entries import (
     new_database,
     new_index,
     put,
+    sort_index,
     tick,
     update,
     write,
@@ -174,18 +174,21 @@ def test_replacement_gives_two_changes_that_stay_together(replica: LoggingReplic
 
 def test_owners_of_dictionary_keys_are_recorded(replica: LoggingReplica) -> None:
     """tidb#41668: index builds were missing from restores."""
-    changes = replica.apply_and_read(
-        write(create("Person", name="a"), create("Person", name="b")),
+    replica.apply_ok(
+        write(*(create("Person", name=name) for name in "abb")),
         alter_in_steps(new_index("Person", "name", kind="DICTIONARY"), new_index("Person", "age", kind="NOTUNIQUE")),
-        build_index_step(records=1),
-        build_index_step(records=9),
-        write(create("Person", name="a")),
+    )
+    # After the first deletion, no record has the key `b`. Without a change, a restore would give it to record 1.
+    changes = replica.apply_and_read(
         write(delete(PERSON, 2)),
+        *sort_index(replica.state.store),
+        write(create("Person", name="a")),
+        write(delete(PERSON, 3)),
     )
     owners = [
         [owner.position if owner.HasField("cluster") else None for owner in change.key_owners] for change in changes
     ]
-    assert owners == [[], [], [1], [0], [2], [None]]
+    assert owners == [[], [0], [None], [], [3], [None]]
     assert [change.hidden for change in changes[2:4]] == [True, False]
     check_replay(replica)
 
@@ -331,7 +334,8 @@ def test_changes_above_the_limits_are_refused_without_effect(
         alter(new_class("Large", custom_fields={"x": text * 10})),
     ):
         assert replica.apply_refused(refused)[0] == reasons.change_too_large.reason
-    replica.apply_ok(alter_in_steps(new_index("Person", "other", kind="DICTIONARY")), build_index_step(2))
+    replica.apply_ok(alter_in_steps(new_index("Person", "other", kind="DICTIONARY")))
+    replica.build_index()
     assert (
         replica.state.store.state.databases["people"].definition.indexes[1].build.failure
         == reasons.change_too_large.reason

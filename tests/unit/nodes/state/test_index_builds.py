@@ -14,19 +14,20 @@ from nodes.store import keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS
 from quiesce import reasons
 from quiesce.v1 import database_pb2 as db
+from quiesce.v1.peer_pb2 import Command
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import (
     Replica,
     alter,
     alter_in_steps,
     body,
-    build_index_step,
     command,
     create,
     delete,
     new_class,
     new_database,
     new_index,
+    sort_index,
     update,
     write,
 )
@@ -68,39 +69,55 @@ def problems(replica: Replica) -> list[Finding]:
     return findings.listed
 
 
+def begin_build(replica: Replica, kind: str = "UNIQUE", *, applied_steps: int = 2) -> list[Command]:
+    """Create an index of the names, and add its first entries. Return the remaining steps."""
+    replica.apply_ok(alter_in_steps(new_index("Person", "name", kind=kind)))
+    steps = sort_index(replica.state.store)
+    replica.apply_ok(*steps[:applied_steps])
+    return steps[applied_steps:]
+
+
 def test_an_index_is_used_only_after_its_last_step(people: Replica) -> None:
-    people.apply_ok(alter_in_steps(new_index("Person", "name")))
-    for records in (0, 2, 4):
-        assert (definition(people).maintained, definition(people).build.records) == (False, records)
+    steps = begin_build(people, applied_steps=0)
+    for count, step in enumerate(steps):
+        assert (definition(people).maintained, definition(people).build.entries) == (False, count)
         with raises_error(reasons.index_not_built, match="still being built"):
             people.read_index("Person.name")
-        people.apply_ok(build_index_step(records=2))
+        people.apply_ok(step)
         people.reopen()
     assert holders(people) == [0, 1, 2, 3, 4]
     assert definition(people).maintained
     assert not definition(people).HasField("build")
     assert entries(people) == 5
-    # A step that was proposed twice.
-    people.apply_ok(build_index_step())
-    assert entries(people) == 5
+    # Steps that were proposed twice.
+    people.apply_ok(write(delete(PERSON, 0)), *steps)
+    assert entries(people) == 4
 
 
 def test_records_of_other_classes_and_databases_are_not_in_the_index(people: Replica) -> None:
     people.apply_ok(new_database("other"), alter(new_class("A"), new_class("B"), new_class("C"), database="other"))
     people.apply_ok(write(*(create(name, name=name) for name in "ABC"), database="other"))
-    people.apply_ok(alter_in_steps(new_index("B", "name"), database="other"), build_index_step(database=2, records=9))
+    people.apply_ok(alter_in_steps(new_index("B", "name"), database="other"))
+    people.build_index()
     assert [position for _, *position in people.read_index("B.name", "other")] == [[7, 0]]
 
 
-def test_step_ends_at_size_limit_after_at_least_one_record(people: Replica) -> None:
-    people.apply_ok(
-        alter_in_steps(new_index("Person", "name")), build_index_step(records=9, size=1), build_index_step(records=0)
-    )
-    assert definition(people).build.records == 2
+@pytest.mark.parametrize("other_keys", [0, 20])
+def test_key_may_move_to_another_record_during_a_build(people: Replica, other_keys: int) -> None:
+    """With many other keys and tombstones in its range, a step uses lookups instead of a scan."""
+    people.apply_ok(alter_in_steps(new_index("Person", "name")))
+    steps = sort_index(people.state.store, 1_000)
+    people.apply_ok(write(delete(PERSON, 3), delete(PERSON, 4), create("Person", name="e")))
+    for number in range(other_keys):
+        people.apply_ok(write(create("Person", name=f"a{number}")))
+        people.apply_ok(write(update(PERSON, 6 + number, body("Person", name=f"b{number}"))))
+    people.apply_ok(*steps)
+    assert [position for position in holders(people) if position < 6] == [0, 1, 2, 5]
+    assert entries(people) == 4 + other_keys
 
 
 def test_writes_during_a_build(people: Replica) -> None:
-    people.apply_ok(alter_in_steps(new_index("Person", "name")), build_index_step(records=2))
+    steps = begin_build(people)
     changes = [
         create("Person", name="f"),
         update(PERSON, 0, body("Person", name="z")),
@@ -108,19 +125,19 @@ def test_writes_during_a_build(people: Replica) -> None:
         delete(PERSON, 1),
         delete(PERSON, 4),
     ]
-    people.apply_ok(write(*changes), build_index_step(records=9))
+    people.apply_ok(write(*changes), *steps)
     assert holders(people) == [2, 5, 3, 0]
 
 
 def test_key_of_already_indexed_record_is_a_duplicate(people: Replica) -> None:
-    people.apply_ok(alter_in_steps(new_index("Person", "name")), build_index_step(records=2))
-    assert people.apply_refused(write(create("Person", name="e")))[0] == "DUPLICATE_KEY"
+    begin_build(people)
+    assert people.apply_refused(write(create("Person", name="a")))[0] == "DUPLICATE_KEY"
 
 
 def test_a_duplicate_key_ends_the_build_and_is_named(people: Replica) -> None:
-    people.apply_ok(alter_in_steps(new_index("Person", "name")), build_index_step(records=2))
+    steps = begin_build(people, applied_steps=0)
     # The record `a` is not in the index yet.
-    people.apply_ok(write(create("Person", name="a")), build_index_step(records=2), build_index_step(records=2))
+    people.apply_ok(write(create("Person", name="a")), *steps)
     found = definition(people)
     assert (found.maintained, found.build.failure) == (False, "DUPLICATE_KEY")
     assert {found.build.fields["rid"], found.build.fields["other"]} == {"#6:5", "#6:0"}
@@ -129,28 +146,29 @@ def test_a_duplicate_key_ends_the_build_and_is_named(people: Replica) -> None:
     with raises_error(reasons.index_not_built, match=r'has failed\. Key "a" of the unique index'):
         people.read_index("Person.name")
     # It affects no write, and can be created again.
-    people.apply_ok(write(create("Person", name="a")), build_index_step())
+    people.apply_ok(write(create("Person", name="a")), *steps)
     assert entries(people) == 0
     people.apply_ok(
         write(delete(PERSON, 5), delete(PERSON, 6)),
         alter_in_steps(new_index("Person", "name")),
-        build_index_step(2, records=9),
     )
+    people.build_index()
     assert holders(people) == [0, 1, 2, 3, 4]
 
 
-def test_duplicate_keys_within_a_step(people: Replica) -> None:
-    people.apply_ok(
-        write(create("Person", name="a")), alter_in_steps(new_index("Person", "name")), build_index_step(records=9)
-    )
-    assert definition(people).build.failure == "DUPLICATE_KEY"
+def test_duplicate_keys_within_the_checkpoint(people: Replica) -> None:
+    people.apply_ok(write(create("Person", name="e")))
+    people.apply_ok(*begin_build(people))
+    assert definition(people).build.fields == {"index": "Person.name", "key": '"e"', "rid": "#6:4", "other": "#6:5"}
+    assert entries(people) == 0
 
 
-def test_the_first_error_of_a_step_ends_the_build(people: Replica) -> None:
-    """Nodes of an older version find it record by record."""
-    people.apply_ok(write(update(PERSON, 0, body("Person", name=[])), create("Person", name="e")))
-    people.apply_ok(alter_in_steps(new_index("Person", "name")), build_index_step(records=9))
-    assert definition(people).build.failure == "DUPLICATE_KEY"
+@pytest.mark.parametrize("kind", ["UNIQUE", "NOTUNIQUE"])
+def test_a_class_that_leaves_during_a_build(people: Replica, kind: str) -> None:
+    people.apply_ok(alter(new_class("Robot", super_classes=["Person"])), write(create("Robot", name="r")))
+    steps = begin_build(people, kind)
+    people.apply_ok(alter(db.SchemaChange(drop_class="Robot")), *steps)
+    assert entries(people) == 5
 
 
 @pytest.mark.parametrize(
@@ -171,39 +189,36 @@ def test_the_first_error_refuses_a_schema_change(people: Replica, names: str, du
 
 def test_an_unfit_value_ends_the_build(people: Replica) -> None:
     fields: Any = [db.IndexField(name="name", key_type="INTEGER")]
-    people.apply_ok(alter_in_steps(new_index("Person", "name", fields=fields)), build_index_step())
+    people.apply_ok(alter_in_steps(new_index("Person", "name", fields=fields)))
+    people.build_index()
     assert definition(people).build.failure == "INVALID_DOCUMENT"
 
 
 def test_a_dictionary_gives_a_key_to_the_newest_write_then_to_the_last_record(people: Replica) -> None:
     people.apply_ok(write(*(create("Person", name=name) for name in "abx")))
-    people.apply_ok(alter_in_steps(new_index("Person", "name", kind="DICTIONARY")), build_index_step(records=2))
-    people.apply_ok(
-        write(update(PERSON, 0, body("Person", name="b"))), build_index_step(records=3), build_index_step(records=9)
-    )
+    steps = begin_build(people, "DICTIONARY", applied_steps=1)
+    people.apply_ok(write(update(PERSON, 0, body("Person", name="b"))), *steps)
     # The records 1 and 6 have the key `b` too, and 0 was written last.
     assert holders(people) == [5, 0, 2, 3, 4, 7]
 
 
 @pytest.mark.parametrize("change", [db.SchemaChange(drop_index="Person.name"), db.SchemaChange(drop_class="Person")])
 def test_an_index_that_is_dropped_during_its_build(people: Replica, change: db.SchemaChange) -> None:
-    people.apply_ok(
-        alter_in_steps(new_index("Person", "name")), build_index_step(records=2), alter(change), build_index_step()
-    )
+    people.apply_ok(alter(change), *begin_build(people))
     assert entries(people) == 0
 
 
 def test_a_database_that_is_dropped_during_a_build(people: Replica) -> None:
-    people.apply_ok(alter_in_steps(new_index("Person", "name")), build_index_step(records=2))
-    people.apply_ok(command(drop_database=db.DropDatabaseRequest(name="people")), build_index_step())
+    steps = begin_build(people)
+    people.apply_ok(command(drop_database=db.DropDatabaseRequest(name="people")), *steps)
     assert entries(people) == 0
 
 
 def test_a_class_that_joins_during_a_build(people: Replica) -> None:
     people.apply_ok(alter(new_class("Robot")), write(create("Robot", name="r"), create("Robot", name="s")))
-    people.apply_ok(alter_in_steps(new_index("Person", "name")), build_index_step(records=2))
+    steps = begin_build(people)
     joined = db.ClassDefinition(name="Robot", cluster_ids=[7], super_classes=["Person"])
-    people.apply_ok(alter(db.SchemaChange(alter_class=db.AlterClass(definition=joined))), build_index_step(records=9))
+    people.apply_ok(alter(db.SchemaChange(alter_class=db.AlterClass(definition=joined))), *steps)
     assert [(cluster, position) for _, cluster, position in people.read_index("Person.name")] == [
         *((PERSON, position) for position in range(5)), (7, 0), (7, 1),
     ]  # fmt: skip
@@ -212,7 +227,7 @@ def test_a_class_that_joins_during_a_build(people: Replica) -> None:
 def test_the_type_of_a_field_cannot_change_during_a_build(people: Replica) -> None:
     name = db.PropertyDefinition(name="name", type="STRING")
     declared = db.SchemaChange(create_property=db.CreateProperty(class_name="Person", property=name))
-    people.apply_ok(alter_in_steps(declared, new_index("Person", "name")), build_index_step())
+    people.apply_ok(alter_in_steps(declared, new_index("Person", "name")))
     name.type = "INTEGER"
     changed = db.SchemaChange(alter_property=db.AlterProperty(class_name="Person", property=name))
     assert people.apply_refused(alter(changed))[0] == "INVALID_SCHEMA_CHANGE"
@@ -224,8 +239,7 @@ WORK = st.one_of(
     NAMES.map(lambda names: write(create("Person", name=names))),
     st.tuples(POSITIONS, NAMES).map(lambda one: write(update(PERSON, one[0], body("Person", name=one[1])))),
     POSITIONS.map(lambda position: write(delete(PERSON, position))),
-    st.integers(1, 4).map(lambda records: build_index_step(records=records)),
-    st.none(),
+    st.sampled_from(("step", "step", "new leader", "restart")),
 )
 
 
@@ -234,9 +248,10 @@ WORK = st.one_of(
     st.sampled_from(("UNIQUE", "NOTUNIQUE", "DICTIONARY")),
     st.lists(NAMES, max_size=9),
     st.lists(WORK, max_size=12),
+    st.sampled_from((1, 50, 1_000)),
 )
 def test_any_build_gives_the_index_that_one_entry_would_give(
-    kind: str, before: list[list[str]], work: list[Any]
+    kind: str, before: list[list[str]], work: list[Any], step_bytes: int
 ) -> None:
     fields: Any = [db.IndexField(name="name", key_type="STRING", by=db.IndexField.BY_ITEM)]
     index = new_index("Person", "name", kind=kind, fields=fields)
@@ -246,13 +261,21 @@ def test_any_build_gives_the_index_that_one_entry_would_give(
         for names in before:
             replica(write(create("Person", name=names)))
         replica.apply_ok(alter_in_steps(index))
-        for step in work:
-            if step is None:
-                replica.reopen()
-            else:
-                replica(step)
+        first_steps = steps = sort_index(replica.state.store, step_bytes)
+        for action in work:
+            match action:
+                case "restart":
+                    replica.reopen()
+                case "new leader":
+                    steps = sort_index(replica.state.store, step_bytes)
+                case "step":
+                    replica.apply_ok(*steps[:1])
+                    steps = steps[1:]
+                case _:
+                    replica(action)
             assert problems(replica) == []
-        replica.apply_ok(build_index_step(records=99))
+        # Late steps of an earlier leader do no harm.
+        replica.apply_ok(*first_steps[:1], *steps)
         assert problems(replica) == []
         if definition(replica).build.failure:
             assert entries(replica) == 0

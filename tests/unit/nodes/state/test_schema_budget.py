@@ -14,7 +14,7 @@ from quiesce.indexing import build_index_entries
 from quiesce.v1.database_pb2 import SchemaChange
 from quiesce_core.schema import write_budget
 from tests.robustness.costs.cases import Case
-from tests.support.nodes.entries import Replica, alter, build_index_step, new_class, new_index
+from tests.support.nodes.entries import Replica, alter, new_class, new_index
 from tests.support.nodes.restored import new_replica
 
 
@@ -58,7 +58,7 @@ def test_large_merge_builds_its_new_indexes_in_steps(replica: Replica, monkeypat
     monkeypatch.setattr(databases, "SCHEMA_CHANGE_WORK", 1_000_000)
     [merged] = replica.apply_ok(alter(*case.build_command().alter_schema.changes, new_index("C0", "k")))
     assert merged.database.indexes[0].HasField("build")
-    replica.apply_ok(build_index_step(records=1_000))
+    replica.build_index()
     assert len(replica.read_index("C0.k")) == 200
 
 

@@ -172,11 +172,7 @@ def test_new_index_must_leave_each_record_writable(
     replica.apply_ok(new_database(), alter(new_class("A")), write(*records), alter(first))
     if in_steps:
         replica.apply_ok(entries.alter_in_steps(second))
-        # The checks of a step end at the budget, and so does the step.
-        monkeypatch.setattr(databases, "SCHEMA_CHANGE_WORK", 0)
-        for _ in range(4):
-            assert replica.state.store.state.databases["people"].building_indexes
-            replica.apply_ok(entries.build_index_step(2, records=100))
+        replica.build_index()
         failure = replica.state.store.state.databases["people"].indexes["A.b"].build
         reason, fields = failure.failure, dict(failure.fields)
     else:

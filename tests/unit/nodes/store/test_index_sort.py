@@ -1,29 +1,46 @@
 """The external sort of index entries gives the same as a sort in memory, however the runs and blocks fall."""
 
 import io
+import json
 import random
+from contextlib import closing
+from itertools import product
 from pathlib import Path
 
 import pytest
 
 from nodes.store import index_sort
-from nodes.store.index_sort import sort_entries
-from nodes.store.keys import ENTRY_RID
+from nodes.store.index_sort import IndexSorter
+from nodes.store.keys import CLUSTER, ENTRY_RID, RECORD_HEADER
 from quiesce.errors import DiskFailed, DuplicateKey
 from quiesce.indexing import encode_key, plan_index
 from quiesce.v1.database_pb2 import IndexDefinition, IndexField
+from quiesce_core._native import merge_segments
 
 
 def sort(index_type: str, keys_by_record: list[list[int]], directory: Path) -> tuple[list, list]:
-    """Return the entries of records with these keys, before and after the sort."""
-    fields = [IndexField(name="n", key_type="LONG")]
-    index = plan_index(3, IndexDefinition(id=1, name="i", class_name="C", type=index_type, fields=fields))
-    batches = []
-    for position, values in enumerate(keys_by_record):
-        rid, keys = ENTRY_RID.pack(7, position), [index.prefix + encode_key(index.fields, [value]) for value in values]
-        batches.append([(key, rid) if index.unique else (key + rid, b"") for key in keys])
-    entries = [entry for batch in batches for entry in batch]
-    return entries, [entry for part in sort_entries(index, batches, directory) for entry in part]
+    """Return the entries that records with these keys have in two indexes, before and after the sort."""
+    # The texts differ only after the bytes that the sort compares first.
+    documents: list[dict[str, list]] = [
+        {"LONG": keys, "STRING": [f"{key:é>20}" for key in keys]} for keys in keys_by_record
+    ]
+    records = [RECORD_HEADER.pack(1, 1) + json.dumps(document).encode() for document in documents]
+    segments: list[bytes] = []
+    merge_segments(0, (), dict(enumerate(records)), bytes, 2_000, segments.append)
+    indexes, entries = [], []
+    for index_id, name in enumerate(("LONG", "STRING"), 1):
+        fields = [IndexField(name=name, key_type=name, by=IndexField.BY_ITEM)]
+        indexes.append(index := plan_index(3, IndexDefinition(id=index_id, type=index_type, fields=fields)))
+        for position, document in enumerate(documents):
+            rid = ENTRY_RID.pack(7, position)
+            keys = [index.prefix + encode_key(index.fields, [value]) for value in document[name]]
+            entries += [(key, rid) if index.unique else (key + rid, b"") for key in keys]
+    with closing(IndexSorter(directory)) as sorter:
+        for raw, index in product(segments, indexes):
+            sorter.add_segment(index, CLUSTER.pack(3, 7), 0, raw)
+        batches = [(index, batch) for index in indexes for batch in sorter.iter_batches(index, 70)]
+    assert all(key.startswith(index.prefix) for index, batch in batches for key in batch)
+    return entries, [entry for _, batch in batches for entry in batch.items()]
 
 
 @pytest.mark.parametrize("index_type", ["UNIQUE", "NOTUNIQUE", "DICTIONARY"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from typing import Any
 
@@ -101,13 +102,25 @@ def test_native_entries_match_reference(kind: str, fields: list[IndexField], sto
         size += len(value) + sum(map(len, found))
     entries: list[tuple[bytes, bytes]] = []
     if error is None:
-        taken = index_keys(plan, SimulatedIterator(Table(rows, 0)), None, 99, 1 << 40, reference, entries)
+        taken = index_keys(plan, SimulatedIterator(Table(rows, 0)), 99, 1 << 40, reference, entries)
         assert taken == (len(rows), size, None)
     else:
         with pytest.raises(InvalidDocument) as raised:
-            index_keys(plan, SimulatedIterator(Table(rows, 0)), None, 99, 1 << 40, reference, entries)
+            index_keys(plan, SimulatedIterator(Table(rows, 0)), 99, 1 << 40, reference, entries)
         assert str(raised.value) == str(error)
     assert entries == expected
+
+
+def test_special_bytes_are_found_at_any_offset_of_a_string() -> None:
+    """Native code tests eight bytes at once. It must leave escapes and control characters to the reference."""
+    plan = planned("UNIQUE", IndexField(name="a", key_type="STRING"))
+    for offset, byte in itertools.product(range(17), range(256)):
+        text = b"x" * offset + bytes([byte]) + b"n" * 9
+        rows = SimulatedIterator(Table(rows_of([(1, b'{"a":"%s"}' % text)]), 0))
+        entries: list[tuple[bytes, bytes]] = []
+        index_keys(plan, rows, 9, 1 << 40, lambda *_: [], entries)
+        is_plain = byte >= ord(" ") and byte not in b'"\\'
+        assert [text in key for key, _ in entries] == [True] * is_plain
 
 
 @pytest.mark.parametrize(
@@ -136,4 +149,4 @@ def test_usual_records_do_not_need_the_reference(key_type: str, value: Any) -> N
     def reference(*_: bytes) -> list[bytes]:
         raise AssertionError
 
-    index_keys(plan, SimulatedIterator(Table(rows_of([(1, body)]), 0)), None, 9, 1 << 40, reference, [])
+    index_keys(plan, SimulatedIterator(Table(rows_of([(1, body)]), 0)), 9, 1 << 40, reference, [])
