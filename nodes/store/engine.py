@@ -482,8 +482,8 @@ def write_table(path: Path, parts: Iterable[Iterable[tuple[bytes, bytes]]]) -> N
         DamagedStore: the keys are not in order.
         DiskFailed: a disk operation failed, or the disk is full.
     """
+    writer = SstFileWriter(_build_options(None, FULL_WORKSPACE_BYTES, large_memtable=False))
     try:
-        writer = SstFileWriter(_build_options(None, FULL_WORKSPACE_BYTES, large_memtable=False))
         writer.open(str(path))
         for part in parts:
             for key, value in part:
@@ -493,6 +493,9 @@ def write_table(path: Path, parts: Iterable[Iterable[tuple[bytes, bytes]]]) -> N
         if type(error) is not Exception:
             raise
         raise translate_rocksdb_error(error, "writing", path) from error
+    finally:
+        # Otherwise the traceback of an error would keep the file open.
+        del writer
 
 
 def _replace_wal_link_with_copy(directory: Path) -> None:
