@@ -442,9 +442,11 @@ class Engine:
         return find_manifest(self.directory) == manifest and manifest.stat().st_size == manifest_bytes
 
     def ingest_tables(self, family: str, paths: list[Path]) -> None:
-        """Move table files into a column family."""
+        """Move table files into a column family. Open views may see their entries, so the store must have none."""
         options = IngestExternalFileOptions()
         options.set_move_files(True)
+        # Otherwise the tables get sequence numbers, and RocksDB rewrites all of them later, only to remove the numbers.
+        options.set_snapshot_consistency(False)
         with self.translate_errors("ingesting"):
             self._families[family].ingest_external_file([str(path) for path in paths], options)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import shutil
 import subprocess
 import sys
@@ -347,6 +348,15 @@ def test_reader_refuses_directory_without_store(tmp_path: Path) -> None:
 
 
 # --- loading
+
+
+def test_loaded_tables_need_no_compaction(tmp_path: Path) -> None:
+    """RocksDB rewrites each table of the last level that has a sequence number."""
+    loader = StoreLoader(tmp_path)
+    loader.add_database(db.Database(id=3, name="d", clusters=[db.RecordCluster(id=1)]))
+    loader.load_records(3, 1, encode_segments([(0, 1, 2, b"")]))
+    loader.finish(1, 1)
+    assert set(re.findall(r"global_seqno=(\d+)", (loader.directory / "LOG").read_text())) == {"0"}
 
 
 def test_loaded_store_equals_applied_store(people: Replica, tmp_path: Path) -> None:
