@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,11 +12,11 @@ from typing import Generic, TypeVar
 import msgspec
 
 from nodes.store import CheckpointReader
-from nodes.worker.process import WorkerProgram, WorkerStopped, enter_worker
+from nodes.worker.orders import WorkerStopped, enter_worker
 from nodes.worker.reuse import find_reusable_content
 from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
 from nodes.worker.walk import CheckpointWalk, SnapshotCounts, TallyMismatch, compute_content_id, select_databases
-from quiesce import __version__, reasons
+from quiesce import reasons
 from quiesce.errors import QuiesceError
 from quiesce.text import clock_ms
 from quiesce.v1.node_pb2 import SnapshotProgress, TakeSnapshotRequest
@@ -28,18 +29,6 @@ from quiesce_core.repository.upkeep.garbage import WriterLease
 from quiesce_core.snapshot.manifest import ManifestPosition, encode_manifest
 
 Request = TypeVar("Request")
-SNAPSHOT = WorkerProgram(
-    "snapshot worker",
-    f"{__name__}:create_snapshot",
-    SnapshotProgress,
-    is_result=lambda report: bool(report.manifest_draft),
-)
-VERIFICATION = WorkerProgram(
-    "verification worker",
-    f"{__name__}:verify_checkpoint",
-    ContentIdProgress,
-    is_result=lambda report: bool(report.content_id),
-)
 
 
 class CheckpointTask(msgspec.Struct, Generic[Request], frozen=True):
@@ -51,7 +40,7 @@ class CheckpointTask(msgspec.Struct, Generic[Request], frozen=True):
     node_id: int
     cluster_id: str
     # The version of the daemon, for the manifest.
-    software: str = f"quiesce {__version__}"
+    software: str
 
     @contextlib.contextmanager
     def name_node_in_mismatch(self) -> Iterator[None]:
@@ -91,7 +80,9 @@ def create_snapshot(task: CheckpointTask[TakeSnapshotRequest], parent: Parent[Sn
                 writer_lease.excluded_names,
                 full=request.full,
             )
-            builder = SnapshotBuilder(source, repository, reusable, throttle, report_progress)
+            # Idle priority does not protect a serving node from readers that use up the CPU quota of its container.
+            cores = len(os.sched_getaffinity(0)) if throttle.is_drained else 1
+            builder = SnapshotBuilder(source, repository, reusable, throttle, report_progress, cores)
             parameters = SnapshotRequest(
                 request.snapshot_id, task.cluster_id, task.node_id, task.log_position, database_names, task.software
             )
