@@ -218,7 +218,8 @@ def build_index_step(working: WorkingState, request: BuildIndex, log_index: int)
     if plan.replaces_duplicates and working.state.change_log is not None:
         # A later refusal would not end the build, and the leader would repeat this step for ever.
         check_dictionary_keys(changes)
-    pending.put(INDEXES, plan.prefix, keys.BUILD_VALUE.pack(request.records_read, request.entries_added))
+    progress = keys.BUILD_VALUE.pack(request.records_read, request.entries_added)
+    pending.put(INDEXES, keys.progress_key(schema.id, plan.id), progress)
     # Nothing can fail after this.
     pending.families[INDEXES].update(changes)
     pending.index_bytes += sum(map(len, changes))

@@ -47,10 +47,11 @@ VERSION_VALUE = struct.Struct(">I")
 ALLOCATION_VALUE = struct.Struct(">II")
 SESSION_VALUE = struct.Struct(">QQ")
 WORK_VALUE = struct.Struct(">Q")
-# The progress of an index build, under the prefix of the index: the records that were read, and the added entries.
+# The progress of an index build: the records that were read, and the added entries.
 BUILD_VALUE = struct.Struct(">QQ")
-# After the prefix of an index, a tombstone has the first byte, and an entry has at least the second.
-_TOMBSTONE_TAG, _MIN_ENTRY_TAG = b"\x00", b"\x01"
+# Follows the prefix of an index in the keys of its build. They come after all entries, because each step writes the
+# progress: before the entries, it would make each new table overlap all earlier ones, and compactions rewrite those.
+_BUILD_TAG = b"\xff"
 
 _COUNTERS = struct.Struct(">cIH")
 _ALLOCATION = struct.Struct(">cI")
@@ -142,23 +143,27 @@ def get_index_range(database: int, index: int) -> tuple[bytes, bytes]:
 
 def get_build_range(database: int, index: int) -> tuple[bytes, bytes]:
     """Return the range of the keys that an index has only during its build: the progress, and the tombstones."""
-    prefix = INDEX.pack(database, index)
-    return prefix, prefix + _MIN_ENTRY_TAG
+    return progress_key(database, index), get_index_range(database, index)[1]
 
 
 def is_index_entry(key: bytes) -> bool:
     """Return whether a key of an index is outside of `get_build_range`."""
-    return key[INDEX.size :] >= _MIN_ENTRY_TAG
+    return key[INDEX.size :] < _BUILD_TAG
+
+
+def progress_key(database: int, index: int) -> bytes:
+    """Return the key for the progress of an index build."""
+    return INDEX.pack(database, index) + _BUILD_TAG
 
 
 def tombstone_key(key: bytes, value: bytes) -> bytes:
     """Return the key which says that an entry was removed during the build of its index. It keeps their order."""
-    return key[: INDEX.size] + _TOMBSTONE_TAG + key[INDEX.size :] + value
+    return key[: INDEX.size] + _BUILD_TAG + key[INDEX.size :] + value
 
 
 def parse_tombstone_key(tombstone: bytes, *, unique: bool) -> tuple[bytes, bytes]:
     """Return key and value of the entry for a key from `tombstone_key`."""
-    entry = tombstone[: INDEX.size] + tombstone[INDEX.size + len(_TOMBSTONE_TAG) :]
+    entry = tombstone[: INDEX.size] + tombstone[INDEX.size + len(_BUILD_TAG) :]
     return (entry[: -ENTRY_RID.size], entry[-ENTRY_RID.size :]) if unique else (entry, b"")
 
 

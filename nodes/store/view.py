@@ -419,7 +419,7 @@ class StoreView:
         by_id = {cluster.id: cluster for cluster in message.clusters}
         for index in schema.building_indexes:
             progress = get_from_snapshot(
-                self._get_family_snapshot(INDEXES), keys.INDEX.pack(schema.id, index.id), self._directory
+                self._get_family_snapshot(INDEXES), keys.progress_key(schema.id, index.id), self._directory
             )
             if progress is not None:
                 build = next(definition for definition in message.indexes if definition.id == index.id).build
