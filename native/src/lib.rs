@@ -6,7 +6,8 @@
 //!   keys of indexes, `record` prepares records for the store, `scan` packs records of the store into
 //!   the answers of a scan, and `segment` converts them to and from the format of snapshots.
 //!   `checksum` hashes them, and `change` encodes them for the change log. `columns` turns them into
-//!   the columns of a Parquet export.
+//!   the columns of a Parquet export. `delta` finds those that have changed since a snapshot.
+//!   `index_sort` sorts their index entries.
 //! * `memory_limit` counts what Python allocates for one SQL statement.
 
 mod admission;
@@ -16,9 +17,11 @@ mod columns;
 mod configuration;
 mod convert;
 mod core;
+mod delta;
 mod elements;
 mod export;
 mod index_keys;
+mod index_sort;
 mod java_syntax;
 mod json;
 mod memory_limit;
@@ -59,11 +62,15 @@ mod _native {
     #[pymodule_export]
     use super::core::RaftCore;
     #[pymodule_export]
+    use super::delta::{apply_delta, encode_delta, segment_signature};
+    #[pymodule_export]
     use super::elements::MessageShape;
     #[pymodule_export]
     use super::export::{cut_records, maybe_dated, maybe_untyped_links, KnownRecords, RecordTexts};
     #[pymodule_export]
     use super::index_keys::index_keys;
+    #[pymodule_export]
+    use super::index_sort::{RunBuffer, RunMerger};
     #[pymodule_export]
     use super::memory_limit::MemoryLimit;
     #[pymodule_export]

@@ -245,13 +245,6 @@ class Engine:
         self._cursors.add(cursor)
         return cursor
 
-    def open_cursor_at_end(self, family: str, end: bytes) -> Cursor:
-        """Return the same cursor as `open_cursor`, at the last entry."""
-        cursor = self.open_cursor(family, end)
-        with self.translate_errors("reading"):
-            cursor.rows.seek_to_last()
-        return cursor
-
     def create_snapshots(self) -> Mapping[str, Snapshot]:
         """Return snapshots of the column families in which readers look up single keys, for `get_from_snapshot`.
 
@@ -449,9 +442,11 @@ class Engine:
         return find_manifest(self.directory) == manifest and manifest.stat().st_size == manifest_bytes
 
     def ingest_tables(self, family: str, paths: list[Path]) -> None:
-        """Move table files into a column family."""
+        """Move table files into a column family. Open views may see their entries, so the store must have none."""
         options = IngestExternalFileOptions()
         options.set_move_files(True)
+        # Otherwise the tables get sequence numbers, and RocksDB rewrites all of them later, only to remove the numbers.
+        options.set_snapshot_consistency(False)
         with self.translate_errors("ingesting"):
             self._families[family].ingest_external_file([str(path) for path in paths], options)
 
@@ -489,8 +484,8 @@ def write_table(path: Path, parts: Iterable[Iterable[tuple[bytes, bytes]]]) -> N
         DamagedStore: the keys are not in order.
         DiskFailed: a disk operation failed, or the disk is full.
     """
+    writer = SstFileWriter(_build_options(None, FULL_WORKSPACE_BYTES, large_memtable=False))
     try:
-        writer = SstFileWriter(_build_options(None, FULL_WORKSPACE_BYTES, large_memtable=False))
         writer.open(str(path))
         for part in parts:
             for key, value in part:
@@ -500,6 +495,9 @@ def write_table(path: Path, parts: Iterable[Iterable[tuple[bytes, bytes]]]) -> N
         if type(error) is not Exception:
             raise
         raise translate_rocksdb_error(error, "writing", path) from error
+    finally:
+        # Otherwise the traceback of an error would keep the file open.
+        del writer
 
 
 def _replace_wal_link_with_copy(directory: Path) -> None:

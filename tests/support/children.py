@@ -4,7 +4,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from nodes.worker.process import enter_worker
+from nodes.worker.orders import enter_worker
 from quiesce_core.daemon.child_protocol import Parent
 
 
@@ -20,6 +20,10 @@ def report_clients(task: Path, parent: Parent[bool]) -> None:
             if throttle.has_clients != reported:
                 parent.report(reported := throttle.has_clients)
             time.sleep(0.01)
+
+
+def list_children(pid: int) -> list[int]:
+    return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
 def is_dead(pid: int) -> bool:

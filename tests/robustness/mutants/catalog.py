@@ -239,7 +239,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="a worker takes the delta of a dead worker for a full segment",
         kill="pytest tests/unit/nodes/worker/test_deltas.py -k dead_worker",
         where="nodes.worker.snapshot:SegmentPipeline._store_frame",
-        changes={"compute_delta_id(base.digest, digest)": "digest"},
+        changes={"compute_delta_id(full.digest, digest)": "digest"},
     ),
     # P7: Incremental.
     Mutant(
@@ -253,8 +253,22 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "deltas-grow-for-ever",
         breaks="a page never gets a new base, so each backup uploads more",
         kill="pytest tests/unit/nodes/worker/test_deltas.py -k new_bases",
-        where="nodes.worker.deltas:DeltaEncoder.submit",
-        changes={"_is_base_exhausted(base)": "False"},
+        where="nodes.worker.deltas:SignatureFetcher._can_be_base",
+        changes={"_is_base_exhausted(row.full_frame)": "False"},
+    ),
+    Mutant(
+        "deltas-trust-foreign-versions",
+        breaks="a backup compares its versions with those of another cluster",
+        kill="pytest tests/unit/nodes/worker/test_deltas.py -k another_cluster",
+        where="nodes.worker.reuse:BaseSnapshot.find_outdated_rows",
+        changes={"not self.same_timeline": "False"},
+    ),
+    Mutant(
+        "deltas-are-not-read-back",
+        breaks="a backup publishes a delta that gives another segment",
+        kill="pytest tests/unit/nodes/worker/test_deltas.py -k wrongly_encoded",
+        where="nodes.worker.deltas:encode_segment",
+        changes={"decompress(frame, len(raw), raw) != raw": "False"},
     ),
     # P8: Proven.
     Mutant(
@@ -285,6 +299,42 @@ self.store.commit(self.pending.drain_to_batch(), state)
         kill="pytest tests/unit/quiesce_core/repository/test_archive_upkeep.py -k announcement",
         where="quiesce_core.repository.upkeep.archive_upkeep:prune_archive",
         changes={"_find_first_pinned_group(archive, now_ms, first_group) < first_group": "False"},
+    ),
+    # Index builds.
+    Mutant(
+        "index-build-misses-deletions",
+        breaks="a new index has the entry of a record that was deleted during its build",
+        kill="pytest tests/unit/nodes/state/test_index_builds.py -k key_may_move",
+        where="nodes.state.index_changes:IndexChanges.apply_to",
+        changes={"index.is_building": "False"},
+    ),
+    Mutant(
+        "index-build-keeps-a-dropped-class",
+        breaks="a new index has the entries of a class that was dropped during its build",
+        kill="pytest tests/unit/nodes/state/test_index_builds.py -k class_that_leaves",
+        where="nodes.store.index_entries:remove_clusters_from_index",
+        changes={"index.is_building": "False"},
+    ),
+    Mutant(
+        "index-build-accepts-a-duplicate",
+        breaks="a unique index is built although a write has taken the key of another record",
+        kill="pytest tests/unit/nodes/state/test_index_builds.py -k duplicate_key_ends",
+        where="nodes.store.index_entries:reconcile_with_writes",
+        changes={"rid != holder": "False"},
+    ),
+    Mutant(
+        "index-build-skips-a-lost-step",
+        breaks="a new index lacks the entries of a proposal that was lost",
+        kill="pytest tests/integration/nodes/index_build/test_builder.py -k lost_step",
+        where="nodes.index_build.builder:IndexBuilder._propose_step",
+        changes={"await asyncio.sleep(ERROR_BACKOFF_S)": "return True"},
+    ),
+    Mutant(
+        "index-build-spreads-damage",
+        breaks="the damaged record of a leader gets into the index of all replicas",
+        kill="pytest tests/integration/nodes/index_build/test_builder.py -k damaged_leader",
+        where="nodes.store.checkpoint_reader:SnapshotReader.iter_verified_segments",
+        changes={"if checksum !=": "if False and checksum !="},
     ),
     # P10: OrientDB both ways.
     Mutant(

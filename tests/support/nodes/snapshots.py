@@ -58,6 +58,7 @@ class MemoryStore:
     definitions: list[Database] = field(default_factory=list)
     records: dict[tuple[int, int, int], tuple[int, int, bytes]] = field(default_factory=dict)
     stamps: dict[tuple[int, int, int], int] = field(default_factory=dict)
+    last_versions: dict[tuple[int, int, int], int] = field(default_factory=dict)
     index: int = 10
     term: int = 2
     level: int = LEVEL
@@ -77,14 +78,16 @@ class MemoryStore:
         self.definitions.append(added)
         return added.id
 
-    def put(self, database_id: int, cluster: int, position: int, body: bytes | None, version: int = 1) -> None:
-        """Write one record, or delete it, at the next index."""
+    def put(self, database_id: int, cluster: int, position: int, body: bytes | None, version: int = 0) -> None:
+        """Write one record, or delete it, at the next index. By default, its version rises as in a real store."""
         self.index += 1
         self.stamps[database_id, cluster, position // PAGE_POSITIONS] = self.index
         if body is None:
             self.records.pop((database_id, cluster, position), None)
         else:
-            self.records[database_id, cluster, position] = (version, 1, body)
+            key = database_id, cluster, position
+            self.last_versions[key] = version or self.last_versions.get(key, 0) + 1
+            self.records[key] = (self.last_versions[key], 1, body)
 
     def load_records(self, database_id: int, cluster: int, segments: Iterable[PageSegment], checksum: bytes) -> None:
         for position, *fields in (record for segment in segments for record in decode_segment(*segment)):
@@ -155,6 +158,7 @@ def take_snapshot(
     node_id: int = 2,
     publish: bool = True,
     full: bool = False,
+    cores: int = 1,
     warnings: list[str] | None = None,
 ) -> tuple[Manifest, SnapshotCounts]:
     """Make a snapshot of the store as it is, as the worker's main function does."""
@@ -165,7 +169,7 @@ def take_snapshot(
     known = find_reusable_content(
         opened, cluster_id, at, names, ([] if warnings is None else warnings).append, writing.excluded_names, full=full
     )
-    maker = SnapshotBuilder(store, opened, known, Throttle(0), lambda counts: None)
+    maker = SnapshotBuilder(store, opened, known, Throttle(0), lambda counts: None, cores)
     request = SnapshotRequest(snapshot_id, cluster_id, node_id, at, databases, "test")
     manifest = maker.run(request, started_ms=1_700_000_000_000 + store.index)
     if publish:
@@ -176,9 +180,9 @@ def take_snapshot(
 def take_snapshot_with_delta(store: MemoryStore, repository: Repository | Path, snapshot_id: str) -> Manifest:
     """Make the only snapshot of a repository. The first page of `world` gets a record, and is a delta."""
     opened = repository if isinstance(repository, Repository) else open_repository(repository, create=True)
-    store.put(1, 3, 1, b'{"text":"%s"}' % Random(1).randbytes(100).hex().encode())
+    store.put(1, 3, 1, b'{"text":"%s"}' % Random(1).randbytes(200).hex().encode())
     earlier, _ = take_snapshot(store, opened, "earlier")
-    store.put(1, 3, 1, store.records[1, 3, 1][2], version=2)
+    store.put(1, 3, 0, store.records[1, 3, 0][2])
     manifest, _ = take_snapshot(store, opened, snapshot_id)
     opened.objects.delete(storage.format_manifest_name("earlier"))
     opened.objects.delete(storage.format_table_name(earlier.table.digest))
@@ -227,4 +231,6 @@ def compute_verified_content_id(store: MemoryStore, names: tuple[str, ...] = (),
 def build_worker_task(checkpoint: Path, repository: Path, **fields: Any) -> CheckpointTask[TakeSnapshotRequest]:
     """Return the task for a snapshot of `make_checkpoint`. `fields` are those of the request."""
     request = TakeSnapshotRequest(**{"snapshot_id": "s1", "repository": str(repository)} | fields)
-    return CheckpointTask(request, checkpoint, ManifestPosition(3, 1000, 5, 7), node_id=2, cluster_id="c1")
+    return CheckpointTask(
+        request, checkpoint, ManifestPosition(3, 1000, 5, 7), node_id=2, cluster_id="c1", software="test"
+    )

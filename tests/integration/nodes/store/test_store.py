@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import shutil
 import subprocess
 import sys
@@ -350,6 +351,15 @@ def test_reader_refuses_directory_without_store(tmp_path: Path) -> None:
 # --- loading
 
 
+def test_loaded_tables_need_no_compaction(tmp_path: Path) -> None:
+    """RocksDB rewrites each table of the last level that has a sequence number."""
+    loader = StoreLoader(tmp_path)
+    loader.add_database(db.Database(id=3, name="d", clusters=[db.RecordCluster(id=1)]))
+    loader.load_records(3, 1, encode_segments([(0, 1, 2, b"")]))
+    loader.finish(1, 1)
+    assert set(re.findall(r"global_seqno=(\d+)", (loader.directory / "LOG").read_text())) == {"0"}
+
+
 def test_loaded_store_equals_applied_store(people: Replica, tmp_path: Path) -> None:
     people.apply_ok(alter(new_class("Employee", super_classes=["Person"])), new_database("other"))
     fill(people, 2500)
@@ -420,19 +430,6 @@ def test_engine_scan_stays_in_range(tmp_path: Path) -> None:
     engine.write(batch)
     assert [key for key, _ in engine.scan(RECORDS, b"\x01", keys.get_prefix_end(b"\x01"))] == [b"\x01", b"\x01\xff"]
     assert len(list(engine.scan(RECORDS, b"", keys.get_prefix_end(b"")))) == 5
-    for flushed in (False, True):
-        if flushed:
-            engine.flush()
-        for begin, end in (
-            (b"\x01", b"\x02"),
-            (b"\x01", b"\x01\xff"),
-            (b"", keys.get_prefix_end(b"")),
-            (b"\x03", b"\x04"),
-        ):
-            rows = engine.open_cursor_at_end(RECORDS, end).rows
-            for key, _ in reversed(list(engine.scan(RECORDS, begin, end))):
-                assert rows.key() == key
-                rows.prev()
     assert keys.get_prefix_end(b"\x01\xff\xff") == b"\x02"
 
 
