@@ -12,6 +12,7 @@ from unittest import mock
 
 import pytest
 
+from nodes.api.call_groups import UNGROUPED_CALLS
 from nodes.api.records import RecordsService
 from nodes.store import StoreView
 from quiesce import reasons
@@ -161,6 +162,26 @@ async def test_the_number_of_parts_is_limited() -> None:
     service.may_end.set()
     assert await asyncio.gather(*calls) == [BATCHED_REQUESTS] * full
     assert await count_response_parts(service.combine(GET)) == 1
+
+
+@in_virtual_time
+async def test_each_kind_of_small_call_waits_for_a_group_on_a_busy_node() -> None:
+    service: Any = StubRecordsService()
+    context, clock = FakeCallContext(), asyncio.get_running_loop().time
+    open_calls = asyncio.gather(*(service.Get(GetRequest(), context) for _ in range(UNGROUPED_CALLS)))
+    await asyncio.sleep(0)
+    service.execute_get = service.execute_lookup = service.writes.execute = mock.AsyncMock()
+    for call in (
+        service.Get(GetRequest(), context),
+        service.Lookup(LookupRequest(), context),
+        service.Write(WriteRequest(), context),
+        count_response_parts(service.combine(WRITE)),
+    ):
+        arrived_s = clock()
+        await call
+        assert clock() > arrived_s
+    service.may_end.set()
+    await open_calls
 
 
 async def test_batched_lookups_run_concurrently_and_are_not_truncated(tmp_path: Path) -> None:
