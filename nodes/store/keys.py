@@ -51,7 +51,7 @@ WORK_VALUE = struct.Struct(">Q")
 BUILD_VALUE = struct.Struct(">QQ")
 # Follows the prefix of an index in the keys of its build. They come after all entries, because each step writes the
 # progress: before the entries, it would make each new table overlap all earlier ones, and compactions rewrite those.
-_BUILD_TAG = b"\xff"
+BUILD_TAG = b"\xff"
 
 _COUNTERS = struct.Struct(">cIH")
 _ALLOCATION = struct.Struct(">cI")
@@ -148,22 +148,22 @@ def get_build_range(database: int, index: int) -> tuple[bytes, bytes]:
 
 def is_index_entry(key: bytes) -> bool:
     """Return whether a key of an index is outside of `get_build_range`."""
-    return key[INDEX.size :] < _BUILD_TAG
+    return key[INDEX.size :] < BUILD_TAG
 
 
 def progress_key(database: int, index: int) -> bytes:
     """Return the key for the progress of an index build."""
-    return INDEX.pack(database, index) + _BUILD_TAG
+    return INDEX.pack(database, index) + BUILD_TAG
 
 
 def tombstone_key(key: bytes, value: bytes) -> bytes:
     """Return the key which says that an entry was removed during the build of its index. It keeps their order."""
-    return key[: INDEX.size] + _BUILD_TAG + key[INDEX.size :] + value
+    return key[: INDEX.size] + BUILD_TAG + key[INDEX.size :] + value
 
 
 def parse_tombstone_key(tombstone: bytes, *, unique: bool) -> tuple[bytes, bytes]:
     """Return key and value of the entry for a key from `tombstone_key`."""
-    entry = tombstone[: INDEX.size] + tombstone[INDEX.size + len(_BUILD_TAG) :]
+    entry = tombstone[: INDEX.size] + tombstone[INDEX.size + len(BUILD_TAG) :]
     return (entry[: -ENTRY_RID.size], entry[-ENTRY_RID.size :]) if unique else (entry, b"")
 
 

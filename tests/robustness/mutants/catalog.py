@@ -334,7 +334,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="the damaged record of a leader gets into the index of all replicas",
         kill="pytest tests/integration/nodes/index_build/test_builder.py -k damaged_leader",
         where="nodes.store.checkpoint_reader:SnapshotReader.iter_verified_segments",
-        changes={"if checksum !=": "if False and checksum !="},
+        changes={"raise DamagedStore(path='records', detail=detail)": "pass"},
     ),
     # P10: OrientDB both ways.
     Mutant(
