@@ -7,6 +7,7 @@
 //!   the answers of a scan, and `segment` converts them to and from the format of snapshots.
 //!   `checksum` hashes them, and `change` encodes them for the change log. `columns` turns them into
 //!   the columns of a Parquet export. `delta` finds those that have changed since a snapshot.
+//!   `index_sort` sorts their index entries.
 //! * `memory_limit` counts what Python allocates for one SQL statement.
 
 mod admission;
@@ -20,6 +21,7 @@ mod delta;
 mod elements;
 mod export;
 mod index_keys;
+mod index_sort;
 mod java_syntax;
 mod json;
 mod memory_limit;
@@ -68,6 +70,8 @@ mod _native {
     #[pymodule_export]
     use super::index_keys::index_keys;
     #[pymodule_export]
+    use super::index_sort::{RunBuffer, RunMerger};
+    #[pymodule_export]
     use super::memory_limit::MemoryLimit;
     #[pymodule_export]
     use super::pattern::{build_pattern, Pattern};
@@ -80,7 +84,7 @@ mod _native {
     #[pymodule_export]
     use super::reserved_keys::{remove_invalid_keys, reserved_key_error};
     #[pymodule_export]
-    use super::scan::pack_records;
+    use super::scan::{pack_records, pack_records_by_id};
     #[pymodule_export]
     use super::segment::{merge_segments, next_segment, segment_checksum, segment_rows};
     #[pymodule_export]

@@ -1,13 +1,13 @@
 """Reads one pinned state of the store.
 
-A scan packs records directly into the wire format of ScanResponse, without a Python object for each.
+Scans and reads by id pack records directly into the wire format, without a Python object for each.
 """
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple, TypeVar
@@ -27,7 +27,7 @@ from nodes.store.engine import (
 )
 from nodes.store.metadata import StoreState
 from quiesce import reasons
-from quiesce.errors import DamagedStore, ReadTooLarge, UnknownDatabase
+from quiesce.errors import DamagedStore, QuiesceError, ReadTooLarge, UnknownDatabase
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.limits import INDEX_PAGE_ENTRIES, READ_PROCESSOR_S, READ_RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
@@ -35,8 +35,16 @@ from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.audit_pb2 import AuditChainState, AuditEntry
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import ReplicaLease
-from quiesce.v1.record_pb2 import IndexEntry, LookupMatch, ReadRangesRequest, ReadRangesResponse, Record, RecordId
-from quiesce_core._native import pack_records
+from quiesce.v1.record_pb2 import (
+    GetResponse,
+    IndexEntry,
+    LookupMatch,
+    ReadRangesRequest,
+    ReadRangesResponse,
+    Record,
+    RecordId,
+)
+from quiesce_core._native import pack_records, pack_records_by_id
 from quiesce_core.schema.compiled_schema import CompiledSchema
 
 # The limits of one step. Other threads must wait during a step, so it covers only a few blocks of a table.
@@ -74,6 +82,8 @@ class StoreView:
         self._directory = directory
         self._release: Callable[[dict[str, RdictIter] | None], None] | None = release
         self._thread_deadline_s = math.inf
+        # The thread cannot reach its deadline before this time of the monotonic clock.
+        self._earliest_deadline_s = math.inf
         self._is_cancelled = False
 
     def __enter__(self) -> StoreView:
@@ -105,6 +115,7 @@ class StoreView:
 
         No count could replace the clock: RocksDB does not tell how many tombstones or large neighbours it has read.
         """
+        self._earliest_deadline_s = time.monotonic() + seconds
         self._thread_deadline_s = time.thread_time() + seconds
 
     def cancel(self) -> None:
@@ -113,7 +124,10 @@ class StoreView:
 
     def is_out_of_time(self) -> bool:
         """Return whether the read of the current thread must end."""
-        return self._is_cancelled or time.thread_time() >= self._thread_deadline_s
+        # The processor time needs a system call, which costs as much as the read of a record.
+        return self._is_cancelled or (
+            time.monotonic() >= self._earliest_deadline_s and time.thread_time() >= self._thread_deadline_s
+        )
 
     def _iterate_in_time(self, items: Sequence[Item]) -> Iterator[Item]:
         for item in items:
@@ -198,9 +212,7 @@ class StoreView:
 
     # --- records
 
-    def get(
-        self, database: str, ids: Iterable[RecordId], max_bytes: int | None = None
-    ) -> tuple[list[Record], list[RecordId]]:
+    def get(self, database: str, ids: Sequence[RecordId], max_bytes: int | None = None) -> GetResponse:
         """Return the records that exist, in the order of `ids`, and the ids without a record.
 
         Raises:
@@ -209,24 +221,26 @@ class StoreView:
         """
         schema = self._get_readable_schema(database)
         snapshot = self._get_family_snapshot(RECORDS)
-        ids = list(ids)
-        remaining_bytes = limit_bytes = READ_RESPONSE_BYTES if max_bytes is None else max_bytes
-        records: list[Record] = []
-        missing: list[RecordId] = []
-        for rid in self._iterate_in_time(ids):
-            value = None
-            if rid.cluster <= MAX_CLUSTER_ID and not schema.is_cluster_importing(rid.cluster):
-                value = get_from_snapshot(
-                    snapshot, keys.RECORD.pack(schema.id, rid.cluster, rid.position), self._directory
-                )
-            if value is None:
-                missing.append(rid)
-            else:
-                records.append(_decode_record(rid.cluster, rid.position, value))
-                remaining_bytes -= len(value)
-                if remaining_bytes < 0:
-                    raise ReadTooLarge(records=len(ids), limit=limit_bytes)
-        return records, missing
+        limit_bytes = READ_RESPONSE_BYTES if max_bytes is None else max_bytes
+
+        def find_key_prefix(cluster: int) -> bytes | None:
+            is_readable = cluster <= MAX_CLUSTER_ID and not schema.is_cluster_importing(cluster)
+            return keys.CLUSTER.pack(schema.id, cluster) if is_readable else None
+
+        try:
+            packed = pack_records_by_id(snapshot, self._iterate_in_time(ids), find_key_prefix, limit_bytes)
+        except QuiesceError:
+            raise
+        except ValueError as error:
+            raise DamagedStore(path="records", detail=error) from error
+        except Exception as error:
+            raise translate_rocksdb_error(error, "reading", self._directory) from error
+        if packed is None:
+            raise ReadTooLarge(records=len(ids), limit=limit_bytes)
+        wire, missing = packed
+        response = GetResponse(index=self.index, missing=missing)
+        response.MergeFromString(wire)
+        return response
 
     def scan_packed(
         self, database: str, cluster: int, after: int | None = None, limit: int | None = None
@@ -418,12 +432,12 @@ class StoreView:
         begin, end = keys.get_counters_range(schema.id)
         by_id = {cluster.id: cluster for cluster in message.clusters}
         for index in schema.building_indexes:
-            cursor = get_from_snapshot(
-                self._get_family_snapshot(INDEXES), keys.INDEX.pack(schema.id, index.id), self._directory
+            progress = get_from_snapshot(
+                self._get_family_snapshot(INDEXES), keys.progress_key(schema.id, index.id), self._directory
             )
-            if cursor is not None:
-                records = keys.unpack_value(keys.BUILD_VALUE, cursor)[2]
-                next(definition for definition in message.indexes if definition.id == index.id).build.records = records
+            if progress is not None:
+                build = next(definition for definition in message.indexes if definition.id == index.id).build
+                build.records, build.entries = keys.unpack_value(keys.BUILD_VALUE, progress)
         for key, value in self._scan_range(META, begin, end):
             # The counters of a dropped record cluster stay, so that its positions are never used again.
             cluster = by_id.get(keys.parse_counters_key(key)[1])

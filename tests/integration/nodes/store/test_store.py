@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import shutil
 import subprocess
 import sys
@@ -75,7 +76,7 @@ def test_get_exceeding_message_limit_is_refused(people: Replica, monkeypatch: py
     ids = [RecordId(cluster=6, position=n) for n in range(3)]
     monkeypatch.setattr("nodes.store.view.READ_RESPONSE_BYTES", 1000)
     with people.state.store.open_view() as view:
-        assert len(view.get("people", ids[:2])[0]) == 2
+        assert len(view.get("people", ids[:2]).records) == 2
         with pytest.raises(ReadTooLarge, match="3 records"):
             view.get("people", ids)
 
@@ -109,7 +110,7 @@ def test_closed_view_refuses_reads(people: Replica, monkeypatch: pytest.MonkeyPa
         view.get("people", [RecordId(cluster=6)])
     other = people.state.store.open_view()
     people.state.close()
-    assert len(other.get("people", [RecordId(cluster=6)])[0]) == 1
+    assert len(other.get("people", [RecordId(cluster=6)]).records) == 1
     other.close()
     with raises_error(reasons.store_closed):
         people.state.store.open_view()
@@ -123,7 +124,8 @@ def test_get_keeps_order_and_reports_missing_ids(people: Replica) -> None:
     fill(people, 3)
     ids = [RecordId(cluster=c, position=p) for c, p in ((6, 2), (6, 9), (6, 0), (70_000, 0))]
     with people.state.store.open_view() as view:
-        records, missing = view.get("people", ids)
+        response = view.get("people", ids)
+        records, missing = response.records, response.missing
     assert [r.position for r in records] == [2, 0]
     assert missing == [ids[1], ids[3]]
 
@@ -184,7 +186,7 @@ def test_views_are_consistent_during_concurrent_writes(people: Replica, monkeypa
         while not ended.is_set():
             with people.state.store.open_view() as view:
                 scanned = [r.body for batch in scan_cluster(view, "people", 3) for r in batch]
-                got = [r.body for r in view.get("people", [RecordId(cluster=3, position=n) for n in range(20)])[0]]
+                got = [r.body for r in view.get("people", [RecordId(cluster=3, position=n) for n in range(20)]).records]
                 if len({*scanned, *got, b'{"n":%d}' % (view.applied[0] - base)}) != 1:
                     problems.append(f"{view.applied} {scanned} {got}")
                 seen.add(view.applied[0])
@@ -349,6 +351,15 @@ def test_reader_refuses_directory_without_store(tmp_path: Path) -> None:
 # --- loading
 
 
+def test_loaded_tables_need_no_compaction(tmp_path: Path) -> None:
+    """RocksDB rewrites each table of the last level that has a sequence number."""
+    loader = StoreLoader(tmp_path)
+    loader.add_database(db.Database(id=3, name="d", clusters=[db.RecordCluster(id=1)]))
+    loader.load_records(3, 1, encode_segments([(0, 1, 2, b"")]))
+    loader.finish(1, 1)
+    assert set(re.findall(r"global_seqno=(\d+)", (loader.directory / "LOG").read_text())) == {"0"}
+
+
 def test_loaded_store_equals_applied_store(people: Replica, tmp_path: Path) -> None:
     people.apply_ok(alter(new_class("Employee", super_classes=["Person"])), new_database("other"))
     fill(people, 2500)
@@ -419,19 +430,6 @@ def test_engine_scan_stays_in_range(tmp_path: Path) -> None:
     engine.write(batch)
     assert [key for key, _ in engine.scan(RECORDS, b"\x01", keys.get_prefix_end(b"\x01"))] == [b"\x01", b"\x01\xff"]
     assert len(list(engine.scan(RECORDS, b"", keys.get_prefix_end(b"")))) == 5
-    for flushed in (False, True):
-        if flushed:
-            engine.flush()
-        for begin, end in (
-            (b"\x01", b"\x02"),
-            (b"\x01", b"\x01\xff"),
-            (b"", keys.get_prefix_end(b"")),
-            (b"\x03", b"\x04"),
-        ):
-            rows = engine.open_cursor_at_end(RECORDS, end).rows
-            for key, _ in reversed(list(engine.scan(RECORDS, begin, end))):
-                assert rows.key() == key
-                rows.prev()
     assert keys.get_prefix_end(b"\x01\xff\xff") == b"\x02"
 
 

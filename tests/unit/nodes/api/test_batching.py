@@ -12,6 +12,7 @@ from unittest import mock
 
 import pytest
 
+from nodes.api.call_groups import UNGROUPED_CALLS
 from nodes.api.records import RecordsService
 from nodes.store import StoreView
 from quiesce import reasons
@@ -71,7 +72,7 @@ class StubRecordsService(RecordsService):
         self.limits: list[int] = []
         self.cancelled = 0
 
-    async def Get(self, request: GetRequest, context: Context) -> GetResponse:  # noqa: N802
+    async def execute_get(self, request: GetRequest, context: Context) -> GetResponse:
         self.limits.append(request.max_response_bytes)
         if request.database == "bug":
             raise ValueError("a bug")
@@ -161,6 +162,26 @@ async def test_the_number_of_parts_is_limited() -> None:
     service.may_end.set()
     assert await asyncio.gather(*calls) == [BATCHED_REQUESTS] * full
     assert await count_response_parts(service.combine(GET)) == 1
+
+
+@in_virtual_time
+async def test_each_kind_of_small_call_waits_for_a_group_on_a_busy_node() -> None:
+    service: Any = StubRecordsService()
+    context, clock = FakeCallContext(), asyncio.get_running_loop().time
+    open_calls = asyncio.gather(*(service.Get(GetRequest(), context) for _ in range(UNGROUPED_CALLS)))
+    await asyncio.sleep(0)
+    service.execute_get = service.execute_lookup = service.writes.execute = mock.AsyncMock()
+    for call in (
+        service.Get(GetRequest(), context),
+        service.Lookup(LookupRequest(), context),
+        service.Write(WriteRequest(), context),
+        count_response_parts(service.combine(WRITE)),
+    ):
+        arrived_s = clock()
+        await call
+        assert clock() > arrived_s
+    service.may_end.set()
+    await open_calls
 
 
 async def test_batched_lookups_run_concurrently_and_are_not_truncated(tmp_path: Path) -> None:
@@ -267,7 +288,7 @@ async def test_small_writes_of_one_call_share_an_entry_and_have_their_own_outcom
     with log.replica.state.store.open_view() as view:
         for place, names in {0: ["Ada"], 2: ["x" * 10_000], 4: ["Bob", "Bob"]}.items():
             ids = [RecordId(cluster=one.cluster, position=one.position) for one in found[place].write.written]
-            records, _ = view.get("people", ids)
+            records = view.get("people", ids).records
             assert extract_field([record.body for record in records], "name") == names
 
 
