@@ -27,7 +27,7 @@ MAX_CODE_LINES = {
     "nodes": 16_960,
     "coordinator": 10_624,
     "quiesce_core": 19_814,
-    "quiesce": 14_791,
+    "quiesce": 14_792,
 }
 PACKAGES = tuple(MAX_CODE_LINES)
 GENERATED = ("quiesce/v1/", "quiesce/rpc/methods_pb2.py")

@@ -116,7 +116,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     def handle(self) -> None:
         # A client that a test kills resets its connection. The traceback would look like a failure.
-        with suppress(ConnectionResetError):
+        with suppress(ConnectionResetError, BrokenPipeError):
             super().handle()
 
     def _pass(self) -> None:

@@ -10,11 +10,13 @@ from typing import Any
 import grpc.aio
 import pytest
 
+from quiesce import reasons
 from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.calls import FileUpload
-from quiesce.errors import CoordinatorNotLeader, DeadlineExceeded, NoAnswer, Unavailable
+from quiesce.errors import CoordinatorNotLeader, DeadlineExceeded, NoAnswer, NoLeader, Unavailable
 from quiesce.limits import WINDOW_BYTES
 from quiesce.v1 import job_pb2_grpc
+from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job, JobProgress
 from quiesce.v1.orientdb_pb2 import ImportHeader, ImportRequest
 from quiesce.v1.recovery_pb2 import UploadResponse
 from quiesce_core.server.server import RpcServer
@@ -73,3 +75,23 @@ async def test_upload_is_complete_after_a_standby_has_refused_it(tmp_path: Path)
     finally:
         await server.stop(0)
     assert received == b"the content"
+
+
+async def test_job_is_followed_while_its_coordinator_cannot_use_the_cluster() -> None:
+    failures = [reasons.earlier_write_open(seconds=5, detail="no answer"), NoLeader()]
+
+    class Interrupted(job_pb2_grpc.JobsServicer):
+        async def Watch(self, _: object, context: Any) -> None:  # type: ignore[override]  # noqa: N802
+            state = JOB_STATE_RUNNING if failures else JOB_STATE_SUCCEEDED
+            await context.write(JobProgress(job=Job(id="job", state=state)))
+            if failures:
+                raise failures.pop()
+
+    server = RpcServer("127.0.0.1:0")
+    job_pb2_grpc.add_JobsServicer_to_server(Interrupted(), server.grpc)  # type: ignore[abstract]
+    try:
+        async with AsyncCoordinator(f"127.0.0.1:{await server.start([])}") as coordinator:
+            states = [progress.job.state async for progress in coordinator.backups.watch("job")]
+    finally:
+        await server.stop(0)
+    assert states[-1] == JOB_STATE_SUCCEEDED
