@@ -43,6 +43,9 @@ from coordinator.policies.store import PolicyStore
 from coordinator.repositories.access import Repositories
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.repositories.statements import StatementSearch
+from coordinator.standby.fencing import Fencing
+from coordinator.standby.supervisor import StandbySupervisor
+from coordinator.standby.switchover import STANDBY_SERVICE, StandbyService
 from coordinator.state.cluster_watch import watch_cluster_members
 from coordinator.state.jobs import JobStore
 from coordinator.state.leadership import Leadership, run_while_leading
@@ -64,6 +67,7 @@ from quiesce.v1 import (
     retention_pb2_grpc,
     snapshot_pb2_grpc,
     snapshot_records_pb2_grpc,
+    standby_pb2_grpc,
 )
 from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_KIND_RECOVERY, Job
 from quiesce_core.base.throttle import Throttle
@@ -84,7 +88,7 @@ SERVICES = [
     RECOVERIES_SERVICE,
 ]
 # These work on every coordinator, not only on the leader.
-STANDBY_SERVICES = [ORIENTDB_FILES_SERVICE, CONDITIONS_SERVICE, SNAPSHOT_RECORDS_SERVICE]
+LEADERLESS_SERVICES = [ORIENTDB_FILES_SERVICE, CONDITIONS_SERVICE, SNAPSHOT_RECORDS_SERVICE, STANDBY_SERVICE]
 # The daemon ends about five seconds after SIGTERM at the latest, even if its cluster does not answer. The next
 # coordinator continues its jobs. `HAND_OVER_S` includes the time for the jobs, and the release of the leadership.
 STOP_JOBS_S, HAND_OVER_S = 2.0, 3.0
@@ -192,6 +196,8 @@ class RunningCoordinator:
         self._copier = Copier(context, throttle, self._checks.add_file)
         settings = ArchiverSettings(config.cluster, config.spool_directory / "archiver", self._stall_s)
         self._archive = ArchiveSupervisor(context, self._queue, self._leadership, self._checks, settings)
+        self._standby = StandbySupervisor(context, self._queue, config.cluster)
+        self._fencing = Fencing(context)
 
     def _add_services(self, context: UpkeepContext) -> None:
         config, server, admission, jobs = self._config, self._server.grpc, self._server.admission, self._jobs
@@ -216,6 +222,7 @@ class RunningCoordinator:
         retention_pb2_grpc.add_RetentionServicer_to_server(RetentionService(pruner=self._pruner), server)
         snapshot_pb2_grpc.add_SnapshotsServicer_to_server(self._snapshots, server)
         snapshot_records_pb2_grpc.add_SnapshotRecordsServicer_to_server(records, server)
+        standby_pb2_grpc.add_StandbyServicer_to_server(StandbyService(context, self._queue), server)
         health_pb2_grpc.add_ConditionsServicer_to_server(self._monitor, server)
         orientdb_pb2_grpc.add_OrientDbFilesServicer_to_server(self._orientdb_files, server)
 
@@ -230,7 +237,7 @@ class RunningCoordinator:
         config, server, leadership = self._config, self._server, self._leadership
         for name, is_serving in self._compute_service_health().items():
             await server.set_serving(name, is_serving)
-        port = await server.start([*SERVICES, *STANDBY_SERVICES])
+        port = await server.start([*SERVICES, *LEADERLESS_SERVICES])
         log.info("listening", address=config.listen, port=port, cluster=", ".join(config.cluster))
         endpoint = serve_metrics(
             config.metrics, self._collect_metrics, self._jobs.ready.is_set, lambda: server.admission
@@ -271,7 +278,8 @@ class RunningCoordinator:
     async def _run_upkeep(self) -> None:
         # No retention or copy runs before this coordinator knows which repositories to expect.
         await self._jobs.ready.wait()
-        await self._queue.run([self._archive.plan, self._copier.plan, self._pruner.plan, self._checks.plan])
+        parts = self._archive, self._copier, self._pruner, self._checks, self._standby, self._fencing
+        await self._queue.run([part.plan for part in parts])
 
     async def _write_audit_log(self) -> None:
         if self._server.authorizer is not None:
@@ -301,7 +309,7 @@ class RunningCoordinator:
 
     def _compute_service_health(self) -> dict[str, bool]:
         """Return for each name of gRPC's health service whether it is serving."""
-        health = dict.fromkeys(("", *STANDBY_SERVICES), True) | dict.fromkeys(SERVICES, self._jobs.ready.is_set())
+        health = dict.fromkeys(("", *LEADERLESS_SERVICES), True) | dict.fromkeys(SERVICES, self._jobs.ready.is_set())
         if self._monitor.refreshed.is_set():
             health[VERIFICATION_SERVICE] = not self._monitor.state.diverged_nodes
         return health

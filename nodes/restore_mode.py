@@ -144,6 +144,7 @@ def _build_snapshot_loader(config: NodeConfig, data: DataDirectory) -> LoadSnaps
             with_users=request.with_users,
             until=ChangePosition.from_until(request),
             workers=config.restore_workers,
+            standby=request.standby if request.HasField("standby") else None,
         )
 
     return load_snapshot

@@ -161,6 +161,7 @@ REQUEST_BYTES = MEBIBYTE // 4
 # Methods whose requests carry data.
 REQUEST_BYTES_BY_METHOD = {
     "/quiesce.v1.Records/Write": MESSAGE_BYTES,
+    "/quiesce.v1.Changes/ApplyChanges": MESSAGE_BYTES,
     "/quiesce.v1.Records/Lookup": 4 * MEBIBYTE,
     "/quiesce.v1.Records/ReadRanges": MEBIBYTE,
     "/quiesce.v1.Databases/AlterSchema": DEFINITION_BYTES + MEBIBYTE,

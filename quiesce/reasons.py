@@ -1343,6 +1343,74 @@ def snapshot_being_removed(*, snapshot_id: object, repository: object, by: objec
     """
 
 
+# --- standby
+
+
+@_row(NotApplied, Status.FAILED_PRECONDITION)
+def read_only_cluster(*, role: object) -> None:
+    """This cluster is {role}, so it accepts no writes and makes no backups.
+
+    Use the addresses of the primary. To change the roles, see `quiesce standby --help`.
+    """
+
+
+@_row(QuiesceError, Status.FAILED_PRECONDITION)
+def standby_stopped(*, detail: object) -> None:
+    """The standby cannot follow: {detail}.
+
+    Make a backup of the primary, and create the standby again: docs/guide/standby.md.
+    """
+
+
+@_row(QuiesceError, Status.FAILED_PRECONDITION, exit_code=ExitCode.FINAL, scope=Scope.NODE)
+def standby_outdated() -> None:
+    """The archive has a change that a newer version of Quiesce wrote. It was not applied.
+
+    Upgrade the nodes and the coordinators of the standby.
+    """
+
+
+@_row(QuiesceError, Status.ABORTED)
+def follower_failed(*, detail: object) -> None:
+    """The archive follower has failed: {detail}. The coordinator starts another one.
+
+    If this repeats, check the repository.
+    """
+
+
+@_row(NotApplied, Status.FAILED_PRECONDITION)
+def standby_not_ready(*, detail: object) -> None:
+    """The standby was not promoted, because it has not caught up: {detail}.
+
+    Repeat the command, or cancel the demotion of the primary. To give up what the standby lacks, use `--force
+    --without-catch-up`.
+    """
+
+
+@_row(NotApplied, Status.FAILED_PRECONDITION)
+def role_change_refused(*, detail: object) -> None:
+    """The role of the cluster was not changed: {detail}.
+
+    See docs/guide/standby.md.
+    """
+
+
+@_row(NotApplied, Status.FAILED_PRECONDITION)
+def standby_was_promoted(*, cluster_id: object) -> None:
+    """Cluster {cluster_id} has taken over from the primary, so this cluster must not accept writes.
+
+    Use that cluster, and repeat its promotion if that was interrupted. If it is stopped for good, use --force.
+    """
+
+
+@_row(QuiesceError, Status.FAILED_PRECONDITION)
+def promotion_not_trusted(*, marker: object, repository: object) -> None:
+    """The marker {marker} in repository {repository} is not signed under the certificate authority of this cluster.
+
+    Check whether a standby was promoted.
+    """
+
+
 # --- verification of replicas
 
 

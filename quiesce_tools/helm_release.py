@@ -62,7 +62,7 @@ def write_release_files(directory: Path, plan: ClusterPlan, source_repository: s
     if plan.await_restore:
         # Not an id: an operator may install this file again, after newer backups.
         recovery = {"at": END, "repository": source_repository, "sourceCluster": source_cluster}
-        values["bootstrap"] = {"recovery": recovery}
+        values["bootstrap"] = {"recovery": {**recovery, "standby": True} if plan.standby else recovery}
     (directory / SECRETS_FILE).write_text(yaml.safe_dump_all(secrets, sort_keys=False))
     heading = f"# Cluster {plan.name}, from `quiesce init`. All values: deploy/helm/quiesce/values.yaml\n"
     (directory / VALUES_FILE).write_text(heading + yaml.safe_dump(values, sort_keys=False))

@@ -83,6 +83,7 @@ class ClusterPlan:
         alarms: for the coordinators.
         await_restore: the nodes get their data from a snapshot.
         staging: a restore leaves out the users.
+        standby: after the restore, the cluster follows the archive.
     """
 
     name: str
@@ -92,6 +93,7 @@ class ClusterPlan:
     alarms: KitAlarms
     await_restore: bool = False
     staging: bool = False
+    standby: bool = False
 
     @property
     def node_addresses(self) -> str:

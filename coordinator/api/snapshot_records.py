@@ -351,7 +351,11 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
 
     async def _fetch_lineage(self) -> Lineage:
         if self._lineage is None:
-            self._lineage = Lineage.from_member_list(await self._fetch_members())
+            members = await self._fetch_members()
+            if members.standby:
+                # Its lineage still grows.
+                return Lineage.from_member_list(members)
+            self._lineage = Lineage.from_member_list(members)
         return self._lineage
 
 

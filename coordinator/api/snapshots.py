@@ -17,6 +17,7 @@ from coordinator.jobs.restore import (
     build_node_exclusions,
     check_awaiting_restore,
     check_members,
+    check_standby_base,
     plan_restore,
     restore_cluster,
 )
@@ -33,6 +34,7 @@ from quiesce.limits import RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import node_pb2, retention_pb2, snapshot_pb2, snapshot_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_PURGE, RIGHT_READ
+from quiesce.v1.change_pb2 import StandbySource
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.retention_pb2_grpc import RetentionServicer
 from quiesce.v1.snapshot_pb2 import VerifyProgress
@@ -150,6 +152,15 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             with_users=plan.with_users,
             until=request.until if request.HasField("until") else None,
         )
+        if request.standby:
+            source = StandbySource(
+                cluster_id=manifest.cluster_id,
+                timeline_id=manifest.timeline_id,
+                repository=repository.name,
+                with_users=plan.with_users,
+                staging=plan.staging,
+            )
+            node_request.standby.CopyFrom(source)
         snapshot_pin = repository.pin_temporarily(
             node_request.snapshot_id, f"cluster {node_request.cluster_id} is restored from it"
         )
@@ -187,7 +198,9 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         manifest = await repository.find_manifest(require_snapshot_id(request.snapshot_id))
         if request.snapshot_id == LATEST and request.HasField("until"):
             raise InvalidRequest(detail="`until` needs the id of the snapshot that Get returns for the target")
-        if request.snapshot_id == LATEST:
+        if request.standby:
+            await repository.run(lambda opened: check_standby_base(opened, manifest, request.exclusions))
+        elif request.snapshot_id == LATEST:
             target = RecoveryTarget(end=True)
             end = await repository.run(lambda opened: resolve_target(opened, target, snapshot_id=manifest.snapshot_id))
             check_no_later_changes(manifest, end)

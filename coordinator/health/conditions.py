@@ -71,6 +71,10 @@ class ConditionKind(StrEnum):
     WINDOW_SHORT = "window-short", Topic.BACKUPS
     DRILL_FAILED = "drill-failed", Topic.BACKUPS
     DRILL_OVERDUE = "drill-overdue", Topic.BACKUPS
+    STANDBY_BEHIND = "standby-behind", Topic.BACKUPS
+    STANDBY_STOPPED = "standby-stopped", Topic.BACKUPS
+    CLUSTER_DEMOTED = "cluster-demoted", Topic.MEMBERS
+    PROMOTION_UNTRUSTED = "promotion-untrusted", Topic.REPOSITORIES
     REPOSITORY_UNUSABLE = "repository-unusable", Topic.REPOSITORIES
     REPOSITORY_LOW = "repository-low", Topic.REPOSITORIES
     SNAPSHOT_MISSING = "snapshot-missing", Topic.REPOSITORIES

@@ -132,7 +132,7 @@ class CoordinatorRegistry:
 
 
 def is_obsolete(silent: CoordinatorRecord, alive: list[CoordinatorRecord], now_ms: int) -> bool:
-    """Return whether to forget a silent coordinator: the cluster has a standby, or a new one has replaced it.
+    """Return whether to forget a silent coordinator: another one can take over, or a new one has replaced it.
 
     In Kubernetes, a coordinator that starts again has another name and address.
     """

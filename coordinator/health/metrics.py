@@ -10,6 +10,7 @@ from coordinator.health.conditions import Condition, Severity
 from coordinator.health.state import HealthState, build_archive_status
 from coordinator.policies.policies import BackupPolicy, PolicyRuns, RunKind
 from quiesce import __version__
+from quiesce.v1.change_pb2 import ClusterRole
 from quiesce.v1.health_pb2 import ArchiveStatus
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job, JobState
 from quiesce_core.daemon.metrics import build_gauge
@@ -19,7 +20,9 @@ _GAUGES: Mapping[tuple[str, ...], Mapping[str, str]] = {
     (): {
         "coordinator_leads": "1 if this coordinator runs the jobs.",
         "cluster_reachable": "1 if the cluster answers.",
+        "standby_lag_seconds": "Age of the state of a standby. 0 for other clusters.",
     },
+    ("role",): {"cluster_role": "1 for the role of the cluster: primary, standby or demoted."},
     ("version",): {"build_info": "Always 1. The label is the version."},
     ("kind", "subject", "severity"): {"condition": "1 for each condition of `quiesce status`."},
     ("severity",): {"conditions": "Number of conditions by severity."},
@@ -81,6 +84,9 @@ def _sample_conditions(conditions: Sequence[Condition]) -> Samples:
 def _sample_state(state: HealthState, now_ms: int) -> Samples:
     yield "build_info", [__version__], 1
     yield "cluster_reachable", [], state.policies is not None and state.read_error is None
+    yield "standby_lag_seconds", [], state.standby_lag_ms / 1000
+    for name in ("primary", "standby", "demoted"):
+        yield "cluster_role", [name], state.replication.role == ClusterRole.Value(f"CLUSTER_ROLE_{name.upper()}")
     for name in ("running", "succeeded", "failed", "cancelled"):
         yield "jobs", [name], [job.state for job in state.backups].count(JobState.Value(f"JOB_STATE_{name.upper()}"))
     for node in {node for job in state.backups for node in (*job.backup.diverged_nodes, *job.backup.confirmed_nodes)}:

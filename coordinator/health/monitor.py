@@ -214,6 +214,7 @@ class HealthMonitor(ConditionsServicer):
             cluster_error=error,
             awaits_restore=node_state.awaits_restore,
             clocks=node_state.clocks,
+            replication=node_state.replication if error is None else self.state.replication,
             diverged_nodes=find_diverged_nodes(facts.get("backups", self.state.backups)),
             coordinators=self._registry.list_coordinators(),
             leadership_error=self._find_leadership_error(),

@@ -39,6 +39,8 @@ def build_report(state: HealthState, conditions: Sequence[Condition], *, leads: 
             if not repository.error_reason
         ],
         archive=build_archive_status(state),
+        replication=state.replication,
+        standby_lag_ms=state.standby_lag_ms,
     )
 
 

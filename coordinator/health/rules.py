@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from coordinator.health.conditions import Condition, Severity
 from coordinator.health.conditions import ConditionKind as Kind
+from coordinator.health.standby_rules import check_demotion, check_standby
 from coordinator.health.state import OBSERVER, ClockOffset, HealthState, compute_clock_skews, get_cluster_levels
 from coordinator.health.window_rules import check_inventories, check_windows, format_run_command
 from coordinator.policies.policies import BackupPolicy, RunKind, find_continuous_policy, format_suggested_policy
@@ -53,7 +54,8 @@ _MIN_FREE_FRACTION = 0.1
 
 def find_conditions(state: HealthState) -> list[Condition]:
     """Return everything that needs an operator, errors first. An empty list means that the cluster is healthy."""
-    conditions = (condition for rule in _RULES for condition in rule(state))
+    rules = (rule for rule in _RULES if not (state.is_standby and rule in _BACKUP_RULES))
+    conditions = (condition for rule in rules for condition in rule(state))
     return sorted(conditions, key=lambda condition: condition.severity is not _ERROR)
 
 
@@ -585,13 +587,14 @@ def _check_recovery_kit(state: HealthState) -> Iterator[Condition]:
         )  # fmt: skip
 
 
+# A standby makes no backups. Its primary reports these.
+_BACKUP_RULES = (_check_policies, _check_paused_policies, _check_database_coverage, check_windows)
 _RULES = (
     _check_cluster,
     _check_coordinators,
-    _check_policies,
-    _check_paused_policies,
-    _check_database_coverage,
-    check_windows,
+    check_standby,
+    check_demotion,
+    *_BACKUP_RULES,
     _check_members,
     _check_scrubs,
     _check_disks,

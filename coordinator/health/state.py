@@ -15,6 +15,7 @@ from quiesce.client.admin import AsyncAdmin
 from quiesce.errors import NoAnswer, NotAuthenticated, QuiesceError, Unavailable, WrongCluster
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY, Replication
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.health_pb2 import ArchiveStatus, CoordinatorStatus
 from quiesce.v1.job_pb2 import Job
@@ -66,6 +67,8 @@ class HealthState:
     cluster_error: QuiesceError | None = None
     # Instead, a node answers that it waits for a restore.
     awaits_restore: bool = False
+    # The role of the cluster, from the last node that answered.
+    replication: Replication = field(default_factory=Replication)
     # By node id, compared with the clock of the observer.
     clocks: Mapping[int, ClockOffset] = field(default_factory=dict)
     # As backups have found them. The nodes do not know this if the backup could not record it in the log.
@@ -109,6 +112,16 @@ class HealthState:
         return {member.node_id: status for member, status in self.nodes if isinstance(status, NodeStatus)}
 
     @property
+    def is_standby(self) -> bool:
+        """Whether the cluster follows the archive of another one."""
+        return self.replication.role == CLUSTER_ROLE_STANDBY
+
+    @property
+    def standby_lag_ms(self) -> int:
+        """The age of a standby's state, and 0 for another cluster."""
+        return max(self.now_ms - self.replication.cursor.time_ms, 0) if self.is_standby else 0
+
+    @property
     def has_leader(self) -> bool:
         """Whether a node that answered knows a leader."""
         return any(status.leader_id for status in self.statuses.values())
@@ -116,7 +129,7 @@ class HealthState:
 
 def build_archive_status(state: HealthState) -> ArchiveStatus | None:
     """Return the window and the lag of continuous backup in each repository, or None if no policy has it."""
-    if (policy := find_continuous_policy(state.policies or ())) is None:
+    if state.is_standby or (policy := find_continuous_policy(state.policies or ())) is None:
         return None
     change_logs = (status.change_log for status in state.statuses.values() if status.change_log.enabled)
     last_change = max((ChangePosition.from_message(change_log.last) for change_log in change_logs), default=None)
@@ -192,7 +205,7 @@ async def fetch_node_state(admin: AsyncAdmin, addresses: Sequence[str], cluster_
     newest_status = max(statuses.values(), key=lambda status: status.applied_index)
     members = sorted(newest_status.members, key=lambda member: member.node_id)
     nodes = [(member, statuses.get(member.node_id) or explain_absence(member.address)) for member in members]
-    return HealthState(now_ms=clock_ms(), nodes=nodes, clocks=clocks)
+    return HealthState(now_ms=clock_ms(), nodes=nodes, clocks=clocks, replication=newest_status.replication)
 
 
 async def _fetch_status(admin: AsyncAdmin, address: str) -> NodeStatus:

@@ -18,6 +18,8 @@ from quiesce.v1.node_pb2 import (
     RestoreProgress,
 )
 from quiesce.v1.snapshot_pb2 import RestoreSnapshotRequest
+from quiesce_core.repository import Repository
+from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.server.daemon_client import DaemonAdmin
 from quiesce_core.snapshot.manifest import Manifest
 
@@ -66,6 +68,24 @@ async def check_awaiting_restore(nodes: DaemonAdmin, members: Sequence[Member]) 
     if len(set(names)) > 1:
         raise InvalidRequest(detail=f"all nodes need the same cluster_id in their configuration, not {names}")
     return statuses
+
+
+def check_standby_base(repository: Repository, manifest: Manifest, exclusions: RestoreExclusions) -> None:
+    """Check that a standby can begin with a snapshot.
+
+    Raises:
+        InvalidRequest: it would lack a database or an index, or there is no archive.
+        ChangesNotArchived, ChangesDoNotFit: the archive does not continue the snapshot.
+    """
+    if exclusions.databases or exclusions.indexes or not manifest.complete:
+        raise InvalidRequest(detail="a standby needs a snapshot of all databases, and leaves out no database or index")
+    archive = Archive(repository, manifest.timeline_id)
+    if archive.find_last_number() is None:
+        raise InvalidRequest(
+            detail=f"repository {repository.location} has no archive for a standby to follow. Turn on continuous "
+            "backup on the primary: see `--continuous` in `quiesce policies update --help`"
+        )
+    archive.check_base(manifest)
 
 
 def plan_restore(request: RestoreSnapshotRequest, manifest: Manifest, statuses: Sequence[NodeStatus]) -> RestorePlan:

@@ -21,7 +21,7 @@ from coordinator.repositories.lineage import LineageDecisions
 from coordinator.repositories.threads import stop_on_exit
 from coordinator.state.change_log import fetch_change_log
 from coordinator.upkeep.pruner import SnapshotOwner
-from coordinator.upkeep.queue import UpkeepContext, WorkItem, postpone_on_error
+from coordinator.upkeep.queue import ARCHIVING_ROLES, UpkeepContext, WorkItem, postpone_on_error
 from coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce import reasons
 from quiesce.errors import ArchiveDiverged, DamagedObject, QuiesceError, UnknownSnapshot, is_error
@@ -38,8 +38,8 @@ from quiesce_core.repository.upkeep.copying import copy_snapshot
 log = structlog.get_logger("copies")
 
 CHANGE_COPY_INTERVAL_MS = 10_000
-# Files without changes only say that time has passed.
-IDLE_COPY_INTERVAL_MS = 1_800_000
+# Files without changes only say that time has passed. But without them, the primary looks dead to a standby.
+IDLE_COPY_INTERVAL_MS = 120_000
 
 
 def find_uncopied_snapshots(
@@ -93,7 +93,10 @@ class Copier:
         for policy in (policy for policy in policies if not policy.paused):
             for target in policy.spec.copy_to:
                 build_item = partial(
-                    WorkItem, retry=policy.get_schedule(RunKind.BACKUP).retry, title=f"the copy to {target}"
+                    WorkItem,
+                    retry=policy.get_schedule(RunKind.BACKUP).retry,
+                    title=f"the copy to {target}",
+                    roles=ARCHIVING_ROLES,
                 )
                 name, state = policy.spec.name, policy.get_copy_state(target)
                 inputs: object = policy.last_snapshot_id, self._is_replaced(state)

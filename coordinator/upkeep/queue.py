@@ -26,6 +26,7 @@ from coordinator.state.documents import DocumentStore, define_json_class
 from coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind, WorkResult
 from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY, ClusterRole
 from quiesce_core.server.daemon_client import DaemonClient
 
 log = structlog.get_logger("upkeep")
@@ -33,6 +34,8 @@ log = structlog.get_logger("upkeep")
 # A coordinator that does not lead may have changed a policy, or the clock may have been set.
 PLAN_INTERVAL_S = 5.0
 _RETRY_S = 2.0
+# A demoted cluster must still bring its last changes to the standby.
+ARCHIVING_ROLES = (CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_DEMOTED)
 UPKEEP_RESULTS = define_json_class("Upkeep", UpkeepResults, get_key=lambda _: "results")
 
 
@@ -64,6 +67,8 @@ class WorkItem(NamedTuple):
     is_endless: bool = False
     # Its name in the event log of its policy, which gets its failures.
     title: str = ""
+    # It runs only while the cluster has one of these roles. A standby must not change the repositories of its primary.
+    roles: tuple[ClusterRole.ValueType, ...] = (CLUSTER_ROLE_PRIMARY,)
 
 
 Planner = Callable[[Sequence[BackupPolicy], LineageDecisions], Iterable[WorkItem]]
@@ -102,6 +107,7 @@ class WorkQueue:
     def __init__(self, context: UpkeepContext) -> None:
         self._store = DocumentStore(context.client, UPKEEP_RESULTS)
         self._store_lock = asyncio.Lock()
+        self._admin = context.client.admin
         self._policies = context.policies
         self._lineage_checker = context.lineage_checker
         self._clock = context.clock
@@ -125,7 +131,8 @@ class WorkQueue:
             # A takeover must not end an alarm.
             self._failed = dict((await self.load_results()).failed)
         decisions, policies = await self._lineage_checker.load_decisions(), await self._policies.load_policies()
-        items = {item.key: item for planner in planners for item in planner(policies, decisions)}
+        role = (await self._admin.get_replication()).role
+        items = {item.key: item for planner in planners for item in planner(policies, decisions) if role in item.roles}
         for key in self._entries.keys() - items.keys():
             del self._entries[key]
             self._cancel_task(key)

@@ -29,7 +29,14 @@ from coordinator.repositories.lineage import LineageDecisions, WindowMark
 from coordinator.repositories.threads import stop_on_exit
 from coordinator.state.documents import DocumentStore, StoredDocument, define_json_class
 from coordinator.upkeep.archive_state import ArchiveStateStore
-from coordinator.upkeep.queue import UpkeepContext, WorkItem, WorkPostponed, WorkQueue, postpone_on_error
+from coordinator.upkeep.queue import (
+    ARCHIVING_ROLES,
+    UpkeepContext,
+    WorkItem,
+    WorkPostponed,
+    WorkQueue,
+    postpone_on_error,
+)
 from coordinator.upkeep.results import WorkKey, WorkKind
 from coordinator.upkeep.window import WindowPromise, WindowState, assess_window, describe_timeline
 from quiesce.errors import DamagedObject, RepositoryBusy, RepositoryMissing, RepositoryUnusable
@@ -158,7 +165,8 @@ class RepositoryMonitor:
             yield WorkItem(
                 WorkKey(WorkKind.CHECK, location), partial(self.check_repository, location), inputs, period_ms, retry
             )
-            yield WorkItem(WorkKey(WorkKind.EXTEND_WINDOW, location), partial(self._extend_window, watch), retry=retry)
+            extend = partial(self._extend_window, watch)
+            yield WorkItem(WorkKey(WorkKind.EXTEND_WINDOW, location), extend, retry=retry, roles=ARCHIVING_ROLES)
             yield WorkItem(WorkKey(WorkKind.SCRUB, location), partial(self._heal_and_scrub, watch))
 
     def add_file(self, location: str, header: ChangeFileHeader) -> None:

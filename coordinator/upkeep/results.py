@@ -21,6 +21,10 @@ class WorkKind(StrEnum):
     CHECK = "check"
     EXTEND_WINDOW = "extension of the window"
     SCRUB = "scrub"
+    FOLLOW = "archive follower"
+    CHECK_SOURCE = "check of the followed archive"
+    FENCE = "look for a promotion"
+    ANNOUNCE_PROMOTION = "promotion marker"
 
 
 class WorkKey(NamedTuple):

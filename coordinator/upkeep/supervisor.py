@@ -21,6 +21,7 @@ from coordinator.state.leadership import Leadership
 from coordinator.state.scratch import ScratchDirectory
 from coordinator.upkeep.archive_state import ARCHIVER, ArchiverReport, ArchiverTask, ArchiveState, ArchiveStateStore
 from coordinator.upkeep.queue import (
+    ARCHIVING_ROLES,
     UpkeepContext,
     WorkItem,
     WorkPostponed,
@@ -97,7 +98,9 @@ class ArchiveSupervisor:
         """Yield the archiver. A pause, another repository or another timeline ends the one that runs."""
         policy = find_continuous_policy(policies)
         inputs = policy and (policy.spec.repository, policy.paused, decisions.timeline)
-        yield WorkItem(_KEY, self._follow_policy, inputs, _IDLE_PERIOD_MS, _RESTART, is_endless=True)
+        yield WorkItem(
+            _KEY, self._follow_policy, inputs, _IDLE_PERIOD_MS, _RESTART, is_endless=True, roles=ARCHIVING_ROLES
+        )
 
     @contextlib.asynccontextmanager
     async def admit_policy(self, spec: PolicySpec) -> AsyncIterator[None]:

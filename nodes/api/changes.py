@@ -28,7 +28,7 @@ from quiesce.errors import DamagedStore, DiskFailed, InvalidRequest, QuiesceErro
 from quiesce.limits import CHANGE_LOG_FULL_DISK_BYTES, CHANGE_LOG_KEPT_S, LARGE_RESPONSES, MEBIBYTE, WATCHES
 from quiesce.records.changes import ChangePosition, WatchToken, remove_secret
 from quiesce.v1 import change_pb2, change_pb2_grpc
-from quiesce.v1.change_pb2 import Change, ChangeLogStatus, WatchRequest, WatchResponse
+from quiesce.v1.change_pb2 import Change, ChangeLogStatus, Replication, WatchRequest, WatchResponse
 from quiesce.v1.peer_pb2 import AdvanceClock, SetChangeLog, TrimChanges
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.server.admission import get_max_response_bytes
@@ -113,6 +113,23 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
         archived = self._check_token(request.archived)
         await self._proposals.propose(timeout_s=timeout_s, record_archived=archived.to_message())
         return build_change_log_status(self._state.store.state.change_log)
+
+    async def GetReplication(self, _request: change_pb2.GetReplicationRequest, context: Context) -> Replication:
+        """Return the role of the cluster."""
+        self._calls.check_cluster_id(context)
+        self._check_may_serve()
+        await self._consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
+        return self._state.store.state.replication
+
+    async def ApplyChanges(self, request: change_pb2.ApplyChangesRequest, context: Context) -> Replication:
+        """Propose changes from the archive of the primary."""
+        timeout_s = self._calls.admit_change(context, request)
+        return (await self._proposals.propose(timeout_s=timeout_s, apply_changes=request)).replication
+
+    async def ChangeRole(self, request: change_pb2.ChangeRoleRequest, context: Context) -> Replication:
+        """Propose another role."""
+        timeout_s = self._calls.admit_change(context, request)
+        return (await self._proposals.propose(timeout_s=timeout_s, change_role=request)).replication
 
     def _check_token(self, token: change_pb2.WatchToken) -> ChangePosition:
         """Return the position of a token. A restored or salvaged cluster has other changes at the same positions."""

@@ -112,6 +112,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
             long_reads=self.calls.count_long_reads(),
             diverged_nodes=list_diverged_members(self.state.store.state),
             change_log=build_change_log_status(self.state.store.state.change_log),
+            replication=self.state.store.state.replication,
             scrub=self.get_scrub_status(),
             state_transfers=self.consensus.state_transfers.pacer.list_transfers() if self.consensus.is_leader else [],
         )

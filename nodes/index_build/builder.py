@@ -113,7 +113,7 @@ class IndexBuilder:
         """Propose a step until it is applied, because none may be missing. Return whether its build continues.
 
         Raises:
-            QuiesceError: the disk is full, or this node does not lead any more.
+            QuiesceError: the disk is full, the cluster is demoted, or this node does not lead any more.
         """
         while True:
             try:
@@ -122,7 +122,7 @@ class IndexBuilder:
                 )
                 return find_index_build(self._state.store.state, step) is not None
             except QuiesceError as error:
-                if is_error(error, reasons.disk_full) or not self._consensus.is_leader:
+                if is_error(error, reasons.disk_full, reasons.read_only_cluster) or not self._consensus.is_leader:
                     raise
                 _log.info("a step of an index build is repeated", error=str(error))
                 await asyncio.sleep(ERROR_BACKOFF_S)

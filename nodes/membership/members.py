@@ -18,7 +18,9 @@ from nodes.state.leases import get_drained_node_id
 from quiesce import __version__, reasons
 from quiesce.addresses import split_address, to_client_address, to_internal_address
 from quiesce.errors import ClusterDegraded, InvalidRequest, QuiesceError, is_error
+from quiesce.records.changes import ChangePosition
 from quiesce.v1 import node_pb2
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY
 from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange
 from quiesce_core.snapshot.lineage import Lineage
 
@@ -71,6 +73,10 @@ class ClusterMembers:
                 member.backup_priority, member.nobackup = self._backup_priority, self._nobackup
             members.append(member)
         store_state = self._state.store.state
+        replication = store_state.replication
+        # The identity of the node says only where a standby began.
+        followed = ChangePosition.from_message(replication.cursor.position)
+        lineage = self._lineage.advance_ancestor(replication.source.cluster_id, followed.last_whole_index)
         return node_pb2.MemberList(
             members=members,
             leader_id=self._consensus.get_status().leader_id,
@@ -80,8 +86,9 @@ class ClusterMembers:
                 node_pb2.ClusterAncestor(
                     cluster_id=ancestor.cluster_id, index=ancestor.index, end_index=ancestor.end_index
                 )
-                for ancestor in self._lineage.ancestors
+                for ancestor in lineage.ancestors
             ],
+            standby=replication.role == CLUSTER_ROLE_STANDBY,
             removed_node_ids=current.removed if current is not None else (),
             level=self._state.level,
             drained_node_id=get_drained_node_id(store_state.lease),

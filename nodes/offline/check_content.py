@@ -39,7 +39,7 @@ _PROGRESS_EVERY = 4096
 _MANY_KEYS, _MAX_PROVEN_ENTRIES = 64, 1 << 18
 _STATE_KEYS = (
     keys.APPLIED, keys.CLOCK, keys.LEASE, keys.MEMBERSHIP, keys.LEVEL, keys.FORMAT, keys.NEXT_DATABASE, keys.AUDIT,
-    keys.DIVERGED, keys.CHANGE_LOG,
+    keys.DIVERGED, keys.CHANGE_LOG, keys.REPLICATION,
 )  # fmt: skip
 _END_KEY = get_prefix_end(b"")
 IdPair = tuple[int, int]
@@ -141,8 +141,8 @@ class ContentCheck:
             (database,) = keys.DATABASE.unpack(key[1:])
             cluster, index = keys.unpack_value(keys.ALLOCATION_VALUE, value)
             meta.allocation[database] = cluster, index
-        elif key.startswith(keys.ACCOUNT_PREFIX):
-            # Already read as part of the state.
+        elif key.startswith((keys.ACCOUNT_PREFIX, keys.CHANGE_PART_PREFIX)):
+            # Accounts are part of the state, and a change is verified when it is applied.
             return
         elif key.startswith(keys.AUDIT_PREFIX):
             AuditEntry.FromString(value)

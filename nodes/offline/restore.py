@@ -40,9 +40,10 @@ from nodes.store.loader import UnfitIndex
 from nodes.store.restore_workers import PageSegment, RestoreWorkers, digest_record_pages
 from nodes.worker.walk import compute_store_table
 from quiesce import reasons
-from quiesce.errors import DamagedObject, DamagedStore, QuiesceError, is_error
+from quiesce.errors import DamagedObject, DamagedStore, InvalidRequest, QuiesceError, is_error
 from quiesce.records import create
-from quiesce.records.changes import END_OF_ENTRY, ChangePosition
+from quiesce.records.changes import ChangePosition
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY, ArchiveCursor, Replication, StandbySource
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import RestoreExclusions, RestoreProgress, RestoreStep
 from quiesce_core._native import merge_segments
@@ -118,6 +119,7 @@ def restore_node(
     with_users: bool = False,
     until: ChangePosition | None = None,
     workers: int = 0,
+    standby: StandbySource | None = None,
 ) -> RestoreReport:
     """Create node `node_id` of a new cluster in `data_directory`. It contains the snapshot, without `exclusions`.
 
@@ -126,7 +128,7 @@ def restore_node(
     After an error the directory is empty. Without `cluster_name`, the cluster gets the name of the snapshot's cluster.
     Without `with_users`, the users of the snapshot are checked, but not loaded. With `until`, from `resolve_target`,
     the node also contains the archived changes up to this position. Up to `workers` processes share the work; 0: one
-    for each processor, at most 4.
+    for each processor, at most 4. With `standby`, the cluster follows that archive.
 
     Raises:
         DirectoryNotEmpty: the directory has other files.
@@ -143,7 +145,7 @@ def restore_node(
     manifest = find_snapshot(opened_repository, snapshot_id)
     position = until or ChangePosition(manifest.log_position.index)
     # The lineage has only whole entries. Otherwise a snapshot with more commands of the last one would belong to it.
-    last_index = position.log_index - (position.number != END_OF_ENTRY)
+    last_index = position.last_whole_index
     timelines = compute_window(opened_repository).list_timelines(manifest.cluster_id)
     end_index = timelines[0].end.log_index if timelines else 0
     lineage = Lineage.from_manifest(manifest).derive_successor(cluster_id, last_index, cluster_name, end_index)
@@ -155,6 +157,8 @@ def restore_node(
             with pin_base_snapshot(opened_repository, manifest, f"node {node_id} loads it", _warn_unpinned) as open_at:
                 open_point = partial(open_at, until=until, temporary_directory=data_directory)
                 load = SnapshotLoad(open_point, progress, exclusions)
+                if standby is not None:
+                    load.replication = _build_standby_state(standby, load.manifest, position)
                 report = load_store(data, load, node_id, with_users=with_users, workers=workers)
             write_log_and_identity(data, report.manifest, NodeIdentity.from_lineage(node_id, lineage, members, members))
         except BaseException:
@@ -165,6 +169,16 @@ def restore_node(
     except OSError as error:
         raise reasons.build_disk_error("restore", data_directory, error) from error
     return report
+
+
+def _build_standby_state(source: StandbySource, point: Manifest, position: ChangePosition) -> Replication:
+    """Return the first state of a standby. Raises InvalidRequest if it would lack the beginning of an index build."""
+    for index in point.source.unbuilt_indexes:
+        if not index.failed:
+            detail = f"index `{index.database}/{index.name}` was being built. Create the standby after that build"
+            raise InvalidRequest(detail=detail)
+    cursor = ArchiveCursor(position=position.to_message(), time_ms=point.log_position.time_ms)
+    return Replication(role=CLUSTER_ROLE_STANDBY, source=source, cursor=cursor)
 
 
 def _warn_unpinned(error: QuiesceError) -> None:
@@ -188,6 +202,8 @@ def load_store(
         loader = StoreLoader(data.store, manifest.source.next_database, pool)
         with closing(loader):
             loader.add_accounts(accounts)
+            if load.replication is not None:
+                loader.set_replication(load.replication)
             _fill_store(loader, load, index, term)
         with CheckpointReader(loader.directory) as reader:
             if reader.list_accounts() != accounts:
@@ -210,7 +226,7 @@ def _fill_store(loader: StoreLoader, load: SnapshotLoad, index: int, term: int) 
     snapshot = load.point.snapshot
     try:
         load.run(loader)
-        if snapshot.policies is not None or snapshot.repositories:
+        if snapshot.policies is not None or snapshot.repositories or load.replication is not None:
             # The old cluster has used an id for `system`, too. A new id would change the ids of later databases.
             used_ids = {database.id for database in load.point.manifest.databases}
             database_id = min(set(range(1, len(used_ids) + 2)) - used_ids)
@@ -268,6 +284,8 @@ class SnapshotLoad:
     ) -> None:
         self._exclusions = exclusions = exclusions or RestoreExclusions()
         self._on_progress = progress
+        # Only for a standby.
+        self.replication: Replication | None = None
         self.progress = RestoreProgress(step=RestoreStep.RESTORE_STEP_LOAD, exclusions=exclusions)
         self.point = open_point(on_progress=self.report_progress)
         check_exclusions(self.point, exclusions)

@@ -33,12 +33,15 @@ _MIN_CLOCK_LEAD_MS = 250
 # Commands that make the store grow. Those that are in neither set work on any disk: leases end, nodes are replaced, and
 # dropping a database frees space.
 _SPACE_CONSUMING_COMMANDS = frozenset(
-    {"create_database", "alter_schema", "build_index", "publish_database", "set_key_owners"}
+    {"create_database", "alter_schema", "build_index", "publish_database", "set_key_owners", "apply_changes"}
 )
 # The commands of users that can keep the apply busy, besides writes. All others control the cluster, and never wait.
 _PACED_COMMANDS = frozenset(
-    {"create_database", "alter_schema", "drop_database", "publish_database", "set_key_owners", "publish_recovered"}
-)
+    {
+        "create_database", "alter_schema", "drop_database", "publish_database", "set_key_owners", "publish_recovered",
+        "apply_changes",
+    }
+)  # fmt: skip
 # About what the log needs for a write, beside the request. For a small write, this is most of it.
 _COMMAND_HEADER_BYTES = 64
 # What a backup needs. These commands may use the reserve.

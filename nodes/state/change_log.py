@@ -112,10 +112,11 @@ def advance_time(working: WorkingState, command: Command, log_index: int, number
     turns_off = command.HasField("set_change_log") and not command.set_change_log.enabled
     if before_ms and abs(now_ms - before_ms) > CLOCK_TOLERANCE_MS and not turns_off:
         event = LogEvent(clock_before_ms=before_ms, clock_after_ms=now_ms, clock_jumped=command.clock_jumped)
-        _append_event(working, ChangePosition(log_index, number), event)
+        append_event(working, ChangePosition(log_index, number), event)
 
 
-def _append_event(working: WorkingState, position: ChangePosition, event: LogEvent) -> None:
+def append_event(working: WorkingState, position: ChangePosition, event: LogEvent) -> None:
+    """Add a fact about the log. The change log must be on."""
     state = working.state.change_log
     if state is None:
         raise AssertionError
@@ -217,7 +218,7 @@ def record_command(
         change = Change(hidden=True, account=AccountChange(name=name, deleted=account is None, secret=secret))
         _append_command_change(working, command, position, change)
     if command.HasField("checkpoint"):
-        _append_event(working, position, LogEvent(checkpoint_log_time_ms=working.state.log_time_ms))
+        append_event(working, position, LogEvent(checkpoint_log_time_ms=working.state.log_time_ms))
     if databases_before is working.state.databases and not index_entries:
         return
     before = {schema.id: schema for schema in databases_before.values()}

@@ -18,7 +18,7 @@ from google.protobuf.message import EncodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from nodes import levels
-from nodes.state import audit, change_log, databases, divergence, leases, membership, recovery
+from nodes.state import audit, change_log, databases, divergence, leases, membership, recovery, roles, standby
 from nodes.state.sessions import SESSION_NUMBER_BITS, check_same_request, encode_canonical
 from nodes.state.working import WorkingState, WriteSet
 from nodes.state.writes import apply_write_request
@@ -65,7 +65,7 @@ _DETERMINISTIC_EXCEPTIONS = (
 _DIRECT_STORE_COMMANDS = frozenset(
     {
         "alter_schema", "build_index", "drop_database", "publish_database", "publish_recovered",
-        "set_change_log", "set_key_owners", "trim_changes",
+        "set_change_log", "set_key_owners", "trim_changes", "apply_changes", "change_role",
     }
 )  # fmt: skip
 _log = structlog.get_logger(__name__)
@@ -112,6 +112,7 @@ def apply_command(working: WorkingState, command: Command, position: CommandPosi
             return Outcome(
                 open_session=working.sessions.open(session_id, command.session_owner, working.state.log_time_ms)
             )
+        roles.check_role_allows(working.state.replication, command)
         return _apply_atomically(working, command, kind, position)
     except QuiesceError as error:
         if error.scope is Scope.NODE:
@@ -173,6 +174,8 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
     was_collecting = gc.isenabled()
     gc.disable()
     try:
+        # After the lookup above, so that the retry of a write from before a demotion gets its first answer.
+        roles.check_role_allows(working.state.replication, command)
         schema = working.get_schema(request.database)
         write_set = WriteSet(working.pending)
         apply_write_request(write_set, schema, request, encoded, position.index, outcome.write, budget=budget)
@@ -226,6 +229,12 @@ def _dispatch_command(working: WorkingState, command: Command, kind: str | None,
     if kind in ("set_change_log", "record_archived", "trim_changes"):
         change_log.apply_change_log_command(working, command, position.to_change_position())
         return Outcome(done=Done())
+    if kind == "apply_changes":
+        standby.apply_changes(working, command.apply_changes, index)
+        return Outcome(replication=working.state.replication)
+    if kind == "change_role":
+        roles.change_role(working, command.change_role, position.to_change_position())
+        return Outcome(replication=working.state.replication)
     if kind == "change_account":
         _change_account(working, command.change_account, index)
         return Outcome(done=Done())

@@ -85,7 +85,7 @@ def publish_database(working: WorkingState, request: PublishDatabaseRequest, log
         raise reasons.database_importing(database=replaced.name)
     if any(working.pending.get_counter(replaced.id, cluster)[1] for cluster in replaced.clusters):
         raise reasons.database_not_empty(database=replaced.name)
-    _remove_database(working, replaced)
+    remove_database(working, replaced)
     working.remove_database(request.name)
     message.name = replaced.name
     return working.get_definition_with_counters(working.set_database(message))
@@ -97,10 +97,10 @@ def drop_database(working: WorkingState, request: DropDatabaseRequest) -> None:
     Raises:
         UnknownDatabase: there is no database with that name.
     """
-    _remove_database(working, working.get_schema(request.name))
+    remove_database(working, working.get_schema(request.name))
 
 
-def _remove_database(working: WorkingState, schema: CompiledSchema) -> None:
+def remove_database(working: WorkingState, schema: CompiledSchema) -> None:
     """Remove a database and all its data.
 
     A batch removes ranges before it writes keys. So earlier changes must be in the store already.
@@ -161,8 +161,7 @@ def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: 
     if list_new_patterns(request.changes):
         # The leader has checked the patterns of the request, but not those of the whole database.
         check_pattern_steps(request.database, list_class_patterns(result.message.classes))
-    if fills or additions or removals or result.dropped_clusters or result.dropped_indexes:
-        _migrate_data_to_schema(working, result, fills, additions, removals)
+    migrate_data_to_schema(working, result, fills, additions, removals)
     _reserve_positions(working, result)
     return working.get_definition_with_counters(_store_definition(working, result, log_index))
 
@@ -290,9 +289,12 @@ def _store_definition(working: WorkingState, result: SchemaResult, log_index: in
     return working.set_database(result.message)
 
 
-def _migrate_data_to_schema(
+def migrate_data_to_schema(
     working: WorkingState, result: SchemaResult, fills: IndexClusters, additions: IndexClusters, removals: IndexClusters
 ) -> None:
+    """Remove the records and indexes that a schema change drops, and make the changes of `plan_index_changes`."""
+    if not (fills or additions or removals or result.dropped_clusters or result.dropped_indexes):
+        return
     engine, database_id = working.store.engine, result.message.id
     for index, _ in fills:
         # Remove the entries of an earlier attempt that a crash interrupted.

@@ -48,6 +48,15 @@ def skip_used_ids(working: WorkingState, schema: CompiledSchema, name: str, sour
     # The list loses its oldest entry first. So if the source is known, all later holders of its name are known, too.
     is_known = any((used.name, used.database_id) == (source.name, source.database_id) for used in holders)
     holders.append(source if is_known else _guess_used_ids(source, schema))
+    _advance_ids(working, schema, holders)
+
+
+def skip_lost_ids(working: WorkingState, schema: CompiledSchema) -> None:
+    """Move the next ids past those of the writes that a failover has lost. All earlier changes must be in the store."""
+    _advance_ids(working, schema, [_guess_used_ids(_read_used_ids(working, schema), schema)])
+
+
+def _advance_ids(working: WorkingState, schema: CompiledSchema, holders: list[UsedIds]) -> None:
     next_cluster, next_index = working.get_next_ids(schema.id)
     working.set_next_ids(schema.id, max(next_cluster, *(used.next_cluster for used in holders)), next_index)
     for used in holders:

@@ -21,6 +21,7 @@ from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA
 from nodes.store.metadata import STORE_FORMAT, StoreState, encode_database
 from nodes.store.store import Store
 from quiesce.errors import UnknownDatabase
+from quiesce.v1.change_pb2 import Replication
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import ClusterLevel, ReplicaLease
 from quiesce.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
@@ -81,7 +82,7 @@ class WorkingState:
         self._rollback_state = state
         self.can_roll_back = True
 
-    # --- clock, lease, members, level
+    # --- clock, lease, members, level, role
 
     def set_log_time(self, log_time_ms: int) -> None:
         """Set the log time."""
@@ -101,6 +102,11 @@ class WorkingState:
         """Set the level of the cluster."""
         self.pending.put(META, keys.LEVEL, level.SerializeToString(deterministic=True))
         self.state = replace(self.state, level=level)
+
+    def set_replication(self, replication: Replication) -> None:
+        """Set the role of the cluster, and the cursor of a standby."""
+        self.pending.put(META, keys.REPLICATION, replication.SerializeToString(deterministic=True))
+        self.state = replace(self.state, replication=replication)
 
     # --- verification
 
@@ -243,6 +249,11 @@ class WriteSet:
             or self.pending.counters.get(cluster_key)
             or self.pending.get_counter(database_id, cluster)
         )
+
+    def raise_highest_version(self, database_id: int, cluster: int, version: int) -> None:
+        """Record the highest version that this command has seen in a record cluster."""
+        if version > 1 and version > self.pending.get_highest_version(database_id, cluster):
+            self.meta[keys.highest_version_key(database_id, cluster)] = keys.VERSION_VALUE.pack(version)
 
     def finish(self) -> None:
         """Add the rolling checksums and the counters to `meta`, after the last change of a record."""

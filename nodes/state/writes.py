@@ -355,10 +355,7 @@ class _WriteApplier:
         Updates count, too, because the drop of a record cluster deletes records without reading them.
         """
         for cluster, version in self.highest_versions.items():
-            if version > self.write_set.pending.get_highest_version(self.schema.id, cluster):
-                self.write_set.meta[keys.highest_version_key(self.schema.id, cluster)] = keys.VERSION_VALUE.pack(
-                    version
-                )
+            self.write_set.raise_highest_version(self.schema.id, cluster, version)
 
     def check_precondition(self, expect: Expect) -> None:
         """Check the conditions of a batch on the state before it. Earlier operations of the batch do not count."""

@@ -39,6 +39,7 @@ FORMER_DATABASES = b"former-databases"
 AUDIT = b"audit"
 DIVERGED = b"diverged"
 CHANGE_LOG = b"log-of-changes"
+REPLICATION = b"replication"
 
 # Index, term, and the number of applied commands of the next entry. The last is 0 unless that entry is partly applied.
 APPLIED_VALUE = struct.Struct(">QQI")
@@ -70,6 +71,8 @@ OUTCOME_PREFIX = b"o"
 ACCOUNT_PREFIX = b"u/"
 WORK_PREFIX = b"w/"
 AUDIT_PREFIX = b"a/"
+# The digest of a part of a large change follows. A standby keeps the parts until it has all.
+CHANGE_PART_PREFIX = b"p/"
 
 
 # Every write creates such keys, so these are native calls.
@@ -122,6 +125,11 @@ def get_highest_versions_range(database: int) -> tuple[bytes, bytes]:
     """Return the key range of the highest versions of all record clusters in a database."""
     prefix = HIGHEST_VERSION_PREFIX + DATABASE.pack(database)
     return prefix, get_prefix_end(prefix)
+
+
+def get_change_parts_range() -> tuple[bytes, bytes]:
+    """Return the key range of the parts of a large change."""
+    return CHANGE_PART_PREFIX, get_prefix_end(CHANGE_PART_PREFIX)
 
 
 def get_database_range(database: int) -> tuple[bytes, bytes]:

@@ -30,6 +30,7 @@ from nodes.store.store import Store
 from quiesce import reasons
 from quiesce.errors import DuplicateKey, InvalidDocument, InvalidRequest
 from quiesce.indexing import IndexPlan, plan_index
+from quiesce.v1.change_pb2 import Replication
 from quiesce.v1.database_pb2 import Database, IndexDefinition
 from quiesce.v1.peer_pb2 import Account
 from quiesce_core._native import segment_checksum
@@ -83,7 +84,8 @@ class StoreLoader:
         # The values of the allocation keys, by database.
         self._allocations: dict[int, bytes] = {}
         self._next_database = next_database
-        self._accounts: list[Account] = []
+        # Further state, by its meta key.
+        self._messages: dict[bytes, Account | Replication] = {}
         self._pages: set[bytes] = set()
         self._workers = workers or RestoreWorkers()
         self._record_tables: list[Path] = []
@@ -118,7 +120,11 @@ class StoreLoader:
 
     def add_accounts(self, accounts: Iterable[Account]) -> None:
         """Add users with their passwords and tokens."""
-        self._accounts += accounts
+        self._messages.update((keys.ACCOUNT_PREFIX + account.user.name.encode(), account) for account in accounts)
+
+    def set_replication(self, replication: Replication) -> None:
+        """Make the new cluster a standby."""
+        self._messages[keys.REPLICATION] = replication
 
     def load_records(
         self, database_id: int, cluster: int, segments: Iterable[PageSegment], checksum: bytes = b""
@@ -225,8 +231,8 @@ class StoreLoader:
             batch[keys.checksum_key(database_id, cluster)] = add_to_checksum(EMPTY_CHECKSUM, hash_sum)
         for database_id, allocation in self._allocations.items():
             batch[keys.allocation_key(database_id)] = allocation
-        for account in self._accounts:
-            batch[keys.ACCOUNT_PREFIX + account.user.name.encode()] = account.SerializeToString(deterministic=True)
+        for key, message in self._messages.items():
+            batch[key] = message.SerializeToString(deterministic=True)
         batch[keys.APPLIED] = keys.APPLIED_VALUE.pack(index, term, 0)
         batch[keys.NEXT_DATABASE] = max(max(self._databases, default=0) + 1, self._next_database).to_bytes(4, "big")
         batch[keys.FORMAT] = STORE_FORMAT

@@ -16,6 +16,7 @@ from nodes.store.engine import META, RECORDS, SCHEMA, Engine
 from nodes.store.keys import get_prefix_end
 from quiesce.errors import DamagedStore
 from quiesce.records.changes import ChangePosition
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_STANDBY, Replication
 from quiesce.v1.database_pb2 import Database, IndexDefinition
 from quiesce.v1.node_pb2 import ClusterLevel, ReplicaLease
 from quiesce.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
@@ -51,6 +52,8 @@ class StoreState(Struct, frozen=True):
     diverged: DivergedNodes = field(default_factory=DivergedNodes)
     # None: the change log is off.
     change_log: ChangeLogState | None = None
+    # The role of the cluster. Must not be changed.
+    replication: Replication = field(default_factory=lambda: Replication(role=CLUSTER_ROLE_PRIMARY))
 
     @property
     def position(self) -> ChangePosition:
@@ -60,8 +63,12 @@ class StoreState(Struct, frozen=True):
         return ChangePosition(self.applied[0])
 
     def list_index_builds(self) -> list[tuple[CompiledSchema, IndexDefinition]]:
-        """Return the indexes that are being built, in the order in which they are built."""
+        """Return the indexes that the leader must build now, in the order in which they are built."""
         builds = [(schema, index) for schema in self.databases.values() for index in schema.building_indexes]
+        if self.replication.role == CLUSTER_ROLE_STANDBY:
+            builds = [(schema, index) for schema, index in builds if not index.build.on_primary]
+        elif self.replication.role != CLUSTER_ROLE_PRIMARY:
+            return []
         return sorted(builds, key=lambda build: (build[0].id, build[1].id))
 
     @property
@@ -106,6 +113,7 @@ def read_state_and_definitions(engine: Engine) -> tuple[StoreState, list[Databas
         lease = engine.get(META, keys.LEASE)
         membership = engine.get(META, keys.MEMBERSHIP)
         change_log = engine.get(META, keys.CHANGE_LOG)
+        replication = engine.get(META, keys.REPLICATION)
         databases = [Database.FromString(value) for _, value in engine.scan(SCHEMA, b"", get_prefix_end(b""))]
         accounts = [
             Account.FromString(value)
@@ -123,6 +131,7 @@ def read_state_and_definitions(engine: Engine) -> tuple[StoreState, list[Databas
             next_database=int.from_bytes(engine.get(META, keys.NEXT_DATABASE) or b"\x01", "big"),
             diverged=DivergedNodes.FromString(engine.get(META, keys.DIVERGED) or b""),
             change_log=ChangeLogState.decode(change_log) if change_log else None,
+            replication=Replication.FromString(replication) if replication else StoreState().replication,
         )
     except ValueError as error:
         raise DamagedStore(path=engine.directory, detail=str(error)) from error

@@ -25,6 +25,7 @@ from quiesce.client.coordinator.services import (
     AsyncPolicies,
     AsyncRetention,
     AsyncSnapshots,
+    AsyncStandby,
 )
 from quiesce.client.coordinator.snapshot_records import AsyncSnapshotRecords, ServedDatabase
 from quiesce.client.record_change import ChangeFunction, RecordChange
@@ -404,6 +405,7 @@ class Coordinator(BlockingClient[AsyncCoordinator]):
         self.retention = Retention(self._thread, self._async_client.retention)
         self.drills = Drills(self._thread, self._async_client.drills)
         self.recoveries = Recoveries(self._thread, self._async_client.recoveries)
+        self.standby = Standby(self._thread, self._async_client.standby)
         self.orientdb_files = OrientDbFiles(self._thread, self._async_client.orientdb_files)
 
     __init__.__doc__ = AsyncCoordinator.__init__.__doc__
@@ -478,6 +480,14 @@ class Policies(Blocking[AsyncPolicies]):
     run = make_blocking_method(AsyncPolicies.run)
     delete = make_blocking_method(AsyncPolicies.delete)
     list_next_runs = make_blocking_method(AsyncPolicies.list_next_runs)
+
+
+class Standby(Blocking[AsyncStandby]):
+    """The blocking form of AsyncStandby."""
+
+    demote = make_blocking_method(AsyncStandby.demote)
+    cancel_demotion = make_blocking_method(AsyncStandby.cancel_demotion)
+    promote = make_blocking_method(AsyncStandby.promote)
 
 
 class Drills(JobClient[AsyncDrills]):

@@ -7,6 +7,7 @@ import secrets
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from quiesce import reasons
 from quiesce.errors import InvalidRequest
 from quiesce.limits import HISTORY_NAMES
 from quiesce.text import clock_ms
@@ -57,6 +58,11 @@ class ChangePosition(NamedTuple):
     def to_message(self) -> change_pb2.ChangePosition:
         """Return the position as a message."""
         return change_pb2.ChangePosition(index=self.log_index, number=self.number)
+
+    @property
+    def last_whole_index(self) -> int:
+        """The index of the last log entry that is complete at this position."""
+        return self.log_index - (self.number != END_OF_ENTRY)
 
     def previous(self) -> ChangePosition:
         """Return the position just before this command. The state at that position has none of its effects."""
@@ -149,6 +155,14 @@ def describe_schema_change(schema: change_pb2.DefinitionChange) -> str:
     # Older archives have no edits.
     drops = (f"drop records of {name}" for name in schema.dropped_from_classes[:HISTORY_NAMES])
     return "; ".join(schema.edits or drops) or "alter schema"
+
+
+def check_known_fields(changes: change_pb2.WatchResponse) -> None:
+    """Raise StandbyOutdated if changes have unknown fields. A standby that ignored them would differ silently."""
+    size_bytes = changes.ByteSize()
+    changes.DiscardUnknownFields()
+    if changes.ByteSize() != size_bytes:
+        raise reasons.standby_outdated()
 
 
 def remove_secret(message: bytes) -> bytes:

@@ -16,7 +16,7 @@ from quiesce.rpc.credentials import Credentials
 from quiesce.rpc.method import ResponseT, RpcCall
 from quiesce.v1 import node_pb2
 from quiesce.v1.audit_pb2 import AppendAuditEntriesRequest
-from quiesce.v1.change_pb2 import ChangeLogStatus, WatchResponse
+from quiesce.v1.change_pb2 import ApplyChangesRequest, ChangeLogStatus, ChangeRoleRequest, Replication, WatchResponse
 from quiesce.v1.database_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest
 from quiesce.v1.latency_pb2 import GetClientLatencyResponse
 from quiesce.v1.node_pb2 import (
@@ -141,6 +141,18 @@ class DaemonAdmin(AsyncAdmin):
             ChangeLogOff: the change log is off.
         """
         return await self._calls.call_leader(rpc.Changes.ReportArchived(archived=archived.to_message()))
+
+    async def get_replication(self) -> Replication:
+        """Return the role of the cluster, after all changes that were confirmed so far."""
+        return await self._calls.call_any_node(rpc.Changes.GetReplication())
+
+    async def apply_changes(self, request: ApplyChangesRequest) -> Replication:
+        """Give a standby changes from the archive. Raises StandbyStopped if one does not fit."""
+        return await self._calls.call_leader(rpc.Changes.ApplyChanges.with_request(request))
+
+    async def change_role(self, request: ChangeRoleRequest) -> Replication:
+        """Demote or promote the cluster. Raises RoleChangeRefused."""
+        return await self._calls.call_leader(rpc.Changes.ChangeRole.with_request(request))
 
     def watch_all(
         self, after: WatchToken | None = None, *, with_secrets: bool = False

@@ -36,6 +36,25 @@ def sign_token(certificate_path: Path, key_path: Path, ttl_s: int = _TOKEN_TTL_S
     Raises:
         FileUnusable: a file cannot be read.
     """
+    claims = {"exp": int(time.time()) + ttl_s, **({"sub": on_behalf_of} if on_behalf_of else {})}
+    return _sign_claims(certificate_path, key_path, claims)
+
+
+def sign_statement(certificate_path: Path, key_path: Path, statement: str) -> str:
+    """Return the signature of a text. It may be public: without `exp`, it is no valid token. Raises FileUnusable."""
+    return _sign_claims(certificate_path, key_path, {"statement": statement})
+
+
+def is_statement_signed(signature: str, authorities: bytes, statement: str) -> bool:
+    """Return whether a daemon with a valid certificate of these authorities has signed a text."""
+    try:
+        claims, _, _ = _verify_claims(signature, authorities, required="statement")
+    except NotAuthenticated:
+        return False
+    return bool(claims["statement"] == statement)
+
+
+def _sign_claims(certificate_path: Path, key_path: Path, claims: dict[str, Any]) -> str:
     try:
         certificate = x509.load_pem_x509_certificate(certificate_path.read_bytes())
         private_key: Any = load_pem_private_key(key_path.read_bytes(), None)
@@ -44,7 +63,6 @@ def sign_token(certificate_path: Path, key_path: Path, ttl_s: int = _TOKEN_TTL_S
     if private_key.public_key() != certificate.public_key():
         raise FileUnusable(file=certificate_path, detail=f"it does not belong to {key_path}")
     chain = [base64.b64encode(certificate.public_bytes(Encoding.DER)).decode()]
-    claims = {"exp": int(time.time()) + ttl_s, **({"sub": on_behalf_of} if on_behalf_of else {})}
     return jwt.encode(claims, private_key, algorithm=_select_jwt_algorithm(private_key), headers={"x5c": chain})
 
 
@@ -61,6 +79,12 @@ def verify_token(token: str, authorities: bytes) -> tuple[str, float]:
     Raises:
         NotAuthenticated: it is not signed with a valid certificate of the authority, or has expired.
     """
+    claims, name, chain_expires_s = _verify_claims(token, authorities, required="exp")
+    return name, min(claims["exp"] + _LEEWAY_S, chain_expires_s)
+
+
+def _verify_claims(token: str, authorities: bytes, *, required: str) -> tuple[dict[str, Any], str, float]:
+    """Return the claims, the name of the signer, and when its chain expires. Raises NotAuthenticated."""
     try:
         (chain,) = jwt.get_unverified_header(token)["x5c"]
         certificate = x509.load_der_x509_certificate(base64.b64decode(chain))
@@ -69,12 +93,12 @@ def verify_token(token: str, authorities: bytes) -> tuple[str, float]:
             # The authority of a company may issue certificates for many purposes.
             raise NotAuthenticated(detail=f"the certificate of the caller lacks the DNS name `{DNS_NAME}`")
         key: Any = certificate.public_key()
-        claims = jwt.decode(token, key, algorithms=_ALGORITHMS, leeway=_LEEWAY_S, options={"require": ["exp"]})
+        claims = jwt.decode(token, key, algorithms=_ALGORITHMS, leeway=_LEEWAY_S, options={"require": [required]})
     except QuiesceError:
         raise
     except (jwt.PyJWTError, ValueError, KeyError, TypeError) as error:
         raise NotAuthenticated(detail=f"the token of a daemon is not valid: {error}") from None
-    return get_common_name(certificate.subject) or "daemon", min(claims["exp"] + _LEEWAY_S, chain_expires_s)
+    return claims, get_common_name(certificate.subject) or "daemon", chain_expires_s
 
 
 def read_token_user(token: str) -> str:

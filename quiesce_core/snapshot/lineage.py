@@ -66,6 +66,12 @@ class Lineage:
         ancestors = (Ancestor(self.cluster_id, index, end_index), *self.ancestors)
         return Lineage(cluster_id, name or self.name, ancestors[:MAX_ANCESTORS])
 
+    def advance_ancestor(self, cluster_id: str, index: int) -> Lineage:
+        """Return the lineage of a standby that has followed an ancestor up to a log index."""
+        advanced = Ancestor(cluster_id, index, index)
+        ancestors = (advanced if ancestor.cluster_id == cluster_id else ancestor for ancestor in self.ancestors)
+        return Lineage(self.cluster_id, self.name, tuple(ancestors))
+
     @property
     def cluster_ids(self) -> tuple[str, ...]:
         """The id of this cluster, and then those of its ancestors."""
@@ -129,7 +135,8 @@ def find_latest_snapshot(manifests: Sequence[Manifest], selector: str, repositor
     if not complete:
         text = "of all databases" + (f" of cluster {selector}" if selector else "")
         raise UnknownSnapshot(snapshot_id=text, repository=repository)
-    return complete[-1]
+    # Descent comes first, because the log of a primary may overtake that of its standby.
+    return max(reversed(complete), key=lambda manifest: len(manifest.ancestors))
 
 
 def _get_log_order_key(manifest: Manifest) -> tuple[int, int, int, str]:

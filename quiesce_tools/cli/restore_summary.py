@@ -24,6 +24,7 @@ class RestoreOptions:
     staging: bool
     dry_run: bool
     target: RecoveryTarget | None = None
+    standby: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +94,8 @@ class RestoreSummary:
         return [policy.name for policy in self.snapshot.policies or []]
 
     def _format_policies(self) -> str:
+        if self.options.standby:
+            return "As a standby, the cluster follows the archive, and refuses writes. `quiesce status` shows its lag."
         if self.snapshot.policies is None:
             return "The snapshot does not contain the policies of the old cluster. Create them again."
         if not self.snapshot.policies:
@@ -139,7 +142,7 @@ class RestoreSummary:
         snapshot_ms, target = self.snapshot.log_position.time_ms, self.options.target
         users_ms = self.point.time_ms if self.point and user_table.changes_logged else snapshot_ms
         is_end_of_archive = target is not None and target.end and users_ms > snapshot_ms
-        if user_table.user_count and not is_end_of_archive:
+        if user_table.user_count and not (is_end_of_archive or self.options.standby):
             warnings.append(
                 f"users are as they were at {format_time(users_ms)}. Later revocations are lost: "
                 "revoked tokens, old passwords, and deleted or locked users work again. "

@@ -180,7 +180,11 @@ class StatusPage:
         client = request.session.client
         if self._lineage is None or self._lineage.cluster_id != client.cluster_id:
             with contextlib.suppress(QuiesceError):
-                self._lineage = Lineage.from_member_list(await client.admin.members())
+                members = await client.admin.members()
+                if members.standby:
+                    # Its lineage still grows.
+                    return Lineage.from_member_list(members)
+                self._lineage = Lineage.from_member_list(members)
         return self._lineage
 
     async def _read_job(self, request: WebRequest) -> dict[str, Any]:

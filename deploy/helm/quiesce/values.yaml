@@ -49,6 +49,8 @@ bootstrap:
     repository: default
     # The name or the id of the snapshot's cluster. Empty: `clusterName`.
     sourceCluster: ""
+    # After the restore, follow the archive in that repository, and refuse writes: docs/guide/standby.md.
+    standby: false
 
 # The status page and OrientDB's HTTP interface: see docs/guide/web.md.
 web:

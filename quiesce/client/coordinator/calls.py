@@ -117,9 +117,9 @@ class ServiceClient:
         self._timeout_s = self._timeout_s if timeout_s is None else arguments.check_seconds("timeout_s", timeout_s)
         self._idle_s = self._idle_s if idle_s is None else arguments.check_seconds("idle_s", idle_s)
 
-    async def _call(self, call: RpcCall[ResponseT]) -> ResponseT:
+    async def _call(self, call: RpcCall[ResponseT], extra_s: float = 0.0) -> ResponseT:
         try:
-            [response] = [response async for response in self._dispatcher.send(call, self._timeout_s)]
+            [response] = [response async for response in self._dispatcher.send(call, self._timeout_s + extra_s)]
         except DeadlineExceeded as error:
             if call.idempotency is not Idempotency.READ_ONLY or isinstance(error, NoAnswer):
                 raise

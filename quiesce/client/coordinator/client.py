@@ -16,6 +16,7 @@ from quiesce.client.coordinator.services import (
     AsyncPolicies,
     AsyncRetention,
     AsyncSnapshots,
+    AsyncStandby,
 )
 from quiesce.client.coordinator.snapshot_records import AsyncSnapshotRecords
 from quiesce.rpc.credentials import TokenSource, resolve_credentials
@@ -25,7 +26,7 @@ class AsyncCoordinator:
     """The client of one or several coordinators. It connects on first use, and finds the one that leads.
 
     Each service is an attribute: `backups`, `snapshots`, `snapshot_records`, `policies`, `retention`, `drills`,
-    `recoveries` and `orientdb_files`. They share one connection.
+    `recoveries`, `standby` and `orientdb_files`. They share one connection.
     """
 
     def __init__(
@@ -61,6 +62,7 @@ class AsyncCoordinator:
         self.retention = AsyncRetention(self._dispatcher, timeout_s, idle_s)
         self.drills = AsyncDrills(self._dispatcher, timeout_s, idle_s)
         self.recoveries = AsyncRecoveries(self._dispatcher, timeout_s, idle_s)
+        self.standby = AsyncStandby(self._dispatcher, timeout_s, idle_s)
         self.orientdb_files = AsyncOrientDbFiles(self._dispatcher, timeout_s, idle_s)
 
     async def __aenter__(self) -> Self:

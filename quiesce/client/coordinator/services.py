@@ -17,12 +17,13 @@ from quiesce.client.coordinator.calls import COORDINATOR_LOST, FAILOVER_S, Servi
 from quiesce.errors import NotAllowed, NotAuthenticated, QuiesceError, ServerOverloaded, wrap_errors_after_change
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import arguments
-from quiesce.records.changes import ChangePosition
+from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.records.recovery_target import to_target
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency, RpcCall
 from quiesce.v1 import drill_pb2, snapshot_pb2
 from quiesce.v1.backup_pb2 import DRAIN_AUTO, BackupCandidate, Drain
+from quiesce.v1.change_pb2 import Replication
 from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL, JOB_STATE_RUNNING, Job, JobKind, JobProgress
 from quiesce.v1.node_pb2 import Member, RepositoryProtection, RestoreExclusions, RestorePlan, RestoreProgress
 from quiesce.v1.orientdb_pb2 import ExportResponse, ImportHeader, ImportResponse, ImportSettings
@@ -30,6 +31,7 @@ from quiesce.v1.policy_pb2 import NextRun, Policy, PolicySpec
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.retention_pb2 import ApplyRetentionResponse, CollectGarbageResponse, RetentionDecision
 from quiesce.v1.snapshot_pb2 import SnapshotDetails, SnapshotExplanation, SnapshotSummary, VerifyProgress
+from quiesce.v1.standby_pb2 import PromoteResponse
 
 _REWATCH_PAUSE_S = 0.5
 
@@ -200,6 +202,7 @@ class AsyncSnapshots(ServiceClient):
         repository: str = "",
         exclusions: RestoreExclusions | None = None,
         staging: bool = False,
+        standby: bool = False,
         until: ChangePosition | None = None,
     ) -> AsyncIterator[RestoreProgress]:
         """Restore a snapshot into nodes that were started for a restore. They form a new cluster.
@@ -207,8 +210,11 @@ class AsyncSnapshots(ServiceClient):
         `members` contains the address of each node by its id. `exclusions` names what to leave out. With `staging`,
         the users are left out, and nodes that trust a certificate authority of the snapshot's cluster are refused.
         With `until`, the archived changes up to this position are restored, too: `get` finds it for a time.
+        With `standby`, the new cluster then follows the archive, and refuses writes.
         """
-        request = _build_restore_request(snapshot_id, members, repository, exclusions, until, staging=staging)
+        request = _build_restore_request(
+            snapshot_id, members, repository, exclusions, until, staging=staging, standby=standby
+        )
         return self._stream(rpc.Snapshots.Restore.with_request(request))
 
     async def plan_restore(
@@ -219,10 +225,13 @@ class AsyncSnapshots(ServiceClient):
         repository: str = "",
         exclusions: RestoreExclusions | None = None,
         staging: bool = False,
+        standby: bool = False,
         until: ChangePosition | None = None,
     ) -> RestorePlan:
         """Make the checks of `restore` that read no records, and return its plan. This changes nothing."""
-        request = _build_restore_request(snapshot_id, members, repository, exclusions, until, staging=staging)
+        request = _build_restore_request(
+            snapshot_id, members, repository, exclusions, until, staging=staging, standby=standby
+        )
         return await self._call(rpc.Snapshots.PlanRestore.with_request(request))
 
     async def confirm_new_lineage(self, *, repository: str = "", dry_run: bool = False) -> snapshot_pb2.OtherSnapshots:
@@ -377,6 +386,54 @@ class AsyncRetention(ServiceClient):
         return await self._call(rpc.Retention.Collect(repository=repository, dry_run=dry_run, grace_ms=grace_ms))
 
 
+class AsyncStandby(ServiceClient):
+    """A client for switchover and failover. After any error, a call can be repeated."""
+
+    _timeout_s = 60.0
+
+    async def demote(self) -> str:
+        """Make the primary refuse writes, and return the token for `promote`. Raises RoleChangeRefused."""
+        return str(WatchToken.from_message(await self._call(rpc.Standby.Demote())))
+
+    async def cancel_demotion(self, *, force: bool = False) -> Replication:
+        """Make a demoted cluster accept writes again. Raises StandbyWasPromoted, unless `force` is set."""
+        return await self._call(rpc.Standby.CancelDemotion(force=force))
+
+    async def promote(
+        self,
+        after: str = "",
+        *,
+        force: bool = False,
+        without_catch_up: bool = False,
+        dry_run: bool = False,
+        wait_s: float = 60.0,
+    ) -> PromoteResponse:
+        """Make a standby accept writes.
+
+        Args:
+            after: for a switchover, the token of `demote`.
+            force: for a failover. Writes that are not in the repository are lost.
+            without_catch_up: with `force`, also give up the changes that the standby has not applied.
+            dry_run: with `force`, only return the signs that the primary still runs, as `warnings`.
+            wait_s: the maximum time to catch up.
+
+        Raises:
+            StandbyNotReady: it has not caught up, or cannot read the end of the archive.
+            RoleChangeRefused, StandbyWasPromoted: the token is wrong or cancelled, or another standby has used it.
+        """
+        if after and force:
+            raise arguments.build_argument_error("after", "empty with `force`", after)
+        call = rpc.Standby.Promote(
+            force=force,
+            without_catch_up=without_catch_up,
+            dry_run=dry_run,
+            wait_ms=round(arguments.check_seconds("wait_s", wait_s) * 1000),
+        )
+        if after:
+            call.request.after.CopyFrom(WatchToken.parse(after).to_message())
+        return await self._call(call, extra_s=wait_s)
+
+
 class AsyncDrills(AsyncJobClient):
     """A client for the restore drills of a coordinator."""
 
@@ -445,6 +502,7 @@ def _build_restore_request(
     until: ChangePosition | None,
     *,
     staging: bool,
+    standby: bool,
 ) -> snapshot_pb2.RestoreSnapshotRequest:
     if not isinstance(members, Mapping):
         raise arguments.build_argument_error("members", 'a dict such as {1: "10.0.0.1:7101"}', members)
@@ -457,5 +515,6 @@ def _build_restore_request(
         ],
         exclusions=exclusions,
         staging=staging,
+        standby=standby,
         until=until and until.to_message(),
     )

@@ -220,6 +220,7 @@ class Archive:
             ),
             skewed_ms=((end.time_ms, until_ms),) if is_skewed else (),
         )
+        demotions = [ChangePosition.from_message(change.position) for change in events if change.event.demoted]
         header, data = archive_format.encode_object(
             ChangeFileHeader,
             *archive_format.separate_secrets(changes, messages),
@@ -229,6 +230,7 @@ class Archive:
             span=span,
             written_ms=written_ms,
             changes_by_minute=archive_format.count_changes_by_minute(changes),
+            **({"demotions": demotions} if demotions else {}),
         )
         if not self.put_file(ChangeFile(header, data)):
             raise reasons.archive_advanced(repository=self.repository.location, number=header.number)
@@ -456,10 +458,16 @@ class Archive:
         with closing(self.read_files(self.find_files(after, until))) as files:
             for file in files:
                 self.refuse_gap(file.header.span)
-                changes = self._decode_with_secrets(file) if with_secrets else self.decode_changes(file)
+                changes = self.decode_with_secrets(file) if with_secrets else self.decode_changes(file)
                 yield from select_changes(changes, file.header.span, after, until, database_id)
 
-    def _decode_with_secrets(self, file: ChangeFile) -> Iterator[Change]:
+    def has_data_changes(self, after: ChangePosition, until: ChangePosition | None = None) -> bool:
+        """Return whether a database has changed between two positions. Raises the errors of `read_changes`."""
+        with closing(self.read_changes(after, until)) as changes:
+            return not all(change.HasField("account") for change in changes)
+
+    def decode_with_secrets(self, file: ChangeFile) -> Iterator[Change]:
+        """Like `decode_changes`, with `AccountChange.secret` unless the file has come through a plain repository."""
         with self.report_damage(self.format_name(file.header.number)):
             secrets = iter(file.decode_secrets())
         for change in self.decode_changes(file):

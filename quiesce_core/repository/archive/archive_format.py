@@ -36,6 +36,8 @@ FILE_BYTES = 16 << 20
 MAX_FILE_BYTES = 128 << 20
 # The longest time between two files of an idle cluster.
 IDLE_FILE_INTERVAL_S = 120.0
+# The archive of a running cluster advances within this time, also in a copy.
+MAX_QUIET_MS = 300_000
 MINUTE_MS = 60_000
 _MAX_HEADER_BYTES = 16 << 20
 _MAGIC = b"QCF\x01"
@@ -101,6 +103,8 @@ class ChangeFileHeader(ObjectHeader, frozen=True, kw_only=True):
 
     span: ArchiveSpan
     written_ms: Time
+    # The positions at which the cluster was demoted.
+    demotions: tuple[ChangePosition, ...] = ()
 
 
 class SummaryHeader(ObjectHeader, frozen=True, kw_only=True):

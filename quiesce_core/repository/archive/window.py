@@ -17,7 +17,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from quiesce.errors import DamagedObject
+from quiesce import reasons
+from quiesce.errors import DamagedObject, suppress_errors
 from quiesce.records.changes import ChangePosition
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.repository import markers
@@ -25,10 +26,11 @@ from quiesce_core.repository.archive.archive import Archive, list_archived_timel
 from quiesce_core.repository.archive.archive_format import ArchiveSpan, ChangeFileHeader
 from quiesce_core.repository.archive.clocks import find_wrong_times, merge_intervals, subtract_intervals
 from quiesce_core.repository.archive.outline import ArchiveOutline, describe_archive
+from quiesce_core.repository.archive.promotions import PromotionMarkers
 from quiesce_core.repository.repository import ObjectListing, Repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.lineage import Lineage, is_timeline_of
-from quiesce_core.snapshot.manifest import Manifest, SnapshotState
+from quiesce_core.snapshot.manifest import Ancestor, Manifest, SnapshotState
 
 
 class Period(msgspec.Struct, frozen=True, order=True):
@@ -234,8 +236,16 @@ class RecoveryWindow:
                 if timelines[1:] or (not ancestor.end_index and timeline.end.log_index > ancestor.index):
                     began_ms = min((ms for other in later for ms in other.list_times_ms()), default=math.inf)
                     has_continued |= max(timeline.list_times_ms(), default=0) > began_ms
-                if has_continued:
+                if has_continued and not self._has_only_idled(timeline, ancestor, lineage):
                     yield timeline
+
+    def _has_only_idled(self, timeline: Timeline, ancestor: Ancestor, lineage: Lineage) -> bool:
+        """Whether a promoted standby has all records of its primary, whose archive goes on while it is idle."""
+        if PromotionMarkers(self.repository, ancestor.cluster_id).list_successors().isdisjoint(lineage.cluster_ids):
+            return False
+        with suppress_errors(DamagedObject, reasons.changes_not_archived, reasons.archive_gap):
+            return not timeline.archive.has_data_changes(ChangePosition(ancestor.index), timeline.end)
+        return False
 
     def list_strangers(self, lineage: Lineage) -> list[Manifest]:
         """Return the snapshots of relatives that have run beside a running cluster. A restore must then choose."""

@@ -21,6 +21,7 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.repository.archive.archive import Archive, format_restore_command
 from quiesce_core.repository.archive.archive_format import IDLE_FILE_INTERVAL_S
 from quiesce_core.repository.archive.history import StatementFilter, find_statements, list_statements, scan_changes
+from quiesce_core.repository.archive.promotions import PromotionMarkers
 from quiesce_core.repository.archive.window import (
     RecoveryRange,
     RecoveryWindow,
@@ -145,6 +146,9 @@ def resolve_target(
     timelines = [timeline for timeline in own if timeline.snapshots] or _select_timelines(window, source_cluster)
     is_own = lineage is not None and is_timeline_of(timelines[0].id, lineage.cluster_id)
     if target.end:
+        _check_not_replaced(
+            timelines[0], target, source_cluster, is_chosen=snapshot_id != LATEST or lineage is not None
+        )
         return _resolve_end(window, timelines, target, timelines[0].id if is_own else source_cluster)
     if (
         live_log
@@ -198,6 +202,19 @@ def _select_timelines(window: RecoveryWindow, selector: str) -> list[Timeline]:
     if rivals or len(lineage_ids) < len(lineages) or len({lineage.name for lineage in lineages.values()}) > 1:
         raise _build_choice_error(window, [*window.list_timelines(*lineages), *rivals])
     return [timeline for timeline in window.list_timelines(*lineage_ids) if timeline.snapshots]
+
+
+def _check_not_replaced(timeline: Timeline, target: RecoveryTarget, selector: str, *, is_chosen: bool) -> None:
+    """Before the first snapshot of a promoted standby, `--at end` must not silently mean its old primary."""
+    repository, snapshot = timeline.archive.repository, timeline.snapshots[-1]
+    if is_chosen or selector not in ("", snapshot.cluster_name):
+        return
+    if successors := PromotionMarkers(repository, snapshot.cluster_id).list_successors():
+        detail = (
+            f"the standby {min(successors)} was promoted, and has no snapshot here yet. For the last state of the old "
+            f"primary, use `--source-cluster id:{snapshot.cluster_id}`"
+        )
+        raise _build_window_error(repository, target, detail)
 
 
 def _resolve_end(

@@ -518,6 +518,8 @@ CHANGES = "changes"
 SUMMARIES = "summaries"
 ARCHIVE_STARTS = "starts"
 ARCHIVE_ENDS = "ends"
+# Which standby has replaced a primary: see promotions.py.
+PROMOTIONS = "promotions"
 # Drill records. The folder is named after their purpose: they show whether a snapshot is verified.
 DRILLS = "verified"
 # Notes by which the processes that use a repository coordinate their work.

@@ -12,7 +12,8 @@ from coordinator.health.state import HealthState
 from quiesce.client import AsyncClient
 from quiesce.errors import ExitCode
 from quiesce.records.changes import ChangePosition
-from quiesce.text import clock_ms, escape_to_single_line, format_age, format_amount, format_duration
+from quiesce.text import clock_ms, escape_to_single_line, format_age, format_amount, format_duration, format_time
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY
 from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport
 from quiesce_tools.cli.formatting import format_periods
 from quiesce_tools.cli.options import cluster_option, coordinator_option, find_credentials
@@ -37,6 +38,7 @@ def show_status(output: Output, cluster: str, coordinator: str) -> int:
     report, _ = asyncio.run(read_health(cluster, coordinator))
     conditions = list(map(Condition.from_message, report.conditions))
     lines = [_format_overview(report)] if report.cluster_id else []
+    lines += [_format_standby(report)] if report.replication.role == CLUSTER_ROLE_STANDBY else []
     lines += _format_archive(report.archive) if report.HasField("archive") else []
     for condition in conditions:
         lines.append(f"{condition.severity:<8} {escape_to_single_line(condition.summary)}")
@@ -56,6 +58,14 @@ async def read_health(cluster: str, coordinator: str) -> tuple[HealthReport, Hea
     """Return the result of `fetch_health`, with the credentials of the running command."""
     async with AsyncClient(cluster, name="quiesce status", **find_credentials(cluster)) as client:
         return await fetch_health(client, cluster, coordinator, find_credentials(coordinator), refresh=True)
+
+
+def _format_standby(report: HealthReport) -> str:
+    source, cursor = report.replication.source, report.replication.cursor
+    return (
+        f"Standby of cluster {source.cluster_id} in repository {source.repository}: it has the state of "
+        f"{format_time(cursor.time_ms)}, lag {format_duration(report.standby_lag_ms / 1000)}."
+    )
 
 
 def _format_archive(archive: ArchiveStatus) -> list[str]:

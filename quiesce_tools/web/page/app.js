@@ -1,7 +1,9 @@
 // The frame of the page: log-in, navigation, and the data that several views need.
 
 import { html, render, useEffect, useLayoutEffect, useState } from "./vendor/preact.js";
-import { CopyableCommand, Message, StatusIcon, Time, fetchJson, getLevel, timeZone, usePolling } from "./common.js";
+import {
+  CopyableCommand, Message, StatusIcon, Time, fetchJson, formatDuration, getLevel, timeZone, usePolling,
+} from "./common.js";
 import { RestoreView, SnapshotsView } from "./backups.js";
 import { CostView } from "./cost.js";
 import { DatabaseView, QueryView } from "./data.js";
@@ -78,6 +80,13 @@ function Conditions({ health }) {
     </details>`)}</section>`;
 }
 
+/** Says on each view that the cluster is a standby, because its data is slightly old. */
+function StandbyNote({ report }) {
+  return report?.replication?.role === "standby" && html`<p>This cluster is a read-only standby. It has the state
+    of <${Time} unixMs=${report.replication.cursor.time_ms} withSeconds withoutAge />, with a lag
+    of ${formatDuration(report.standby_lag_ms)}.</p>`;
+}
+
 function Layout({ session, onLogOut }) {
   const [viewName, ...routeArguments] = useRoute();
   const activeView = Object.hasOwn(VIEWS, viewName) ? viewName : "restore";
@@ -120,7 +129,7 @@ function Layout({ session, onLogOut }) {
     </nav>
     <p class="visually-hidden" role="status">${urgentViews.map((key) =>
       `${VIEWS[key].title} needs attention now. `)}</p>
-    <main><${Conditions} health=${health} />
+    <main><${Conditions} health=${health} /><${StandbyNote} report=${health.data} />
       <${VIEWS[activeView].view} route=${routeArguments} health=${health} nodes=${nodes} backups=${backups} /></main>`;
 }
 

@@ -30,6 +30,9 @@ spec:
         {{- end }}
         - --source-cluster={{ include "quiesce.text" ($recovery.sourceCluster | default .Values.clusterName) }}
         - --repository={{ $recovery.repository }}
+        {{- if $recovery.standby }}
+        - --standby
+        {{- end }}
         envFrom:
         - configMapRef: {name: quiesce-settings}
         resources:

@@ -172,6 +172,7 @@ class _LocalCluster:
 )
 @click.option("--without-users", is_flag=True, help="Leave out users, passwords and tokens.")
 @click.option("--staging", is_flag=True, help="Share no users and no certificate authority with the old cluster.")
+@click.option("--standby", is_flag=True, help="Then follow the archive, and refuse writes.")
 @click.option("--dry-run", is_flag=True, help="Check and list what would be restored. Write nothing.")
 @click.option(
     "--wait",
@@ -200,6 +201,7 @@ def restore_snapshot(
     excluded_indexes: tuple[str, ...],
     without_users: bool,
     staging: bool,
+    standby: bool,
     dry_run: bool,
     wait_ms: int,
     **local_options: Any,
@@ -213,7 +215,9 @@ def restore_snapshot(
     `quiesce snapshots save`.
     If the hosts are lost, begin with `quiesce init --from-kit`.
     """
-    source = source.select(snapshot, *targets)
+    source = source.select(snapshot, *(targets or ([_END] if standby else [])))
+    if data and standby:
+        raise click.UsageError("A standby needs waiting nodes. Prepare them with `quiesce init --from-kit --standby`.")
     if data and members:
         raise click.UsageError("--data and --member exclude each other.")
     file = None if source.repository else source.file
@@ -228,7 +232,7 @@ def restore_snapshot(
     if any("/" not in index for index in excluded_indexes):
         raise click.UsageError("--without-index needs the database, a slash and the index, such as shop/Person.name.")
     exclusions = RestoreExclusions(databases=excluded_databases, indexes=excluded_indexes, users=without_users)
-    options = RestoreOptions(exclusions, staging=staging, dry_run=dry_run, target=source.target)
+    options = RestoreOptions(exclusions, staging=staging, dry_run=dry_run, target=source.target, standby=standby)
     local = _LocalCluster(data, **local_options) if data else None
     if file:
         # Open it first: a zip of OrientDB must get its own error, and no hint about options.
@@ -425,6 +429,7 @@ def _restore_into_waiting_nodes(
         "repository": source.repository,
         "exclusions": options.exclusions,
         "staging": options.staging,
+        "standby": options.standby,
     }
     if options.dry_run:
         plan = snapshots.plan_restore(manifest.snapshot_id, members, **arguments)

@@ -100,8 +100,11 @@ class PreparedRepositories:
     report: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
-    def find_newest_snapshot(self) -> tuple[str, Manifest | None]:
-        """Return a repository with the newest snapshot, and that snapshot. Among equal ones, the first is preferred."""
+    def choose_source(self, plan: ClusterPlan) -> tuple[str, Manifest | None]:
+        """Return the repository to restore from, and its newest snapshot. Among equal ones, the first is preferred."""
+        # A standby follows a copy, because the first repository may be lost together with the primary.
+        if plan.standby and (copies := [name for name in self.latest_snapshots if name != DEFAULT_REPOSITORY]):
+            return copies[0], self.latest_snapshots[copies[0]]
         # A repository that needs a choice comes first, because a copy may lack one of its lineages.
         return max(
             self.latest_snapshots.items(), key=lambda item: item[1].log_position.time_ms if item[1] else math.inf
@@ -127,6 +130,7 @@ class PreparedRepositories:
     "--from-kit", "kit_path", type=click.Path(path_type=Path), metavar="FILE", help="Recover the cluster of this kit."
 )
 @click.option("--staging", is_flag=True, help="With --from-kit: a separate cluster with the data, but without users.")
+@click.option("--standby", is_flag=True, help="With --from-kit: a standby at a second site.")
 @click.option("--directory", type=DIRECTORY, metavar="DIR", help="New directory for the files (default: NAME).")
 @pass_output
 def init_cluster(
@@ -142,6 +146,7 @@ def init_cluster(
     heartbeats: tuple[str, ...],
     kit_path: Path | None,
     staging: bool,
+    standby: bool,
     directory: Path | None,
 ) -> None:
     """Prepare the cluster NAME: one ready directory for each host.
@@ -161,6 +166,7 @@ def init_cluster(
         "--staging needs --from-kit, and a NAME that differs from the one in the kit.": (
             staging and (kit is None or name in ("", kit.cluster_name))
         ),
+        "--standby needs --from-kit, and --host or --kubernetes.": standby and not (kit and (host_texts or kubernetes)),
         "--kubernetes and --host exclude each other.": kubernetes and host_texts,
         "The repositories of a kit keep their locks. Omit --lock-days.": own_kit is not None and lock_days,
         "The repositories of a kit keep their compression. Omit --compression.": own_kit is not None and compression,
@@ -179,9 +185,11 @@ def init_cluster(
     addresses |= parse_named_repositories("--repositories", repositories)
     if kubernetes:
         check_buckets({entry.name: entry.address for entry in (own_kit.repositories if own_kit else ())} | addresses)
-    directory, contexts = directory or Path(name).absolute(), read_contexts()
-    if hosts and name in contexts.contexts and (own_kit is None or name != own_kit.cluster_name):
-        _check_context_replaceable(name, contexts.contexts[name], directory)
+    directory = directory or Path(f"{name}-standby" if standby and not staging else name).absolute()
+    # A standby has the name of its primary, whose context must stay.
+    context = parse_cluster_name("--directory", directory.name) if standby and hosts else name
+    if hosts and (standby or own_kit is None or name != own_kit.cluster_name):
+        _check_context_replaceable(context, directory)
     _check_addresses(addresses, directory, own_kit)
 
     os.umask(0o077)
@@ -196,7 +204,14 @@ def init_cluster(
             _create_repositories(prepared, addresses, new_keys, lock_days or 0, compression or DEFAULT_COMPRESSION)
         keys = list(dict.fromkeys(filter(None, prepared.keys)))
         plan = ClusterPlan(
-            name, hosts, prepared.addresses, keys, alarms, await_restore=kit is not None, staging=staging
+            name,
+            hosts,
+            prepared.addresses,
+            keys,
+            alarms,
+            await_restore=kit is not None,
+            staging=staging,
+            standby=standby,
         )
         authority = directory / CERTIFICATES_DIRECTORY
         if own_kit is None:
@@ -214,7 +229,7 @@ def init_cluster(
         # Late, because the kit of an unfinished attempt is never deleted: it may be the operator's only one.
         write_kit(directory / DEFAULT_KIT_FILE, new_kit, clock_ms())
         if hosts:
-            _write_admin_context(authority, plan)
+            _write_admin_context(context, authority, plan)
         (directory / _UNFINISHED_MARKER).unlink()
     except OSError as error:
         raise FileUnusable(file=error.filename or directory, detail=error.strerror or error) from error
@@ -226,19 +241,19 @@ def init_cluster(
         "hosts": {host.node_address: str(directory / host.directory_name) for host in hosts},
         "repositories": prepared.addresses,
         "kit": str(directory / DEFAULT_KIT_FILE),
-        "context": name if hosts else None,
+        "context": context if hosts else None,
         "warnings": prepared.warnings,
         "next_command": next_command,
     }
-    output.print_result(result_json, _format_next_steps(directory, plan, prepared.report, next_command))
+    output.print_result(result_json, _format_next_steps(directory, context, plan, prepared.report, next_command))
     for warning in prepared.warnings:
         output.print_message(f"Warning: {warning}")
 
 
-def _check_context_replaceable(name: str, context: ClusterContext, directory: Path) -> None:
-    """Raise InvalidRequest, unless an unfinished attempt in this directory has written the context."""
+def _check_context_replaceable(name: str, directory: Path) -> None:
+    """Raise InvalidRequest if the context exists, unless an unfinished attempt in this directory has written it."""
     # The context may have the only token of another cluster's administrator.
-    if (
+    if (context := read_contexts().contexts.get(name)) is not None and (
         context.ca != str(directory / CERTIFICATES_DIRECTORY / AUTHORITY)
         or not (directory / _UNFINISHED_MARKER).exists()
     ):
@@ -456,20 +471,20 @@ def _write_cluster_files(
     for host in plan.hosts:
         write_host_directory(directory, plan, host)
     if not plan.hosts:
-        source_repository, source_cluster = (prepared.find_newest_snapshot()[0], kit.cluster_name) if kit else ("", "")
+        source_repository, source_cluster = (prepared.choose_source(plan)[0], kit.cluster_name) if kit else ("", "")
         write_release_files(directory, plan, source_repository, source_cluster)
 
 
-def _write_admin_context(authority: Path, plan: ClusterPlan) -> None:
+def _write_admin_context(name: str, authority: Path, plan: ClusterPlan) -> None:
     """Write a context for the first administrator, and make it the current one."""
     contexts = read_contexts()
-    contexts.contexts[plan.name] = ClusterContext(
+    contexts.contexts[name] = ClusterContext(
         plan.node_addresses,
         plan.coordinator_addresses,
         ca=str(authority / AUTHORITY),
         token=_sign_admin_token(authority),
     )
-    contexts.current = plan.name
+    contexts.current = name
     write_contexts(contexts)
 
 
@@ -485,18 +500,18 @@ def _sign_admin_token(authority: Path) -> str:
 def _format_next_command(plan: ClusterPlan, prepared: PreparedRepositories) -> str:
     """Return the command that follows the start of the daemons."""
     if plan.hosts:
-        return _format_restore_command(prepared) if plan.await_restore else _format_policy_command(plan)
+        return _format_restore_command(plan, prepared) if plan.await_restore else _format_policy_command(plan)
     if plan.await_restore:
         return "kubectl logs --follow job/quiesce-restore"
     return f"kubectl exec deployment/quiesce-coordinator -- {_format_policy_command(plan)}"
 
 
-def _format_restore_command(prepared: PreparedRepositories) -> str:
-    name, manifest = prepared.find_newest_snapshot()
+def _format_restore_command(plan: ClusterPlan, prepared: PreparedRepositories) -> str:
+    name, manifest = prepared.choose_source(plan)
     option = "" if name == DEFAULT_REPOSITORY else f" --repository {name}"
     # The name of a snapshot would also choose a lineage, and insist on that snapshot even if it is damaged.
     option += f" --source-cluster {shlex.quote(manifest.cluster_name)}" if manifest else ""
-    return f"quiesce restore --at end{option}"
+    return f"quiesce restore {'--standby' if plan.standby else '--at end'}{option}"
 
 
 def _format_policy_command(plan: ClusterPlan) -> str:
@@ -504,10 +519,12 @@ def _format_policy_command(plan: ClusterPlan) -> str:
     return format_suggested_policy() + copies
 
 
-def _format_next_steps(directory: Path, plan: ClusterPlan, report: Sequence[str], next_command: str) -> str:
+def _format_next_steps(
+    directory: Path, context: str, plan: ClusterPlan, report: Sequence[str], next_command: str
+) -> str:
     lines = [*report, f"Alarms: {plan.alarms.describe()}.", f"Cluster {plan.name} is prepared in {directory}."]
     if plan.hosts:
-        lines.append(f"Context `{plan.name}` is the current one now. Its token has all rights.")
+        lines.append(f"Context `{context}` is the current one now. Its token has all rights.")
     lines += ["", f"1. Store {directory / DEFAULT_KIT_FILE} away from this site. {KIT_SECRECY}"]
     if plan.hosts:
         lines += _format_host_steps(plan)
@@ -516,7 +533,7 @@ def _format_next_steps(directory: Path, plan: ClusterPlan, report: Sequence[str]
         lines += _format_helm_steps(directory)
         restore_step = "3. Follow the restore:"
     lines += [restore_step if plan.await_restore else "3. Schedule backups:", f"     {next_command}"]
-    if plan.await_restore and not plan.staging:
+    if plan.await_restore and not (plan.staging or plan.standby):
         lines.append("4. Resume the policies, which come back paused. The restore prints the command.")
     return "\n".join(lines)
 

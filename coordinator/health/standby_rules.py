@@ -1,0 +1,70 @@
+"""The conditions of a standby, and of a primary whose standby was promoted. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from coordinator.health.conditions import Condition, Severity
+from coordinator.health.conditions import ConditionKind as Kind
+from coordinator.health.state import HealthState
+from coordinator.upkeep.results import WorkKey, WorkKind
+from quiesce.text import format_duration, format_time
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED
+from quiesce_core.repository.archive.archive_format import MAX_QUIET_MS
+
+_ERROR = Severity.ERROR
+_GUIDE = "docs/guide/standby.md"
+
+
+def check_standby(state: HealthState) -> Iterator[Condition]:
+    """Yield why a standby lacks a part of what its primary has."""
+    if not state.is_standby:
+        return
+    reached = format_time(state.replication.cursor.time_ms)
+    result = state.upkeep.get_worst(WorkKey(WorkKind.FOLLOW), WorkKey(WorkKind.CHECK_SOURCE))
+    if result.error:
+        # A single failure is retried at once.
+        yield Condition(
+            Kind.STANDBY_STOPPED, "", _ERROR if result.failures > 1 else Severity.WARNING,
+            f"The standby has stopped at the state of {reached}.",
+            f"It continues by itself after the cause is corrected. Otherwise create the standby again: {_GUIDE}",
+            detail=result.error.rstrip("."),
+        )  # fmt: skip
+    elif (lag_ms := state.standby_lag_ms) > MAX_QUIET_MS:
+        yield Condition(
+            Kind.STANDBY_BEHIND, "", _ERROR,
+            f"The standby is {format_duration(lag_ms // 1000)} behind: it has the state of {reached}.",
+            f"Check the status of the primary, and its copies. If the primary is lost, promote the standby: {_GUIDE}",
+        )  # fmt: skip
+    for database in state.databases:
+        for index in database.indexes:
+            if index.build.failure and not index.build.on_primary:
+                name = f"{database.name}/{index.name}"
+                yield Condition(
+                    Kind.STANDBY_STOPPED, name, _ERROR, f"The standby could not build index {name}.",
+                    "Check its free space. Then create the index again on the primary, or create the standby again.",
+                    detail=index.build.failure,
+                )  # fmt: skip
+
+
+def check_demotion(state: HealthState) -> Iterator[Condition]:
+    """Yield that the cluster refuses writes, or that it ignores a promotion marker."""
+    if successor_id := state.replication.successor_id:
+        yield Condition(
+            Kind.CLUSTER_DEMOTED, "", _ERROR, f"The cluster refuses writes: cluster {successor_id} has replaced it.",
+            f"Send the clients to the new primary, and make this site its standby: {_GUIDE}",
+        )  # fmt: skip
+    elif state.replication.role == CLUSTER_ROLE_DEMOTED:
+        yield Condition(
+            Kind.CLUSTER_DEMOTED, "", _ERROR, "The cluster is demoted, so it refuses writes.",
+            "Promote the standby, or cancel the demotion.", "quiesce standby demote --cancel",
+        )  # fmt: skip
+    for key, result in state.upkeep.failed:
+        if key.kind is WorkKind.FENCE:
+            yield Condition(
+                Kind.PROMOTION_UNTRUSTED, key.repository, _ERROR,
+                f"Repository {key.repository} says that a standby was promoted, without a valid signature.",
+                "If that is true, run `quiesce standby demote` now. Otherwise find out who can write to the "
+                "repository, and remove the marker with `quiesce standby demote --cancel --force`.",
+                detail=result.error.rstrip("."),
+            )  # fmt: skip

@@ -1,0 +1,227 @@
+"""The gRPC service `Standby`: demotion, its cancellation, and promotion.
+
+No call keeps state in this process. Each one reads the role, writes at most a marker, and changes the role last. So it
+can be repeated after a crash at any step. See docs/decisions/0181-promotion-and-fencing.md.
+"""
+
+# ruff: noqa: ARG002, N802
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import islice
+
+from quiesce.v1.standby_pb2 import CancelDemotionRequest, DemoteRequest, PromoteRequest, PromoteResponse
+from quiesce.v1.standby_pb2_grpc import StandbyServicer
+
+from coordinator.policies.policies import find_continuous_policy
+from coordinator.standby.fencing import sign_marker
+from coordinator.standby.supervisor import read_source_end
+from coordinator.upkeep.queue import UpkeepContext, WorkQueue
+from coordinator.upkeep.results import WorkKey, WorkKind
+from quiesce import reasons
+from quiesce.errors import InvalidRequest, QuiesceError
+from quiesce.indexing import plan_index
+from quiesce.records.changes import ChangePosition, WatchToken
+from quiesce.text import format_age
+from quiesce.v1 import change_pb2, standby_pb2
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_STANDBY, ChangeRoleRequest, Replication
+from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING, Database
+from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.repository import Repository
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.archive_format import MAX_QUIET_MS
+from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
+from quiesce_core.server.calls import Context
+
+STANDBY_SERVICE = standby_pb2.DESCRIPTOR.services_by_name["Standby"].full_name
+_CATCH_UP_POLL_S = 0.2
+# For a repository that the operator has given up.
+_OPTIONAL_CALL_S = 5.0
+_MAX_WARNINGS = 20
+
+
+class StandbyService(StandbyServicer):
+    """Implements `Standby` of standby.proto. `queue` has the errors of the archive follower."""
+
+    def __init__(self, context: UpkeepContext, queue: WorkQueue) -> None:
+        self._client = context.client
+        self._admin = context.client.admin
+        self._policies = context.policies
+        self._repositories = context.repositories
+        self._clock = context.clock
+        self._queue = queue
+
+    async def _change_role(self, request: ChangeRoleRequest) -> Replication:
+        hit_failpoint("standby.role.before")
+        replication = await self._admin.change_role(request)
+        hit_failpoint("standby.role.after")
+        # The role decides which upkeep runs.
+        self._policies.changed.set()
+        return replication
+
+    async def _try_repository(self, name: str, call: Callable[[Repository], object]) -> bool:
+        """Make a call that may fail or hang, and return whether it has succeeded."""
+        with contextlib.suppress(QuiesceError, TimeoutError):
+            async with asyncio.timeout(_OPTIONAL_CALL_S):
+                await self._repositories.get(name).run(call)
+                return True
+        return False
+
+    # --- on the primary
+
+    async def Demote(self, request: DemoteRequest, context: Context) -> change_pb2.WatchToken:
+        """Stop the writes. The archiver and the copies continue, and bring the demotion to the standby."""
+        replication = await self._admin.get_replication()
+        if replication.role == change_pb2.CLUSTER_ROLE_PRIMARY:
+            policy = find_continuous_policy(await self._policies.load_policies())
+            if policy is None or policy.paused:
+                detail = "continuous backup is off or paused, so no standby would get the last writes. Turn it on"
+                raise reasons.role_change_refused(detail=detail)
+        replication = await self._change_role(ChangeRoleRequest(demote=ChangeRoleRequest.Demotion()))
+        return change_pb2.WatchToken(cluster_id=self._client.cluster_id or "", position=replication.demoted_at)
+
+    async def CancelDemotion(self, request: CancelDemotionRequest, context: Context) -> Replication:
+        """Make the token invalid in each repository that a standby may follow, and then accept writes."""
+        replication = await self._admin.get_replication()
+        policy = find_continuous_policy(await self._policies.load_policies())
+        cancel = partial(self._cancel_token, replication, force=request.force)
+        if request.force:
+            names = policy.repositories if policy else ()
+            await asyncio.gather(*(self._try_repository(name, cancel) for name in names))
+        elif replication.role == CLUSTER_ROLE_DEMOTED:
+            if replication.successor_id:
+                raise reasons.standby_was_promoted(cluster_id=replication.successor_id)
+            if policy is None:
+                detail = "no policy has continuous backup, so the standby's repository is unknown. Create it again"
+                raise reasons.role_change_refused(detail=detail)
+            for name in policy.repositories:
+                await self._repositories.get(name).run(cancel)
+        return await self._change_role(ChangeRoleRequest(cancel_demotion=replication))
+
+    def _cancel_token(self, replication: Replication, repository: Repository, *, force: bool) -> None:
+        markers = PromotionMarkers(repository, self._client.cluster_id or "")
+        if force:
+            markers.remove_promotions()
+        if replication.role == CLUSTER_ROLE_DEMOTED:
+            decision = markers.put(PromotionMarker(), ChangePosition.from_message(replication.demoted_at))
+            # A forced promotion has its marker under another name.
+            if successor_id := decision.successor_id or min(markers.list_successors(), default=""):
+                raise reasons.standby_was_promoted(cluster_id=successor_id)
+
+    # --- on the standby
+
+    async def Promote(self, request: PromoteRequest, context: Context) -> PromoteResponse:
+        """Catch up, write the marker, and accept writes."""
+        if not request.force and (not request.HasField("after") or request.without_catch_up or request.dry_run):
+            raise InvalidRequest(detail="a promotion needs `force`, or else `after` without further options")
+        replication = await self._admin.get_replication()
+        if not replication.HasField("source") or replication.role == CLUSTER_ROLE_DEMOTED:
+            raise reasons.role_change_refused(detail="this cluster is no standby. Check the context of the command")
+        if not request.force and request.after.cluster_id != replication.source.cluster_id:
+            detail = f"the token is not of cluster {replication.source.cluster_id}, which this standby follows"
+            raise reasons.role_change_refused(detail=detail)
+        if request.dry_run:
+            return PromoteResponse(replication=replication, warnings=await self._find_other_writers(replication))
+        if replication.role == CLUSTER_ROLE_STANDBY:
+            if not request.force:
+                await self._prepare_switchover(replication, WatchToken.from_message(request.after), request.wait_ms)
+            elif not request.without_catch_up:
+                await self._prepare_failover(replication, request.wait_ms)
+            promotion = ChangeRoleRequest.Promotion(forced=request.force)
+            replication = await self._change_role(ChangeRoleRequest(promote=promotion))
+        databases, policies = await self._client.list_databases(all=True), await self._policies.load_policies()
+        return PromoteResponse(
+            replication=replication,
+            warnings=islice(_describe_unfinished_work(databases), _MAX_WARNINGS),
+            paused_policies=[policy.spec.name for policy in policies if policy.paused],
+        )
+
+    async def _find_other_writers(self, replication: Replication) -> list[str]:
+        source, signs = replication.source, list[str]()
+
+        def read_signs(repository: Repository) -> None:
+            end = Archive(repository, source.timeline_id).read_end()
+            if end is not None and (age_ms := self._clock() - end.written_ms) < MAX_QUIET_MS:
+                signs.append(f"The primary may still run: its archive advanced {format_age(age_ms)}.")
+            if others := PromotionMarkers(repository, source.cluster_id).list_successors() - {self._client.cluster_id}:
+                signs.append(f"Cluster {min(others)} was promoted already.")
+
+        if source.staging or replication.role != CLUSTER_ROLE_STANDBY:
+            return []
+        if await self._try_repository(source.repository, read_signs):
+            return signs
+        return [f"The primary may still run: repository {source.repository} cannot be read."]
+
+    async def _prepare_switchover(self, replication: Replication, token: WatchToken, wait_ms: int) -> None:
+        """Wait for the demotion, and win the race against its cancellation and against other standbys."""
+        source, own_id = replication.source, self._client.cluster_id or ""
+
+        def claim_demotion(repository: Repository) -> None:
+            archive = Archive(repository, source.timeline_id)
+            number = archive.find_files(token.position.previous(), token.position).start
+            if token.position not in archive.read_file_header(number).demotions:
+                detail = f"the primary was not demoted at {token}. Repeat `quiesce standby demote` to get the token"
+                raise reasons.role_change_refused(detail=detail)
+            if source.staging:
+                return
+            markers = PromotionMarkers(repository, source.cluster_id)
+            successor_id = min(markers.list_successors() - {own_id}, default="")
+            # Later writes show a cancellation even if its marker is missing.
+            if not successor_id and not archive.has_data_changes(token.position):
+                successor_id = markers.put(sign_marker(source.cluster_id, own_id), token.position).successor_id
+            if not successor_id:
+                detail = "the demotion was cancelled. Finish `quiesce standby demote --cancel`, and demote again"
+                raise reasons.role_change_refused(detail=detail)
+            if successor_id != own_id:
+                raise reasons.standby_was_promoted(cluster_id=successor_id)
+
+        await self._wait_for_catch_up(token.position, wait_ms)
+        await self._repositories.get(source.repository).run(claim_demotion)
+
+    async def _prepare_failover(self, replication: Replication, wait_ms: int) -> None:
+        """Wait for the present end of the archive. A failed read must not look like that end (wal-g/wal-g#1126).
+
+        `Fencing` writes the marker afterwards. So a promotion that fails never stops the primary.
+        """
+        try:
+            handle = self._repositories.get(replication.source.repository)
+            end = await handle.run(lambda repository: read_source_end(repository, replication))
+        except QuiesceError as error:
+            raise reasons.standby_not_ready(detail=error.message().rstrip(".")) from error
+        if not end.digest:
+            raise reasons.standby_not_ready(detail=f"the last change file, number {end.number}, is damaged")
+        await self._wait_for_catch_up(end.position, wait_ms)
+
+    async def _wait_for_catch_up(self, position: ChangePosition, wait_ms: int) -> None:
+        deadline_s = time.monotonic() + wait_ms / 1000
+        while obstacle := await self._find_obstacle(position):
+            if time.monotonic() >= deadline_s:
+                raise reasons.standby_not_ready(detail=obstacle)
+            await asyncio.sleep(_CATCH_UP_POLL_S)
+
+    async def _find_obstacle(self, position: ChangePosition) -> str:
+        reached = ChangePosition.from_message((await self._admin.get_replication()).cursor.position)
+        if reached < position:
+            keys = WorkKey(WorkKind.FOLLOW), WorkKey(WorkKind.CHECK_SOURCE)
+            error = (await self._queue.load_results()).get_worst(*keys).error
+            return f"it has reached position {reached} of {position}. {error}".rstrip(". ")
+        for database in await self._client.list_databases():
+            for index in database.indexes:
+                # Until the build ends, a write could store a duplicate that the primary would have refused.
+                if index.HasField("build") and not index.build.on_primary and plan_index(database.id, index).unique:
+                    return f"it has not built the unique index `{database.name}/{index.name}` yet"
+        return ""
+
+
+def _describe_unfinished_work(databases: Sequence[Database]) -> Iterator[str]:
+    for database in databases:
+        if database.state == DATABASE_STATE_IMPORTING or any(cluster.importing for cluster in database.clusters):
+            yield f"An import or a recovery into database `{database.name}` had not ended. Repeat it."
+        for index in database.indexes:
+            if index.HasField("build"):
+                state = "has failed. Create the index again" if index.build.failure else "continues"
+                yield f"The build of index `{database.name}/{index.name}` {state}."

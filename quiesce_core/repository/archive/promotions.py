@@ -1,0 +1,70 @@
+"""Promotion markers: how a promoted standby tells the old primary, and later restores, that it has taken over.
+
+The promotion and the cancellation of one demotion compete for the same name, so at most one of them succeeds. The
+repository is not trusted: a primary stops only for a marker with a valid signature. See docs/formats/archive.md.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Annotated
+
+import msgspec
+
+from quiesce.errors import DamagedObject
+from quiesce.records.changes import ChangePosition
+from quiesce_core.repository.archive.archive_format import format_archive_folder
+from quiesce_core.repository.markers import MarkerStore
+from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.storage import storage
+from quiesce_core.snapshot.containers import seal_json
+
+
+class PromotionMarker(msgspec.Struct, frozen=True):
+    """The cluster `successor_id` has replaced a primary. Without a successor, a demotion was cancelled."""
+
+    successor_id: Annotated[str, msgspec.Meta(max_length=100)] = ""
+    # Empty: the successor has no certificates.
+    signature: str = ""
+
+
+class PromotionMarkers:
+    """The markers about one primary in one repository. Every method may raise RepositoryUnusable."""
+
+    def __init__(self, repository: Repository, cluster_id: str) -> None:
+        self._repository = repository
+        self._prefix = f"{storage.PROMOTIONS}/{format_archive_folder(cluster_id)}"
+        self._store = MarkerStore(repository.objects, PromotionMarker, self._prefix)
+
+    def put(self, marker: PromotionMarker, demoted_at: ChangePosition | None = None) -> PromotionMarker:
+        """Store a marker unless its name is taken, and return the stored one. With `demoted_at`, it decides a demotion.
+
+        Raises:
+            DamagedObject: the marker that has the name cannot be read.
+        """
+        name = f"{self._prefix}/{demoted_at or marker.successor_id}.json"
+        if self._repository.objects.put_if_absent(name, seal_json(marker)):
+            return marker
+        if (stored := self._store.read(name)) is None:
+            raise self._repository.build_damage_error(name, "it was deleted at this moment")
+        return stored
+
+    def read_promotions(self) -> dict[str, PromotionMarker | None]:
+        """Return the markers by the name of their object, without cancellations. None stands for a damaged one."""
+        markers: dict[str, PromotionMarker | None] = dict.fromkeys(name for name, _ in self._store.list_names())
+        if markers:
+            self._repository.reload_rotated_keys()
+        for name in markers:
+            # A damaged marker must not hide the others.
+            with contextlib.suppress(DamagedObject):
+                markers[name] = self._store.read(name) or PromotionMarker()
+        return {name: marker for name, marker in markers.items() if marker is None or marker.successor_id}
+
+    def list_successors(self) -> set[str]:
+        """Return the ids of the clusters that claim to be promoted. Their signatures are not checked."""
+        return {marker.successor_id for marker in self.read_promotions().values() if marker is not None}
+
+    def remove_promotions(self) -> None:
+        """Remove all markers except cancellations, which keep old tokens invalid."""
+        for name in self.read_promotions():
+            self._store.remove(name)

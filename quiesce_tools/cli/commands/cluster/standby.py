@@ -1,0 +1,101 @@
+"""quiesce standby: moves the writes from a primary to its standby. `quiesce restore --standby` creates a standby."""
+
+from __future__ import annotations
+
+import shlex
+
+import click
+from quiesce.v1.standby_pb2 import PromoteResponse
+
+from quiesce.records.changes import ChangePosition
+from quiesce.text import format_exact_time
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY
+from quiesce_tools.cli.clients import connect_coordinator
+from quiesce_tools.cli.options import DURATION, MutatingCommand, add_yes_option, coordinator_option
+from quiesce_tools.cli.output import Output, pass_output
+
+
+@click.group(name="standby")
+def standby_group() -> None:
+    """Switch over or fail over to a standby at a second site.
+
+    $ quiesce standby promote --force
+
+    `quiesce init --from-kit FILE --standby` prepares a standby, and `quiesce status` shows its lag.
+    """
+
+
+@standby_group.command("demote", cls=MutatingCommand)
+@click.option("--cancel", is_flag=True, help="Accept writes again, unless the standby was promoted.")
+@click.option("--force", is_flag=True, help="With --cancel: also if the standby may have been promoted.")
+@add_yes_option
+@coordinator_option
+@pass_output
+def demote_primary(output: Output, cancel: bool, force: bool, coordinator: str) -> None:
+    """Stop the writes on the primary, for a planned switchover.
+
+    $ quiesce standby demote
+
+    It prints the command that promotes the standby. Reads continue. A repetition prints the same token.
+    """
+    if force and not cancel:
+        raise click.UsageError("--force needs --cancel.")
+    standby = connect_coordinator(coordinator).standby
+    if cancel:
+        if force:
+            output.confirm_change(lambda: "If a promoted standby still runs, two clusters will accept writes.")
+        output.print_result(standby.cancel_demotion(force=force), "The cluster accepts writes.")
+        return
+    output.confirm_change(lambda: "The cluster will refuse all writes.")
+    token = standby.demote()
+    output.print_result(
+        {"token": token},
+        "The cluster refuses writes. Keep it running until this command has succeeded on the standby:\n"
+        f"  quiesce standby promote --after {token}",
+    )
+
+
+@standby_group.command("promote", cls=MutatingCommand)
+@click.option("--after", default="", metavar="TOKEN", help="Switchover: the token of `quiesce standby demote`.")
+@click.option("--force", is_flag=True, help="Failover: lose the writes that are not in the repository.")
+@click.option("--without-catch-up", is_flag=True, help="With --force: also lose what the standby has not applied.")
+@click.option("--wait", "wait_ms", type=DURATION, default="1m", show_default=True, help="Maximum time to catch up.")
+@add_yes_option
+@coordinator_option
+@pass_output
+def promote_standby(
+    output: Output, after: str, force: bool, without_catch_up: bool, wait_ms: int, coordinator: str
+) -> None:
+    """Make the standby accept writes.
+
+    $ quiesce standby promote --force
+
+    Before --force, stop the primary if you can: if it is only cut off, it continues to accept writes. After any
+    failure, repeat the command.
+    """
+    if force == bool(after) or (without_catch_up and not force):
+        raise click.UsageError("Give either --after with a token, or --force. --without-catch-up needs --force.")
+    standby = connect_coordinator(coordinator).standby
+    if force and not output.confirmed:
+        output.confirm_change(lambda: _describe_loss(standby.promote(force=True, dry_run=True)))
+        # Look again, because the first answer may have taken long.
+        output.confirm_change(lambda: " ".join(standby.promote(force=True, dry_run=True).warnings))
+    result = standby.promote(after, force=force, without_catch_up=without_catch_up, wait_s=wait_ms / 1000)
+    lines = [f"The cluster accepts writes. It has those of the old primary up to {_format_reached(result)}."]
+    lines += (f"Warning: {warning}" for warning in result.warnings)
+    if result.paused_policies and not result.replication.source.staging:
+        commands = (shlex.join(["quiesce", "policies", "update", name, "--resume"]) for name in result.paused_policies)
+        lines.append(f"New writes have no backup until you resume the policies: {' && '.join(commands)}")
+    output.print_result(result, "\n".join(lines))
+
+
+def _format_reached(result: PromoteResponse) -> str:
+    cursor = result.replication.cursor
+    return f"{format_exact_time(cursor.time_ms)} (position {ChangePosition.from_message(cursor.position)})"
+
+
+def _describe_loss(plan: PromoteResponse) -> str:
+    if plan.replication.role != CLUSTER_ROLE_STANDBY:
+        return ""
+    effect = "Production is not affected" if plan.replication.source.staging else "Later writes may be lost"
+    return f"The standby has reached {_format_reached(plan)}, and will stop following for good. {effect}."
