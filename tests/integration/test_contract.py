@@ -108,6 +108,8 @@ LIMITS = {
     "Policy.warnings": 8,
     "PolicySpec.copy_to": 8,
     "PolicySpec.assertions": ASSERTIONS,
+    "PromoteResponse.paused_policies": 16,  # 1,000 names of 64 bytes are as long as 16 texts.
+    "PromoteResponse.warnings": 20,
     "Record.body": 0,  # Answers to writes have no bodies.
     "RepositoryStatus.error_fields": 10,
     "RestoreExclusions.databases": REQUEST_BYTES // REQUEST_TEXT,  # These two repeat a request.

@@ -118,6 +118,11 @@ def test_target_alone_starts_a_restore() -> None:
     assert "QUIESCE_NODE_AWAIT_RESTORE" in str(objects)
 
 
+def test_standby_is_an_option_of_the_restore() -> None:
+    objects = render_chart("--set", "bootstrap.recovery.at=end,bootstrap.recovery.standby=true")
+    assert "'--standby'" in str(objects[RESTORE_JOB])
+
+
 def test_nodes_need_different_machines() -> None:
     template = render_cached_chart()[NODE_SET]["spec"]["template"]
     assert template["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] == [

@@ -13,7 +13,7 @@ const Coordinators = ({ coordinators }) => coordinators.length > 0 && html`
     <tbody>${coordinators.map(({ address, answers, leads, version }) => html`<tr>
       <th scope="row">${address}</th>
       <td class="nowrap"><${StatusIcon} status=${answers ? "good" : "warn"} />
-        ${" "}${answers ? (leads ? "leader" : "standby") : "down"}</td>
+        ${" "}${answers ? (leads ? "leader" : "follower") : "down"}</td>
       <td>${version}</td></tr>`)}</tbody>
   </table></div>`;
 

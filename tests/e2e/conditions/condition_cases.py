@@ -888,3 +888,27 @@ def rotate_keys(site: Production) -> Case:
     finally:
         site.offsite_s3.send_signal(signal.SIGCONT)
     run_command(site, condition)
+
+
+@provokes(ConditionKind.CLUSTER_DEMOTED, runs_last=True)
+def demote_primary(site: Production) -> Case:
+    create_continuous_policy(site, "--repository", LOCAL)
+    site.run("standby", "demote", "--yes")
+    run_command(site, (yield))
+    yield
+    delete_policy(site)
+
+
+@provokes(ConditionKind.PROMOTION_UNTRUSTED, LOCAL, runs_last=True)
+def forge_promotion_marker(site: Production) -> Case:
+    create_continuous_policy(site, "--repository", LOCAL)
+    folder = get_local_repository(site) / storage.PROMOTIONS / site.read_status()["cluster_id"]
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / "forged.json").write_text("{}")
+    # An idle primary looks less often.
+    site.run("databases", "create", "unfenced")
+    condition = yield
+    run_printed(site, condition.remedy.split("`")[-2], "--yes")
+    yield
+    delete_policy(site)
+    site.run("databases", "drop", "unfenced", "--yes")

@@ -355,7 +355,7 @@ def lose_daemons(page: Page, site: Production) -> None:
     open_view(page, "Nodes")
     coordinators = page.get_by_role("table", name="Coordinators")
     expect(coordinators).to_contain_text("leader")
-    expect(coordinators).to_contain_text("standby")
+    expect(coordinators).to_contain_text("follower")
     site.hosts[f"{site.subnet}.3"].kill()
     expect(page.get_by_role("row", name=re.compile("^3 "))).to_contain_text("since today")
     expect(page.get_by_role("row", name="node 3 unreachable")).to_have_count(1)

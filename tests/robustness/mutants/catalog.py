@@ -515,6 +515,56 @@ self.store.commit(self.pending.drain_to_batch(), state)
         where="quiesce_core.recovery.planning:_WritePlanner._revert_fields",
         changes={"list_different(current, reversal.latest)": "[]"},
     ),
+    # P21: A standby is exact.
+    Mutant(
+        "standby-trusts-the-archive",
+        breaks="a standby stores other records than its primary",
+        kill="pytest tests/integration/nodes/state/test_standby.py -k wrong_checksum",
+        where="nodes.state.standby:_apply_records",
+        changes={"(count, checksum) != (columns.records, columns.checksum)": "False"},
+    ),
+    Mutant(
+        "standby-rolls-back-only-its-cursor",
+        breaks="after a refused change, the cursor is behind the records",
+        kill="pytest tests/integration/nodes/state/test_standby.py -k wrong_checksum",
+        where="nodes.state.standby:_apply_commands",
+        changes={"working.begin_command()": "pass"},
+    ),
+    Mutant(
+        "standby-guesses-key-owners",
+        breaks="a DICTIONARY key has another owner on the standby",
+        kill="pytest tests/integration/nodes/state/test_standby.py -k last_writer",
+        where="nodes.state.standby:_apply_records",
+        changes={"_decode_key_owners(schema, change)": "{}"},
+    ),
+    Mutant(
+        "standby-passes-a-gap",
+        breaks="a standby silently lacks writes",
+        kill="pytest tests/integration/nodes/state/test_standby.py -k gap_stops",
+        where="coordinator.standby.follower:read_next_file",
+        changes={"file.header.span": "msgspec.structs.replace(file.header.span, gap='')"},
+    ),
+    Mutant(
+        "demoted-cluster-accepts-writes",
+        breaks="a switchover has two writers",
+        kill="pytest tests/integration/nodes/state/test_standby.py -k demoted_cluster",
+        where="nodes.state.commands:_apply_write_command",
+        changes={"roles.check_role_allows(working.state.replication, command)": "pass"},
+    ),
+    Mutant(
+        "failover-reuses-record-ids",
+        breaks="the id of a lost record names another record",
+        kill="pytest tests/integration/nodes/state/test_standby.py -k forced_promotion",
+        where="nodes.state.roles:_promote",
+        changes={"used_ids.skip_lost_ids(working, schema)": "pass"},
+    ),
+    Mutant(
+        "primary-obeys-any-marker",
+        breaks="whoever can write to a repository can stop the cluster",
+        kill="pytest tests/e2e/standby/test_switchover.py -k obeys_only",
+        where="coordinator.standby.fencing:_is_trusted",
+        changes={"is_statement_signed(marker.signature, read_file(certificate.authorities.path), statement)": "True"},
+    ),
     # P22: Fair shares.
     Mutant(
         "one-user-takes-a-whole-pool",

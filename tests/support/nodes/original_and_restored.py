@@ -17,6 +17,7 @@ from nodes.store.engine import INDEXES, META, RECORDS
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce_core.repository import open_repository
+from quiesce_core.schema.system import SYSTEM
 from quiesce_core.snapshot.pages import DATABASE_PAGE
 from tests.support.nodes import entries
 from tests.support.nodes.entries import Replica, alter, body, command, new_class, write
@@ -77,6 +78,9 @@ def without_log_index(database: db.Database) -> db.Database:
         # NaN has many encodings, and equals none of them.
         definition.custom_fields["oversize"] = repr(definition.oversize)
         definition.ClearField("oversize")
+    for index in database.indexes:
+        if index.build.on_primary:
+            index.build.on_primary = False
     return database
 
 
@@ -93,7 +97,7 @@ def stored_state(replica: Replica) -> dict[str, object]:
     """Return what reads can see, and the counters from which new ids come."""
     store = replica.state.store
     with store.open_view() as view:
-        databases = [without_log_index(database) for database in view.list_databases()]
+        databases = [without_log_index(database) for database in view.list_databases() if database.name != SYSTEM]
     scan = store.engine.scan
     return {
         "databases": databases,

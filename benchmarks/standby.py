@@ -1,0 +1,139 @@
+"""A standby: its lag, how fast it catches up, and the time from `standby promote` to the first write.
+
+Each site has three nodes, and the repositories are directories. RECORDS and LOAD_S in the environment give a smaller
+trial.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import deque
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import click
+
+from benchmarks.measure import fresh_directory
+from benchmarks.records import CLASS, DATABASE, body
+from benchmarks.report import rows_table, write_json
+from quiesce import Client
+from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Create, Operation
+from scripts.harness.archiving import CONTINUOUS_POLICY, turn_on, wait_for_report, wait_until_restorable
+from scripts.harness.cli import quiesce
+from scripts.harness.cluster import STABLE_LEADER, Cluster
+from scripts.harness.standby import open_standby, read_newest_status
+from scripts.harness.waiting import until
+
+RECORDS = int(os.environ.get("RECORDS", "10000000"))
+LOAD_S = float(os.environ.get("LOAD_S", "60"))
+_FEW_RECORDS, _BACKLOG_RECORDS = 100_000, min(RECORDS, 1_000_000)
+_BATCH_RECORDS, _WRITERS = 1_000, 8
+_POLL_S = 0.05
+
+
+def build_batch(count: int) -> list[Operation]:
+    return [Operation(create=Create(class_name=CLASS, kind=RECORD_KIND_DOCUMENT, body=body(n))) for n in range(count)]
+
+
+def write_batches(primary: Cluster, records: int) -> float:
+    """Write at full speed, and return the seconds."""
+    batch, began_s = build_batch(_BATCH_RECORDS), time.monotonic()
+    with primary.client() as client, ThreadPoolExecutor(_WRITERS) as threads:
+        list(threads.map(lambda _: client.write(DATABASE, batch).log_index, range(records // _BATCH_RECORDS)))
+    return time.monotonic() - began_s
+
+
+def run_command(cluster: Cluster, *words: str) -> None:
+    answer = quiesce(*words, "--coordinator", cluster.coordinator_address)
+    if answer.code:
+        raise RuntimeError(answer.error)
+
+
+@contextmanager
+def open_sites(parent: Path, records: int, *, through_copy: bool) -> Iterator[tuple[Cluster, Cluster]]:
+    with (
+        fresh_directory(parent) as directory,
+        Cluster(directory / "primary", node_options=STABLE_LEADER, repositories=["copy"]) as primary,
+    ):
+        with primary.client() as client:
+            client.create_database(DATABASE)
+            client.create_class(DATABASE, CLASS)
+        write_batches(primary, records)
+        turn_on(primary)
+        repository = primary.directory / "copy" if through_copy else primary.repository
+        if through_copy:
+            run_command(primary, "policies", "update", CONTINUOUS_POLICY, "--copy-to", "copy")
+            wait_for_report(primary, lambda report: report.archive.copies[0].periods, "the copy has changes")
+        with open_standby(directory / "standby", str(repository), node_options=STABLE_LEADER) as standby:
+            until(lambda: read_newest_status(standby).replication.cursor.file_digest, 120, "the follower runs")
+            yield primary, standby
+
+
+def read_followed_index(client: Client, address: str) -> int:
+    return client.admin.status(address).replication.cursor.position.index
+
+
+def measure_lag_s(primary: Cluster, standby: Cluster) -> float:
+    """Return the p99 of the time from the answer to a write until the standby has it, at up to 2,000 records/s."""
+    deadline_s, batch, lags_s = time.monotonic() + LOAD_S, build_batch(100), []
+    waiting: deque[tuple[int, float]] = deque()
+    with primary.client() as writer, standby.client() as reader:
+        while time.monotonic() < deadline_s + (120 if waiting else 0):
+            if time.monotonic() < deadline_s:
+                waiting.append((writer.write(DATABASE, batch).log_index, time.monotonic()))
+            index = read_followed_index(reader, standby.members[1])
+            while waiting and waiting[0][0] <= index:
+                lags_s.append(time.monotonic() - waiting.popleft()[1])
+            time.sleep(_POLL_S)
+    if waiting:
+        raise RuntimeError("the standby has stopped")
+    return sorted(lags_s)[int(0.99 * len(lags_s))]
+
+
+def measure_catch_up(primary: Cluster, standby: Cluster) -> tuple[float, float]:
+    """Return the seconds to write a backlog, and to apply it. The sites take turns, because they share processors."""
+    standby.coordinator.stop()
+    first = read_newest_status(primary).applied_index
+    write_s = write_batches(primary, _BACKLOG_RECORDS)
+    wait_until_restorable(primary)
+    last, leader = read_newest_status(primary).change_log.last.index, standby.members[standby.leader()]
+    standby.coordinator.start()
+    with standby.client() as client:
+        until(lambda: read_followed_index(client, leader) > first, 120, "the follower runs", every_s=_POLL_S)
+        began_s = time.monotonic()
+        until(lambda: read_followed_index(client, leader) >= last, 1_800, "it has caught up", every_s=_POLL_S)
+    return write_s, time.monotonic() - began_s
+
+
+def measure_promotion_s(primary: Cluster, standby: Cluster) -> float:
+    primary.kill()
+    began_s = time.monotonic()
+    run_command(standby, "standby", "promote", "--force", "--yes")
+    with standby.client() as client:
+        client.write(DATABASE, build_batch(1))
+    return time.monotonic() - began_s
+
+
+def run(directory: Path) -> None:
+    """Measure, and compare with the goals."""
+    with open_sites(directory, _FEW_RECORDS, through_copy=True) as sites:
+        copy_lag_s, small_s = measure_lag_s(*sites), measure_promotion_s(*sites)
+    with open_sites(directory, RECORDS - _BACKLOG_RECORDS, through_copy=False) as sites:
+        write_s, apply_s = measure_catch_up(*sites)
+        lag_s, large_s = measure_lag_s(*sites), measure_promotion_s(*sites)
+    results = (
+        ("p99 of the lag in s", lag_s, 6),
+        ("p99 of the lag in s, through a copy", copy_lag_s, 20),
+        (f"time to catch up / time to write, at {_BACKLOG_RECORDS / write_s:,.0f} records/s", apply_s / write_s, 1),
+        (f"promotion in s, at {RECORDS:,} records", large_s, 10),
+        (f"that time / the time at {_FEW_RECORDS:,} records", large_s / small_s, 1.5),
+    )
+    goals = [
+        {"goal": goal, "measured": value, "at most": limit, "met": "yes" if value <= limit else "NO"}
+        for goal, value, limit in results
+    ]
+    click.echo(f"\n{rows_table('A standby', goals)}\n")
+    write_json(directory / "standby.json", {"goals": goals})

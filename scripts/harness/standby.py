@@ -1,0 +1,48 @@
+"""Starts a standby of a test cluster, and waits for it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from quiesce.records.changes import ChangePosition
+from quiesce.v1.node_pb2 import NodeStatus
+from scripts.harness.cli import quiesce
+from scripts.harness.cluster import Cluster, RunningCluster
+from scripts.harness.waiting import until
+
+
+@contextmanager
+def open_standby(directory: Path, repository: str, *restore_options: str, **options: Any) -> Iterator[Cluster]:
+    """Run a standby that follows a repository during the block. `options` are those of `Cluster`."""
+    with Cluster(directory, await_restore=True, coordinator_options={"repository": repository}, **options) as standby:
+        standby.wait_until_awaiting_restore()
+        members = (f"--member={node}={address}" for node, address in standby.members.items())
+        addresses = ("--cluster", standby.addresses, "--coordinator", standby.coordinator_address)
+        answer = quiesce("restore", "--standby", *members, *addresses, *restore_options, timeout_s=3_600)
+        assert not answer.code, answer
+        standby.wait_until_serving()
+        yield standby
+
+
+def read_newest_status(cluster: RunningCluster) -> NodeStatus:
+    """Return the status of a node that has all confirmed writes."""
+    with cluster.client() as client:
+        client.list_databases()
+        statuses = [status for _, status in client.admin.statuses() if isinstance(status, NodeStatus)]
+    return max(statuses, key=lambda status: status.applied_index)
+
+
+def wait_for_standby(primary: RunningCluster, standby: RunningCluster, timeout_s: float = 120) -> None:
+    """Wait until a standby has all writes that its primary has confirmed so far."""
+    last = ChangePosition.from_message(read_newest_status(primary).change_log.last)
+
+    def has_caught_up() -> bool:
+        return ChangePosition.from_message(read_newest_status(standby).replication.cursor.position) >= last
+
+    try:
+        until(has_caught_up, timeout_s, f"the standby reaches position {last}", every_s=0.3)
+    except TimeoutError as error:
+        raise TimeoutError("\n".join([str(error), *(daemon.tail(5) for daemon in standby.coordinators)])) from None
