@@ -26,6 +26,7 @@ FIRST_COMMANDS = {
     "renew_lease", "release_lease", "checkpoint", "advance_clock", "change_membership", "adopt_membership",
     "change_addresses", "build_index", "change_account", "hold_level", "append_audit_entries", "record_verification",
     "set_key_owners", "publish_recovered", "set_change_log", "record_archived", "trim_changes",
+    "apply_changes", "change_role",
 }  # fmt: skip
 
 
