@@ -20,6 +20,7 @@ from quiesce.v1 import recovery_pb2
 from quiesce.v1 import retention_pb2
 from quiesce.v1 import snapshot_pb2
 from quiesce.v1 import snapshot_records_pb2
+from quiesce.v1 import standby_pb2
 from quiesce.v1 import verify_pb2
 
 
@@ -56,6 +57,9 @@ class Changes:
     WatchAll = RpcMethod("Changes.WatchAll", change_pb2.WatchRequest, change_pb2.WatchResponse)
     SetChangeLog = RpcMethod("Changes.SetChangeLog", change_pb2.SetChangeLogRequest, change_pb2.ChangeLogStatus)
     ReportArchived = RpcMethod("Changes.ReportArchived", change_pb2.ReportArchivedRequest, change_pb2.ChangeLogStatus)
+    GetReplication = RpcMethod("Changes.GetReplication", change_pb2.GetReplicationRequest, change_pb2.Replication)
+    ApplyChanges = RpcMethod("Changes.ApplyChanges", change_pb2.ApplyChangesRequest, change_pb2.Replication)
+    ChangeRole = RpcMethod("Changes.ChangeRole", change_pb2.ChangeRoleRequest, change_pb2.Replication)
 
 
 class Node:
@@ -172,3 +176,9 @@ class SnapshotRecords:
     Get = RpcMethod("SnapshotRecords.Get", snapshot_records_pb2.GetSnapshotRecordsRequest, snapshot_records_pb2.SnapshotRecordList)
     ReadSegments = RpcMethod("SnapshotRecords.ReadSegments", snapshot_records_pb2.ReadSnapshotSegmentsRequest, snapshot_records_pb2.ReadSnapshotSegmentsResponse)
     GetHistory = RpcMethod("SnapshotRecords.GetHistory", history_pb2.GetHistoryRequest, history_pb2.GetHistoryResponse)
+
+
+class Standby:
+    Demote = RpcMethod("Standby.Demote", standby_pb2.DemoteRequest, change_pb2.WatchToken)
+    CancelDemotion = RpcMethod("Standby.CancelDemotion", standby_pb2.CancelDemotionRequest, change_pb2.Replication)
+    Promote = RpcMethod("Standby.Promote", standby_pb2.PromoteRequest, standby_pb2.PromoteResponse)

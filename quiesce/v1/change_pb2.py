@@ -26,7 +26,7 @@ from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
 from quiesce.v1 import database_pb2 as quiesce_dot_v1_dot_database__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quiesce/v1/change.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x19quiesce/v1/database.proto\"/\n\x0e\x43hangePosition\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0e\n\x06number\x18\x02 \x01(\r\"N\n\nWatchToken\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12,\n\x08position\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\"\xb1\x03\n\x06\x43hange\x12,\n\x08position\x18\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x02 \x01(\x04\x12\x13\n\x0b\x64\x61tabase_id\x18\x03 \x01(\r\x12\x10\n\x08\x64\x61tabase\x18\x04 \x01(\t\x12\x0c\n\x04user\x18\x05 \x01(\t\x12\x14\n\x0cstatement_id\x18\x06 \x01(\x06\x12+\n\x08\x63lusters\x18\x07 \x03(\x0b\x32\x19.quiesce.v1.ClusterChange\x12,\n\x06schema\x18\x08 \x01(\x0b\x32\x1c.quiesce.v1.DefinitionChange\x12\x0e\n\x06hidden\x18\t \x01(\x08\x12.\n\nkey_owners\x18\n \x03(\x0b\x32\x1a.quiesce.v1.KeyOwnerChange\x12\x31\n\x0eupdated_fields\x18\x0b \x03(\x0b\x32\x19.quiesce.v1.UpdatedFields\x12*\n\x07\x61\x63\x63ount\x18\x14 \x01(\x0b\x32\x19.quiesce.v1.AccountChange\x12#\n\x05\x65vent\x18\x15 \x01(\x0b\x32\x14.quiesce.v1.LogEvent\"F\n\rUpdatedFields\x12\x12\n\nclass_name\x18\x01 \x01(\t\x12\r\n\x05names\x18\x02 \x03(\t\x12\x12\n\nincomplete\x18\x03 \x01(\x08\"q\n\x08LogEvent\x12\x1e\n\x16\x63heckpoint_log_time_ms\x18\x01 \x01(\x04\x12\x17\n\x0f\x63lock_before_ms\x18\x02 \x01(\x04\x12\x16\n\x0e\x63lock_after_ms\x18\x03 \x01(\x04\x12\x14\n\x0c\x63lock_jumped\x18\x04 \x01(\x08\">\n\rAccountChange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x64\x65leted\x18\x02 \x01(\x08\x12\x0e\n\x06secret\x18\x03 \x01(\x0c\"\xd3\x01\n\rClusterChange\x12\x0f\n\x07\x63luster\x18\x01 \x01(\r\x12\x12\n\nclass_name\x18\x02 \x01(\t\x12\x11\n\tpositions\x18\x03 \x03(\x04\x12\x10\n\x08versions\x18\x04 \x03(\r\x12\r\n\x05kinds\x18\x05 \x03(\r\x12\x0f\n\x07\x63reated\x18\x06 \x03(\x08\x12\x0e\n\x06\x62odies\x18\x07 \x03(\x0c\x12\x15\n\rnext_position\x18\x08 \x01(\x04\x12\x0f\n\x07records\x18\t \x01(\x04\x12\x10\n\x08\x63hecksum\x18\n \x01(\x0c\x12\x0e\n\x06hidden\x18\x0b \x01(\x08\"\xf9\x01\n\x10\x44\x65\x66initionChange\x12(\n\ndefinition\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.Database\x12\x18\n\x10\x64ropped_clusters\x18\x02 \x03(\r\x12\x1a\n\x12published_clusters\x18\x03 \x03(\r\x12\x0f\n\x07\x63reated\x18\x04 \x01(\x08\x12\x0f\n\x07\x64ropped\x18\x05 \x01(\x08\x12\x11\n\tpublished\x18\x06 \x01(\x08\x12\x13\n\x0b\x66ormer_name\x18\x07 \x01(\t\x12\x1c\n\x14\x64ropped_from_classes\x18\x08 \x03(\t\x12\x0e\n\x06rescan\x18\t \x01(\x08\x12\r\n\x05\x65\x64its\x18\n \x03(\t\"c\n\x0eKeyOwnerChange\x12\x10\n\x08index_id\x18\x01 \x01(\r\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x14\n\x07\x63luster\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\x10\n\x08position\x18\x04 \x01(\x04\x42\n\n\x08_cluster\"y\n\x0cWatchRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12%\n\x05\x61\x66ter\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\x12\x1a\n\x12max_response_bytes\x18\x03 \x01(\r\x12\x14\n\x0cwith_secrets\x18\x04 \x01(\x08\"\x95\x01\n\rWatchResponse\x12#\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x12.quiesce.v1.Change\x12%\n\x05token\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\x12\x0f\n\x07time_ms\x18\x03 \x01(\x04\x12\x10\n\x08\x66ragment\x18\x04 \x01(\x0c\x12\x15\n\rlast_fragment\x18\x05 \x01(\x08\"&\n\x13SetChangeLogRequest\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\"A\n\x15ReportArchivedRequest\x12(\n\x08\x61rchived\x18\x01 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\"\x93\x02\n\x0f\x43hangeLogStatus\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12.\n\nenabled_at\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x32\n\x0e\x63omplete_after\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12(\n\x04last\x18\x04 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\r\n\x05\x62ytes\x18\x05 \x01(\x04\x12\x13\n\x0blimit_bytes\x18\x06 \x01(\x04\x12,\n\x08\x61rchived\x18\x07 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x08 \x01(\x04\x32\xd4\x02\n\x07\x43hanges\x12K\n\x05Watch\x12\x18.quiesce.v1.WatchRequest\x1a\x19.quiesce.v1.WatchResponse\"\x0b\x90\x02\x01\xc8\xa5\x19\x03\xd0\xa5\x19\x03\x30\x01\x12J\n\x08WatchAll\x12\x18.quiesce.v1.WatchRequest\x1a\x19.quiesce.v1.WatchResponse\"\x07\x90\x02\x01\xc8\xa5\x19\r0\x01\x12U\n\x0cSetChangeLog\x12\x1f.quiesce.v1.SetChangeLogRequest\x1a\x1b.quiesce.v1.ChangeLogStatus\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12Y\n\x0eReportArchived\x12!.quiesce.v1.ReportArchivedRequest\x1a\x1b.quiesce.v1.ChangeLogStatus\"\x07\x90\x02\x02\xc8\xa5\x19\rB1\n\nquiesce.v1B\x0b\x43hangeProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quiesce/v1/change.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x19quiesce/v1/database.proto\"/\n\x0e\x43hangePosition\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0e\n\x06number\x18\x02 \x01(\r\"N\n\nWatchToken\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12,\n\x08position\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\"\xb1\x03\n\x06\x43hange\x12,\n\x08position\x18\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x02 \x01(\x04\x12\x13\n\x0b\x64\x61tabase_id\x18\x03 \x01(\r\x12\x10\n\x08\x64\x61tabase\x18\x04 \x01(\t\x12\x0c\n\x04user\x18\x05 \x01(\t\x12\x14\n\x0cstatement_id\x18\x06 \x01(\x06\x12+\n\x08\x63lusters\x18\x07 \x03(\x0b\x32\x19.quiesce.v1.ClusterChange\x12,\n\x06schema\x18\x08 \x01(\x0b\x32\x1c.quiesce.v1.DefinitionChange\x12\x0e\n\x06hidden\x18\t \x01(\x08\x12.\n\nkey_owners\x18\n \x03(\x0b\x32\x1a.quiesce.v1.KeyOwnerChange\x12\x31\n\x0eupdated_fields\x18\x0b \x03(\x0b\x32\x19.quiesce.v1.UpdatedFields\x12*\n\x07\x61\x63\x63ount\x18\x14 \x01(\x0b\x32\x19.quiesce.v1.AccountChange\x12#\n\x05\x65vent\x18\x15 \x01(\x0b\x32\x14.quiesce.v1.LogEvent\"F\n\rUpdatedFields\x12\x12\n\nclass_name\x18\x01 \x01(\t\x12\r\n\x05names\x18\x02 \x03(\t\x12\x12\n\nincomplete\x18\x03 \x01(\x08\"\x82\x01\n\x08LogEvent\x12\x1e\n\x16\x63heckpoint_log_time_ms\x18\x01 \x01(\x04\x12\x17\n\x0f\x63lock_before_ms\x18\x02 \x01(\x04\x12\x16\n\x0e\x63lock_after_ms\x18\x03 \x01(\x04\x12\x14\n\x0c\x63lock_jumped\x18\x04 \x01(\x08\x12\x0f\n\x07\x64\x65moted\x18\x05 \x01(\x08\">\n\rAccountChange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x64\x65leted\x18\x02 \x01(\x08\x12\x0e\n\x06secret\x18\x03 \x01(\x0c\"\xd3\x01\n\rClusterChange\x12\x0f\n\x07\x63luster\x18\x01 \x01(\r\x12\x12\n\nclass_name\x18\x02 \x01(\t\x12\x11\n\tpositions\x18\x03 \x03(\x04\x12\x10\n\x08versions\x18\x04 \x03(\r\x12\r\n\x05kinds\x18\x05 \x03(\r\x12\x0f\n\x07\x63reated\x18\x06 \x03(\x08\x12\x0e\n\x06\x62odies\x18\x07 \x03(\x0c\x12\x15\n\rnext_position\x18\x08 \x01(\x04\x12\x0f\n\x07records\x18\t \x01(\x04\x12\x10\n\x08\x63hecksum\x18\n \x01(\x0c\x12\x0e\n\x06hidden\x18\x0b \x01(\x08\"\xf9\x01\n\x10\x44\x65\x66initionChange\x12(\n\ndefinition\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.Database\x12\x18\n\x10\x64ropped_clusters\x18\x02 \x03(\r\x12\x1a\n\x12published_clusters\x18\x03 \x03(\r\x12\x0f\n\x07\x63reated\x18\x04 \x01(\x08\x12\x0f\n\x07\x64ropped\x18\x05 \x01(\x08\x12\x11\n\tpublished\x18\x06 \x01(\x08\x12\x13\n\x0b\x66ormer_name\x18\x07 \x01(\t\x12\x1c\n\x14\x64ropped_from_classes\x18\x08 \x03(\t\x12\x0e\n\x06rescan\x18\t \x01(\x08\x12\r\n\x05\x65\x64its\x18\n \x03(\t\"c\n\x0eKeyOwnerChange\x12\x10\n\x08index_id\x18\x01 \x01(\r\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x14\n\x07\x63luster\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\x10\n\x08position\x18\x04 \x01(\x04\x42\n\n\x08_cluster\"y\n\x0cWatchRequest\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12%\n\x05\x61\x66ter\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\x12\x1a\n\x12max_response_bytes\x18\x03 \x01(\r\x12\x14\n\x0cwith_secrets\x18\x04 \x01(\x08\"\x95\x01\n\rWatchResponse\x12#\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x12.quiesce.v1.Change\x12%\n\x05token\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\x12\x0f\n\x07time_ms\x18\x03 \x01(\x04\x12\x10\n\x08\x66ragment\x18\x04 \x01(\x0c\x12\x15\n\rlast_fragment\x18\x05 \x01(\x08\"&\n\x13SetChangeLogRequest\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\"A\n\x15ReportArchivedRequest\x12(\n\x08\x61rchived\x18\x01 \x01(\x0b\x32\x16.quiesce.v1.WatchToken\"\x93\x02\n\x0f\x43hangeLogStatus\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12.\n\nenabled_at\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x32\n\x0e\x63omplete_after\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12(\n\x04last\x18\x04 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\r\n\x05\x62ytes\x18\x05 \x01(\x04\x12\x13\n\x0blimit_bytes\x18\x06 \x01(\x04\x12,\n\x08\x61rchived\x18\x07 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x08 \x01(\x04\"\xd0\x01\n\x0bReplication\x12%\n\x04role\x18\x01 \x01(\x0e\x32\x17.quiesce.v1.ClusterRole\x12)\n\x06source\x18\x02 \x01(\x0b\x32\x19.quiesce.v1.StandbySource\x12)\n\x06\x63ursor\x18\x03 \x01(\x0b\x32\x19.quiesce.v1.ArchiveCursor\x12.\n\ndemoted_at\x18\x04 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x14\n\x0csuccessor_id\x18\x05 \x01(\t\"q\n\rStandbySource\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x13\n\x0btimeline_id\x18\x02 \x01(\t\x12\x12\n\nrepository\x18\x03 \x01(\t\x12\x12\n\nwith_users\x18\x04 \x01(\x08\x12\x0f\n\x07staging\x18\x05 \x01(\x08\"x\n\rArchiveCursor\x12,\n\x08position\x18\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12\x0f\n\x07time_ms\x18\x02 \x01(\x04\x12\x13\n\x0b\x66ile_number\x18\x03 \x01(\x04\x12\x13\n\x0b\x66ile_digest\x18\x04 \x01(\t\"\x17\n\x15GetReplicationRequest\"\x86\x01\n\x13\x41pplyChangesRequest\x12(\n\x05\x61\x66ter\x18\x01 \x01(\x0b\x32\x19.quiesce.v1.ArchiveCursor\x12(\n\x05until\x18\x02 \x01(\x0b\x32\x19.quiesce.v1.ArchiveCursor\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\x12\r\n\x05parts\x18\x04 \x03(\x0c\"\x86\x02\n\x11\x43hangeRoleRequest\x12\x38\n\x06\x64\x65mote\x18\x01 \x01(\x0b\x32&.quiesce.v1.ChangeRoleRequest.DemotionH\x00\x12:\n\x07promote\x18\x02 \x01(\x0b\x32\'.quiesce.v1.ChangeRoleRequest.PromotionH\x00\x12\x32\n\x0f\x63\x61ncel_demotion\x18\x03 \x01(\x0b\x32\x17.quiesce.v1.ReplicationH\x00\x1a \n\x08\x44\x65motion\x12\x14\n\x0csuccessor_id\x18\x01 \x01(\t\x1a\x1b\n\tPromotion\x12\x0e\n\x06\x66orced\x18\x01 \x01(\x08\x42\x08\n\x06\x63hange*y\n\x0b\x43lusterRole\x12\x1c\n\x18\x43LUSTER_ROLE_UNSPECIFIED\x10\x00\x12\x18\n\x14\x43LUSTER_ROLE_PRIMARY\x10\x01\x12\x18\n\x14\x43LUSTER_ROLE_STANDBY\x10\x02\x12\x18\n\x14\x43LUSTER_ROLE_DEMOTED\x10\x03\x32\xd1\x04\n\x07\x43hanges\x12K\n\x05Watch\x12\x18.quiesce.v1.WatchRequest\x1a\x19.quiesce.v1.WatchResponse\"\x0b\x90\x02\x01\xc8\xa5\x19\x03\xd0\xa5\x19\x03\x30\x01\x12J\n\x08WatchAll\x12\x18.quiesce.v1.WatchRequest\x1a\x19.quiesce.v1.WatchResponse\"\x07\x90\x02\x01\xc8\xa5\x19\r0\x01\x12U\n\x0cSetChangeLog\x12\x1f.quiesce.v1.SetChangeLogRequest\x1a\x1b.quiesce.v1.ChangeLogStatus\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12Y\n\x0eReportArchived\x12!.quiesce.v1.ReportArchivedRequest\x1a\x1b.quiesce.v1.ChangeLogStatus\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12U\n\x0eGetReplication\x12!.quiesce.v1.GetReplicationRequest\x1a\x17.quiesce.v1.Replication\"\x07\x90\x02\x01\xc8\xa5\x19\r\x12Q\n\x0c\x41pplyChanges\x12\x1f.quiesce.v1.ApplyChangesRequest\x1a\x17.quiesce.v1.Replication\"\x07\x90\x02\x02\xc8\xa5\x19\r\x12Q\n\nChangeRole\x12\x1d.quiesce.v1.ChangeRoleRequest\x1a\x17.quiesce.v1.Replication\"\x0b\x90\x02\x02\xc8\xa5\x19\r\xd0\xa5\x19\x02\x42\x31\n\nquiesce.v1B\x0b\x43hangeProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -42,6 +42,14 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CHANGES'].methods_by_name['SetChangeLog']._serialized_options = b'\220\002\002\310\245\031\r'
   _globals['_CHANGES'].methods_by_name['ReportArchived']._loaded_options = None
   _globals['_CHANGES'].methods_by_name['ReportArchived']._serialized_options = b'\220\002\002\310\245\031\r'
+  _globals['_CHANGES'].methods_by_name['GetReplication']._loaded_options = None
+  _globals['_CHANGES'].methods_by_name['GetReplication']._serialized_options = b'\220\002\001\310\245\031\r'
+  _globals['_CHANGES'].methods_by_name['ApplyChanges']._loaded_options = None
+  _globals['_CHANGES'].methods_by_name['ApplyChanges']._serialized_options = b'\220\002\002\310\245\031\r'
+  _globals['_CHANGES'].methods_by_name['ChangeRole']._loaded_options = None
+  _globals['_CHANGES'].methods_by_name['ChangeRole']._serialized_options = b'\220\002\002\310\245\031\r\320\245\031\002'
+  _globals['_CLUSTERROLE']._serialized_start=3027
+  _globals['_CLUSTERROLE']._serialized_end=3148
   _globals['_CHANGEPOSITION']._serialized_start=91
   _globals['_CHANGEPOSITION']._serialized_end=138
   _globals['_WATCHTOKEN']._serialized_start=140
@@ -50,26 +58,42 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CHANGE']._serialized_end=654
   _globals['_UPDATEDFIELDS']._serialized_start=656
   _globals['_UPDATEDFIELDS']._serialized_end=726
-  _globals['_LOGEVENT']._serialized_start=728
-  _globals['_LOGEVENT']._serialized_end=841
-  _globals['_ACCOUNTCHANGE']._serialized_start=843
-  _globals['_ACCOUNTCHANGE']._serialized_end=905
-  _globals['_CLUSTERCHANGE']._serialized_start=908
-  _globals['_CLUSTERCHANGE']._serialized_end=1119
-  _globals['_DEFINITIONCHANGE']._serialized_start=1122
-  _globals['_DEFINITIONCHANGE']._serialized_end=1371
-  _globals['_KEYOWNERCHANGE']._serialized_start=1373
-  _globals['_KEYOWNERCHANGE']._serialized_end=1472
-  _globals['_WATCHREQUEST']._serialized_start=1474
-  _globals['_WATCHREQUEST']._serialized_end=1595
-  _globals['_WATCHRESPONSE']._serialized_start=1598
-  _globals['_WATCHRESPONSE']._serialized_end=1747
-  _globals['_SETCHANGELOGREQUEST']._serialized_start=1749
-  _globals['_SETCHANGELOGREQUEST']._serialized_end=1787
-  _globals['_REPORTARCHIVEDREQUEST']._serialized_start=1789
-  _globals['_REPORTARCHIVEDREQUEST']._serialized_end=1854
-  _globals['_CHANGELOGSTATUS']._serialized_start=1857
-  _globals['_CHANGELOGSTATUS']._serialized_end=2132
-  _globals['_CHANGES']._serialized_start=2135
-  _globals['_CHANGES']._serialized_end=2475
+  _globals['_LOGEVENT']._serialized_start=729
+  _globals['_LOGEVENT']._serialized_end=859
+  _globals['_ACCOUNTCHANGE']._serialized_start=861
+  _globals['_ACCOUNTCHANGE']._serialized_end=923
+  _globals['_CLUSTERCHANGE']._serialized_start=926
+  _globals['_CLUSTERCHANGE']._serialized_end=1137
+  _globals['_DEFINITIONCHANGE']._serialized_start=1140
+  _globals['_DEFINITIONCHANGE']._serialized_end=1389
+  _globals['_KEYOWNERCHANGE']._serialized_start=1391
+  _globals['_KEYOWNERCHANGE']._serialized_end=1490
+  _globals['_WATCHREQUEST']._serialized_start=1492
+  _globals['_WATCHREQUEST']._serialized_end=1613
+  _globals['_WATCHRESPONSE']._serialized_start=1616
+  _globals['_WATCHRESPONSE']._serialized_end=1765
+  _globals['_SETCHANGELOGREQUEST']._serialized_start=1767
+  _globals['_SETCHANGELOGREQUEST']._serialized_end=1805
+  _globals['_REPORTARCHIVEDREQUEST']._serialized_start=1807
+  _globals['_REPORTARCHIVEDREQUEST']._serialized_end=1872
+  _globals['_CHANGELOGSTATUS']._serialized_start=1875
+  _globals['_CHANGELOGSTATUS']._serialized_end=2150
+  _globals['_REPLICATION']._serialized_start=2153
+  _globals['_REPLICATION']._serialized_end=2361
+  _globals['_STANDBYSOURCE']._serialized_start=2363
+  _globals['_STANDBYSOURCE']._serialized_end=2476
+  _globals['_ARCHIVECURSOR']._serialized_start=2478
+  _globals['_ARCHIVECURSOR']._serialized_end=2598
+  _globals['_GETREPLICATIONREQUEST']._serialized_start=2600
+  _globals['_GETREPLICATIONREQUEST']._serialized_end=2623
+  _globals['_APPLYCHANGESREQUEST']._serialized_start=2626
+  _globals['_APPLYCHANGESREQUEST']._serialized_end=2760
+  _globals['_CHANGEROLEREQUEST']._serialized_start=2763
+  _globals['_CHANGEROLEREQUEST']._serialized_end=3025
+  _globals['_CHANGEROLEREQUEST_DEMOTION']._serialized_start=2954
+  _globals['_CHANGEROLEREQUEST_DEMOTION']._serialized_end=2986
+  _globals['_CHANGEROLEREQUEST_PROMOTION']._serialized_start=2988
+  _globals['_CHANGEROLEREQUEST_PROMOTION']._serialized_end=3015
+  _globals['_CHANGES']._serialized_start=3151
+  _globals['_CHANGES']._serialized_end=3744
 # @@protoc_insertion_point(module_scope)

@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from quiesce.v1 import database_pb2 as _database_pb2
 import builtins as _builtins
 import sys
@@ -18,6 +19,31 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class _ClusterRole:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ClusterRoleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ClusterRole.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    CLUSTER_ROLE_UNSPECIFIED: _ClusterRole.ValueType  # 0
+    CLUSTER_ROLE_PRIMARY: _ClusterRole.ValueType  # 1
+    """It accepts writes."""
+    CLUSTER_ROLE_STANDBY: _ClusterRole.ValueType  # 2
+    """It follows the archive of another cluster, and refuses writes."""
+    CLUSTER_ROLE_DEMOTED: _ClusterRole.ValueType  # 3
+    """It was a primary, and refuses writes."""
+
+class ClusterRole(_ClusterRole, metaclass=_ClusterRoleEnumTypeWrapper): ...
+
+CLUSTER_ROLE_UNSPECIFIED: ClusterRole.ValueType  # 0
+CLUSTER_ROLE_PRIMARY: ClusterRole.ValueType  # 1
+"""It accepts writes."""
+CLUSTER_ROLE_STANDBY: ClusterRole.ValueType  # 2
+"""It follows the archive of another cluster, and refuses writes."""
+CLUSTER_ROLE_DEMOTED: ClusterRole.ValueType  # 3
+"""It was a primary, and refuses writes."""
+Global___ClusterRole: _TypeAlias = ClusterRole  # noqa: Y015
 
 @_typing.final
 class ChangePosition(_message.Message):
@@ -195,7 +221,7 @@ Global___UpdatedFields: _TypeAlias = UpdatedFields  # noqa: Y015
 
 @_typing.final
 class LogEvent(_message.Message):
-    """A fact about the log that the recovery window needs. The archive keeps it in the header of a change file."""
+    """A fact about the log that the recovery window or a standby needs. The archive keeps it in the header of a change file."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -203,6 +229,7 @@ class LogEvent(_message.Message):
     CLOCK_BEFORE_MS_FIELD_NUMBER: _builtins.int
     CLOCK_AFTER_MS_FIELD_NUMBER: _builtins.int
     CLOCK_JUMPED_FIELD_NUMBER: _builtins.int
+    DEMOTED_FIELD_NUMBER: _builtins.int
     checkpoint_log_time_ms: _builtins.int
     """Not 0: a backup took its checkpoint here, at this log time. The manifest of its snapshot has the same value."""
     clock_before_ms: _builtins.int
@@ -210,6 +237,8 @@ class LogEvent(_message.Message):
     clock_after_ms: _builtins.int
     clock_jumped: _builtins.bool
     """The leader has measured the jump with its monotonic clock. Otherwise the cluster may only have been down."""
+    demoted: _builtins.bool
+    """The cluster was demoted here."""
     def __init__(
         self,
         *,
@@ -217,10 +246,11 @@ class LogEvent(_message.Message):
         clock_before_ms: _builtins.int = ...,
         clock_after_ms: _builtins.int = ...,
         clock_jumped: _builtins.bool = ...,
+        demoted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_log_time_ms", b"checkpoint_log_time_ms", "clock_after_ms", b"clock_after_ms", "clock_before_ms", b"clock_before_ms", "clock_jumped", b"clock_jumped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_log_time_ms", b"checkpoint_log_time_ms", "clock_after_ms", b"clock_after_ms", "clock_before_ms", b"clock_before_ms", "clock_jumped", b"clock_jumped", "demoted", b"demoted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -603,3 +633,234 @@ class ChangeLogStatus(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ChangeLogStatus: _TypeAlias = ChangeLogStatus  # noqa: Y015
+
+@_typing.final
+class Replication(_message.Message):
+    """The role of a cluster, as replicated state."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROLE_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    DEMOTED_AT_FIELD_NUMBER: _builtins.int
+    SUCCESSOR_ID_FIELD_NUMBER: _builtins.int
+    role: Global___ClusterRole.ValueType
+    successor_id: _builtins.str
+    """Only for a demoted cluster: the id of the standby that was promoted. Empty: none is known."""
+    @_builtins.property
+    def source(self) -> Global___StandbySource:
+        """Set if the cluster is a standby, or was one. Then `cursor` says how far it has followed."""
+
+    @_builtins.property
+    def cursor(self) -> Global___ArchiveCursor: ...
+    @_builtins.property
+    def demoted_at(self) -> Global___ChangePosition:
+        """Only for a demoted cluster: the position of the demotion in its own log."""
+
+    def __init__(
+        self,
+        *,
+        role: Global___ClusterRole.ValueType = ...,
+        source: Global___StandbySource | None = ...,
+        cursor: Global___ArchiveCursor | None = ...,
+        demoted_at: Global___ChangePosition | None = ...,
+        successor_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "demoted_at", b"demoted_at", "source", b"source"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "demoted_at", b"demoted_at", "role", b"role", "source", b"source", "successor_id", b"successor_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Replication: _TypeAlias = Replication  # noqa: Y015
+
+@_typing.final
+class StandbySource(_message.Message):
+    """The archive that a standby follows."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    TIMELINE_ID_FIELD_NUMBER: _builtins.int
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    WITH_USERS_FIELD_NUMBER: _builtins.int
+    STAGING_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
+    timeline_id: _builtins.str
+    repository: _builtins.str
+    """A name in the configuration of the standby's coordinators."""
+    with_users: _builtins.bool
+    """Changes of users are applied, too."""
+    staging: _builtins.bool
+    """The promotion is a rehearsal, and writes no marker."""
+    def __init__(
+        self,
+        *,
+        cluster_id: _builtins.str = ...,
+        timeline_id: _builtins.str = ...,
+        repository: _builtins.str = ...,
+        with_users: _builtins.bool = ...,
+        staging: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "repository", b"repository", "staging", b"staging", "timeline_id", b"timeline_id", "with_users", b"with_users"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StandbySource: _TypeAlias = StandbySource  # noqa: Y015
+
+@_typing.final
+class ArchiveCursor(_message.Message):
+    """How far a standby has applied the archive."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POSITION_FIELD_NUMBER: _builtins.int
+    TIME_MS_FIELD_NUMBER: _builtins.int
+    FILE_NUMBER_FIELD_NUMBER: _builtins.int
+    FILE_DIGEST_FIELD_NUMBER: _builtins.int
+    time_ms: _builtins.int
+    """The standby has all changes before this time, in Unix milliseconds on the clocks of the primary."""
+    file_number: _builtins.int
+    """The number and the digest of the last change file that is completely applied. Empty digest: there is none yet."""
+    file_digest: _builtins.str
+    @_builtins.property
+    def position(self) -> Global___ChangePosition: ...
+    def __init__(
+        self,
+        *,
+        position: Global___ChangePosition | None = ...,
+        time_ms: _builtins.int = ...,
+        file_number: _builtins.int = ...,
+        file_digest: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["file_digest", b"file_digest", "file_number", b"file_number", "position", b"position", "time_ms", b"time_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ArchiveCursor: _TypeAlias = ArchiveCursor  # noqa: Y015
+
+@_typing.final
+class GetReplicationRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetReplicationRequest: _TypeAlias = GetReplicationRequest  # noqa: Y015
+
+@_typing.final
+class ApplyChangesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AFTER_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    PARTS_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    """An encoded WatchResponse with the changes of whole commands, or the rest of it after `parts`."""
+    @_builtins.property
+    def after(self) -> Global___ArchiveCursor:
+        """The request does nothing unless the standby has this cursor. So a repeated or late request is harmless."""
+
+    @_builtins.property
+    def until(self) -> Global___ArchiveCursor:
+        """The cursor after all changes. Not set: `data` is only stored, as a part for a later request."""
+
+    @_builtins.property
+    def parts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The BLAKE3-256 of each stored part, in order. One command may have more changes than fit into a message."""
+
+    def __init__(
+        self,
+        *,
+        after: Global___ArchiveCursor | None = ...,
+        until: Global___ArchiveCursor | None = ...,
+        data: _builtins.bytes = ...,
+        parts: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "until", b"until"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "data", b"data", "parts", b"parts", "until", b"until"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ApplyChangesRequest: _TypeAlias = ApplyChangesRequest  # noqa: Y015
+
+@_typing.final
+class ChangeRoleRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Demotion(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        SUCCESSOR_ID_FIELD_NUMBER: _builtins.int
+        successor_id: _builtins.str
+        """As in Replication."""
+        def __init__(
+            self,
+            *,
+            successor_id: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["successor_id", b"successor_id"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class Promotion(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        FORCED_FIELD_NUMBER: _builtins.int
+        forced: _builtins.bool
+        """Writes of the primary may be lost, so new record ids begin far ahead."""
+        def __init__(
+            self,
+            *,
+            forced: _builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["forced", b"forced"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    DEMOTE_FIELD_NUMBER: _builtins.int
+    PROMOTE_FIELD_NUMBER: _builtins.int
+    CANCEL_DEMOTION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def demote(self) -> Global___ChangeRoleRequest.Demotion: ...
+    @_builtins.property
+    def promote(self) -> Global___ChangeRoleRequest.Promotion: ...
+    @_builtins.property
+    def cancel_demotion(self) -> Global___Replication:
+        """The state that the caller has read. The request fails if the cluster was demoted again, or has a successor, since."""
+
+    def __init__(
+        self,
+        *,
+        demote: Global___ChangeRoleRequest.Demotion | None = ...,
+        promote: Global___ChangeRoleRequest.Promotion | None = ...,
+        cancel_demotion: Global___Replication | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cancel_demotion", b"cancel_demotion", "change", b"change", "demote", b"demote", "promote", b"promote"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel_demotion", b"cancel_demotion", "change", b"change", "demote", b"demote", "promote", b"promote"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["demote", "promote", "cancel_demotion"]  # noqa: Y015
+    _WhichOneofArgType_change: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_change) -> _WhichOneofReturnType_change | None: ...
+
+Global___ChangeRoleRequest: _TypeAlias = ChangeRoleRequest  # noqa: Y015

@@ -57,6 +57,21 @@ class ChangesStub:
                 request_serializer=quiesce_dot_v1_dot_change__pb2.ReportArchivedRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_change__pb2.ChangeLogStatus.FromString,
                 _registered_method=True)
+        self.GetReplication = channel.unary_unary(
+                '/quiesce.v1.Changes/GetReplication',
+                request_serializer=quiesce_dot_v1_dot_change__pb2.GetReplicationRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_change__pb2.Replication.FromString,
+                _registered_method=True)
+        self.ApplyChanges = channel.unary_unary(
+                '/quiesce.v1.Changes/ApplyChanges',
+                request_serializer=quiesce_dot_v1_dot_change__pb2.ApplyChangesRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_change__pb2.Replication.FromString,
+                _registered_method=True)
+        self.ChangeRole = channel.unary_unary(
+                '/quiesce.v1.Changes/ChangeRole',
+                request_serializer=quiesce_dot_v1_dot_change__pb2.ChangeRoleRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_change__pb2.Replication.FromString,
+                _registered_method=True)
 
 
 class ChangesServicer:
@@ -99,6 +114,28 @@ class ChangesServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetReplication(self, request, context):
+        """Returns the role of the cluster. The read is linearizable.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ApplyChanges(self, request, context):
+        """Only on the leader of a standby. Applies changes from the archive of its primary. It may apply only the first
+        commands, so continue after the cursor in the answer.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ChangeRole(self, request, context):
+        """Only on the leader. The last step of each call of the service Standby.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ChangesServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -121,6 +158,21 @@ def add_ChangesServicer_to_server(servicer, server):
                     servicer.ReportArchived,
                     request_deserializer=quiesce_dot_v1_dot_change__pb2.ReportArchivedRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_change__pb2.ChangeLogStatus.SerializeToString,
+            ),
+            'GetReplication': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetReplication,
+                    request_deserializer=quiesce_dot_v1_dot_change__pb2.GetReplicationRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_change__pb2.Replication.SerializeToString,
+            ),
+            'ApplyChanges': grpc.unary_unary_rpc_method_handler(
+                    servicer.ApplyChanges,
+                    request_deserializer=quiesce_dot_v1_dot_change__pb2.ApplyChangesRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_change__pb2.Replication.SerializeToString,
+            ),
+            'ChangeRole': grpc.unary_unary_rpc_method_handler(
+                    servicer.ChangeRole,
+                    request_deserializer=quiesce_dot_v1_dot_change__pb2.ChangeRoleRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_change__pb2.Replication.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -234,6 +286,87 @@ class Changes:
             '/quiesce.v1.Changes/ReportArchived',
             quiesce_dot_v1_dot_change__pb2.ReportArchivedRequest.SerializeToString,
             quiesce_dot_v1_dot_change__pb2.ChangeLogStatus.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetReplication(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Changes/GetReplication',
+            quiesce_dot_v1_dot_change__pb2.GetReplicationRequest.SerializeToString,
+            quiesce_dot_v1_dot_change__pb2.Replication.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ApplyChanges(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Changes/ApplyChanges',
+            quiesce_dot_v1_dot_change__pb2.ApplyChangesRequest.SerializeToString,
+            quiesce_dot_v1_dot_change__pb2.Replication.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ChangeRole(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Changes/ChangeRole',
+            quiesce_dot_v1_dot_change__pb2.ChangeRoleRequest.SerializeToString,
+            quiesce_dot_v1_dot_change__pb2.Replication.FromString,
             options,
             channel_credentials,
             insecure,

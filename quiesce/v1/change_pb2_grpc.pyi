@@ -52,6 +52,14 @@ class ChangesStub:
     """Only on the leader. Reports up to which position all archives have the changes. The leader trims those changes
     when they are an hour old. A lower position than the last one changes nothing.
     """
+    GetReplication: _grpc.UnaryUnaryMultiCallable[_change_pb2.GetReplicationRequest, _change_pb2.Replication]
+    """Returns the role of the cluster. The read is linearizable."""
+    ApplyChanges: _grpc.UnaryUnaryMultiCallable[_change_pb2.ApplyChangesRequest, _change_pb2.Replication]
+    """Only on the leader of a standby. Applies changes from the archive of its primary. It may apply only the first
+    commands, so continue after the cursor in the answer.
+    """
+    ChangeRole: _grpc.UnaryUnaryMultiCallable[_change_pb2.ChangeRoleRequest, _change_pb2.Replication]
+    """Only on the leader. The last step of each call of the service Standby."""
 
 @_typing.type_check_only
 class ChangesAsyncStub(ChangesStub):
@@ -77,6 +85,14 @@ class ChangesAsyncStub(ChangesStub):
     """Only on the leader. Reports up to which position all archives have the changes. The leader trims those changes
     when they are an hour old. A lower position than the last one changes nothing.
     """
+    GetReplication: _aio.UnaryUnaryMultiCallable[_change_pb2.GetReplicationRequest, _change_pb2.Replication]  # type: ignore[assignment]
+    """Returns the role of the cluster. The read is linearizable."""
+    ApplyChanges: _aio.UnaryUnaryMultiCallable[_change_pb2.ApplyChangesRequest, _change_pb2.Replication]  # type: ignore[assignment]
+    """Only on the leader of a standby. Applies changes from the archive of its primary. It may apply only the first
+    commands, so continue after the cursor in the answer.
+    """
+    ChangeRole: _aio.UnaryUnaryMultiCallable[_change_pb2.ChangeRoleRequest, _change_pb2.Replication]  # type: ignore[assignment]
+    """Only on the leader. The last step of each call of the service Standby."""
 
 class ChangesServicer(metaclass=_abc_1.ABCMeta):
     """The change log: what each committed command has changed. Offered by every node. It is off
@@ -123,5 +139,31 @@ class ChangesServicer(metaclass=_abc_1.ABCMeta):
         """Only on the leader. Reports up to which position all archives have the changes. The leader trims those changes
         when they are an hour old. A lower position than the last one changes nothing.
         """
+
+    @_abc_1.abstractmethod
+    def GetReplication(
+        self,
+        request: _change_pb2.GetReplicationRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_change_pb2.Replication, _abc.Awaitable[_change_pb2.Replication]]:
+        """Returns the role of the cluster. The read is linearizable."""
+
+    @_abc_1.abstractmethod
+    def ApplyChanges(
+        self,
+        request: _change_pb2.ApplyChangesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_change_pb2.Replication, _abc.Awaitable[_change_pb2.Replication]]:
+        """Only on the leader of a standby. Applies changes from the archive of its primary. It may apply only the first
+        commands, so continue after the cursor in the answer.
+        """
+
+    @_abc_1.abstractmethod
+    def ChangeRole(
+        self,
+        request: _change_pb2.ChangeRoleRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_change_pb2.Replication, _abc.Awaitable[_change_pb2.Replication]]:
+        """Only on the leader. The last step of each call of the service Standby."""
 
 def add_ChangesServicer_to_server(servicer: ChangesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -468,6 +468,7 @@ class IndexBuild(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     FIELDS_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
+    ON_PRIMARY_FIELD_NUMBER: _builtins.int
     records: _builtins.int
     """The number of records that the build has read. It reads all of them before it adds the first entry."""
     failure: _builtins.str
@@ -476,6 +477,8 @@ class IndexBuild(_message.Message):
     """
     entries: _builtins.int
     """The number of entries that the build has added. Both numbers begin at 0 again under a new leader."""
+    on_primary: _builtins.bool
+    """A standby has got this state from its primary. Its own build begins when the primary's ends, or at its promotion."""
     @_builtins.property
     def fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The values in the error, by name."""
@@ -487,10 +490,11 @@ class IndexBuild(_message.Message):
         failure: _builtins.str = ...,
         fields: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         entries: _builtins.int = ...,
+        on_primary: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "failure", b"failure", "fields", b"fields", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "failure", b"failure", "fields", b"fields", "on_primary", b"on_primary", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -81,6 +81,8 @@ class HealthReport(_message.Message):
     LAST_SUCCESS_MS_FIELD_NUMBER: _builtins.int
     REPOSITORIES_FIELD_NUMBER: _builtins.int
     ARCHIVE_FIELD_NUMBER: _builtins.int
+    REPLICATION_FIELD_NUMBER: _builtins.int
+    STANDBY_LAG_MS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """Empty: no node has answered yet."""
     cluster_name: _builtins.str
@@ -90,6 +92,8 @@ class HealthReport(_message.Message):
     """The coordinator that answers is the leader."""
     last_success_ms: _builtins.int
     """When a backup of a policy last succeeded, in Unix milliseconds. 0: never, or not known."""
+    standby_lag_ms: _builtins.int
+    """For a standby: the age of its state. While the primary is idle, this rises to 2 minutes, or 4 through a copy."""
     @_builtins.property
     def conditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___HealthCondition]:
         """Errors first. At most 500."""
@@ -104,6 +108,10 @@ class HealthReport(_message.Message):
     def archive(self) -> Global___ArchiveStatus:
         """Not set: no policy has continuous backup."""
 
+    @_builtins.property
+    def replication(self) -> _change_pb2.Replication:
+        """The role of the cluster. Not known if no node answers."""
+
     def __init__(
         self,
         *,
@@ -116,10 +124,12 @@ class HealthReport(_message.Message):
         last_success_ms: _builtins.int = ...,
         repositories: _abc.Iterable[_snapshot_pb2.RepositoryStatus] | None = ...,
         archive: Global___ArchiveStatus | None = ...,
+        replication: _change_pb2.Replication | None = ...,
+        standby_lag_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "replication", b"replication"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "conditions", b"conditions", "coordinators", b"coordinators", "last_success_ms", b"last_success_ms", "leads", b"leads", "nodes", b"nodes", "repositories", b"repositories"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "conditions", b"conditions", "coordinators", b"coordinators", "last_success_ms", b"last_success_ms", "leads", b"leads", "nodes", b"nodes", "replication", b"replication", "repositories", b"repositories", "standby_lag_ms", b"standby_lag_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -153,6 +153,7 @@ class NodeStatus(_message.Message):
     CHANGE_LOG_FIELD_NUMBER: _builtins.int
     SCRUB_FIELD_NUMBER: _builtins.int
     STATE_TRANSFERS_FIELD_NUMBER: _builtins.int
+    REPLICATION_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.str
     """Empty: the node waits for a restore, or for the other initial members."""
@@ -217,6 +218,8 @@ class NodeStatus(_message.Message):
     def state_transfers(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateTransferStatus]:
         """Only from the leader."""
 
+    @_builtins.property
+    def replication(self) -> _change_pb2.Replication: ...
     def __init__(
         self,
         *,
@@ -252,10 +255,11 @@ class NodeStatus(_message.Message):
         change_log: _change_pb2.ChangeLogStatus | None = ...,
         scrub: Global___ScrubStatus | None = ...,
         state_transfers: _abc.Iterable[Global___StateTransferStatus] | None = ...,
+        replication: _change_pb2.Replication | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "lease", b"lease", "scrub", b"scrub"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "lease", b"lease", "replication", b"replication", "scrub", b"scrub"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "role", b"role", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "replication", b"replication", "role", b"role", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -657,6 +661,7 @@ class MemberList(_message.Message):
     APPLIED_INDEX_FIELD_NUMBER: _builtins.int
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     ANCESTORS_FIELD_NUMBER: _builtins.int
+    STANDBY_FIELD_NUMBER: _builtins.int
     leader_id: _builtins.int
     """0: no leader is known."""
     cluster_id: _builtins.str
@@ -669,6 +674,8 @@ class MemberList(_message.Message):
     """
     cluster_name: _builtins.str
     """The name that the operator chose."""
+    standby: _builtins.bool
+    """The cluster is a standby, so the index of an ancestor still advances."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
@@ -693,10 +700,11 @@ class MemberList(_message.Message):
         applied_index: _builtins.int = ...,
         cluster_name: _builtins.str = ...,
         ancestors: _abc.Iterable[Global___ClusterAncestor] | None = ...,
+        standby: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["level", b"level"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ancestors", b"ancestors", "applied_index", b"applied_index", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "drained_node_id", b"drained_node_id", "leader_id", b"leader_id", "level", b"level", "members", b"members", "removed_node_ids", b"removed_node_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ancestors", b"ancestors", "applied_index", b"applied_index", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "drained_node_id", b"drained_node_id", "leader_id", b"leader_id", "level", b"level", "members", b"members", "removed_node_ids", b"removed_node_ids", "standby", b"standby"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1288,6 +1296,7 @@ class RestoreNodeRequest(_message.Message):
     EXCLUSIONS_FIELD_NUMBER: _builtins.int
     WITH_USERS_FIELD_NUMBER: _builtins.int
     UNTIL_FIELD_NUMBER: _builtins.int
+    STANDBY_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
     cluster_id: _builtins.str
@@ -1306,6 +1315,10 @@ class RestoreNodeRequest(_message.Message):
     def until(self) -> _change_pb2.ChangePosition:
         """Also load the archived changes after the snapshot, up to this position."""
 
+    @_builtins.property
+    def standby(self) -> _change_pb2.StandbySource:
+        """Set: the new cluster is a standby of this archive."""
+
     def __init__(
         self,
         *,
@@ -1317,10 +1330,11 @@ class RestoreNodeRequest(_message.Message):
         exclusions: Global___RestoreExclusions | None = ...,
         with_users: _builtins.bool = ...,
         until: _change_pb2.ChangePosition | None = ...,
+        standby: _change_pb2.StandbySource | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "protection", b"protection", "until", b"until"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "protection", b"protection", "standby", b"standby", "until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "exclusions", b"exclusions", "members", b"members", "protection", b"protection", "repository", b"repository", "snapshot_id", b"snapshot_id", "until", b"until", "with_users", b"with_users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "exclusions", b"exclusions", "members", b"members", "protection", b"protection", "repository", b"repository", "snapshot_id", b"snapshot_id", "standby", b"standby", "until", b"until", "with_users", b"with_users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -472,6 +472,8 @@ class Command(_message.Message):
     SET_CHANGE_LOG_FIELD_NUMBER: _builtins.int
     RECORD_ARCHIVED_FIELD_NUMBER: _builtins.int
     TRIM_CHANGES_FIELD_NUMBER: _builtins.int
+    APPLY_CHANGES_FIELD_NUMBER: _builtins.int
+    CHANGE_ROLE_FIELD_NUMBER: _builtins.int
     proposal_id: _builtins.int
     """Chosen by the proposer to find the waiting caller. The state does not depend on it."""
     time_ms: _builtins.int
@@ -555,6 +557,10 @@ class Command(_message.Message):
     def record_archived(self) -> _change_pb2.ChangePosition: ...
     @_builtins.property
     def trim_changes(self) -> Global___TrimChanges: ...
+    @_builtins.property
+    def apply_changes(self) -> _change_pb2.ApplyChangesRequest: ...
+    @_builtins.property
+    def change_role(self) -> _change_pb2.ChangeRoleRequest: ...
     def __init__(
         self,
         *,
@@ -592,12 +598,14 @@ class Command(_message.Message):
         set_change_log: Global___SetChangeLog | None = ...,
         record_archived: _change_pb2.ChangePosition | None = ...,
         trim_changes: Global___TrimChanges | None = ...,
+        apply_changes: _change_pb2.ApplyChangesRequest | None = ...,
+        change_role: _change_pb2.ChangeRoleRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "command", b"command", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "trim_changes", b"trim_changes", "write", b"write"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "apply_changes", b"apply_changes", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "change_role", b"change_role", "checkpoint", b"checkpoint", "command", b"command", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "trim_changes", b"trim_changes", "write", b"write"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "build_index", b"build_index", "builds_indexes_in_steps", b"builds_indexes_in_steps", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "checkpoint", b"checkpoint", "clock_jumped", b"clock_jumped", "clock_lead_ms", b"clock_lead_ms", "command", b"command", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "session_owner", b"session_owner", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "time_ms", b"time_ms", "trim_changes", b"trim_changes", "user", b"user", "work_limit", b"work_limit", "write", b"write"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "apply_changes", b"apply_changes", "build_index", b"build_index", "builds_indexes_in_steps", b"builds_indexes_in_steps", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "change_role", b"change_role", "checkpoint", b"checkpoint", "clock_jumped", b"clock_jumped", "clock_lead_ms", b"clock_lead_ms", "command", b"command", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "session_owner", b"session_owner", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "time_ms", b"time_ms", "trim_changes", b"trim_changes", "user", b"user", "work_limit", b"work_limit", "write", b"write"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "acquire_lease", "renew_lease", "release_lease", "checkpoint", "advance_clock", "change_membership", "adopt_membership", "change_addresses", "build_index", "change_account", "raise_level", "hold_level", "append_audit_entries", "record_verification", "set_key_owners", "publish_recovered", "set_change_log", "record_archived", "trim_changes"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "acquire_lease", "renew_lease", "release_lease", "checkpoint", "advance_clock", "change_membership", "adopt_membership", "change_addresses", "build_index", "change_account", "raise_level", "hold_level", "append_audit_entries", "record_verification", "set_key_owners", "publish_recovered", "set_change_log", "record_archived", "trim_changes", "apply_changes", "change_role"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -1046,6 +1054,7 @@ class Outcome(_message.Message):
     LOG_POSITION_FIELD_NUMBER: _builtins.int
     DONE_FIELD_NUMBER: _builtins.int
     MEMBERSHIP_FIELD_NUMBER: _builtins.int
+    REPLICATION_FIELD_NUMBER: _builtins.int
     REQUEST_DIGEST_FIELD_NUMBER: _builtins.int
     request_digest: _builtins.bytes
     """Only in outcomes that a session keeps: a digest of the request. So a different request with the same sequence
@@ -1067,6 +1076,8 @@ class Outcome(_message.Message):
     def done(self) -> Global___Done: ...
     @_builtins.property
     def membership(self) -> Global___Membership: ...
+    @_builtins.property
+    def replication(self) -> _change_pb2.Replication: ...
     def __init__(
         self,
         *,
@@ -1078,13 +1089,14 @@ class Outcome(_message.Message):
         log_position: _node_pb2.CheckpointPosition | None = ...,
         done: Global___Done | None = ...,
         membership: Global___Membership | None = ...,
+        replication: _change_pb2.Replication | None = ...,
         request_digest: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "done", b"done", "failure", b"failure", "lease", b"lease", "log_position", b"log_position", "membership", b"membership", "open_session", b"open_session", "outcome", b"outcome", "write", b"write"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "done", b"done", "failure", b"failure", "lease", b"lease", "log_position", b"log_position", "membership", b"membership", "open_session", b"open_session", "outcome", b"outcome", "replication", b"replication", "write", b"write"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "done", b"done", "failure", b"failure", "lease", b"lease", "log_position", b"log_position", "membership", b"membership", "open_session", b"open_session", "outcome", b"outcome", "request_digest", b"request_digest", "write", b"write"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "done", b"done", "failure", b"failure", "lease", b"lease", "log_position", b"log_position", "membership", b"membership", "open_session", b"open_session", "outcome", b"outcome", "replication", b"replication", "request_digest", b"request_digest", "write", b"write"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["failure", "write", "open_session", "database", "lease", "log_position", "done", "membership"]  # noqa: Y015
+    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["failure", "write", "open_session", "database", "lease", "log_position", "done", "membership", "replication"]  # noqa: Y015
     _WhichOneofArgType_outcome: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_outcome) -> _WhichOneofReturnType_outcome | None: ...
 

@@ -535,10 +535,13 @@ class RestoreSnapshotRequest(_message.Message):
     EXCLUSIONS_FIELD_NUMBER: _builtins.int
     STAGING_FIELD_NUMBER: _builtins.int
     UNTIL_FIELD_NUMBER: _builtins.int
+    STANDBY_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
     staging: _builtins.bool
     """Leave out the users, and refuse nodes that trust a certificate authority of the snapshot's cluster."""
+    standby: _builtins.bool
+    """The new cluster is a standby: it follows the archive in this repository, and refuses writes."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.Member]:
         """Ids and addresses of the nodes that will form the new cluster."""
@@ -560,10 +563,11 @@ class RestoreSnapshotRequest(_message.Message):
         exclusions: _node_pb2.RestoreExclusions | None = ...,
         staging: _builtins.bool = ...,
         until: _change_pb2.ChangePosition | None = ...,
+        standby: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "members", b"members", "repository", b"repository", "snapshot_id", b"snapshot_id", "staging", b"staging", "until", b"until"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "members", b"members", "repository", b"repository", "snapshot_id", b"snapshot_id", "staging", b"staging", "standby", b"standby", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
