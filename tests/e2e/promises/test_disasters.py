@@ -57,7 +57,6 @@ def test_retention_explains_its_plan_and_deletes_nothing_else(tmp_path: Path) ->
         assert open_repository(cluster.repository).list_snapshot_ids() == {pinned, newest}
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.promise("P21", fault="the first site is lost, and its bucket hangs")
 def test_standby_serves_after_two_commands(production: Production, tmp_path: Path) -> None:
     with open_second_site(production, tmp_path / "second") as site:

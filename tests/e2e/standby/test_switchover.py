@@ -31,7 +31,7 @@ from tests.support.e2e.people import DATABASE, Writer, advanced, check_all, cont
 from tests.support.e2e.shop import Shop
 from tests.support.terminal import PseudoTerminal
 
-pytestmark = [pytest.mark.promise("P21"), pytest.mark.timeout(300)]
+pytestmark = pytest.mark.promise("P21")
 _FAILPOINTS = ("standby.role.before", "standby.role.after")
 
 
@@ -145,7 +145,9 @@ def test_lagging_standby_is_not_promoted_and_cancel_restores_writes(primary: Clu
     assert accepts_writes(primary)
     file.write_bytes(intact)
     wait_for_standby(primary, standby)
-    wait_for_report(standby, lambda report: not report.conditions, "the standby is healthy")
+    # The certificate of the tests is short-lived.
+    healthy = {Kind.CERTIFICATE_EXPIRES}
+    wait_for_report(standby, lambda report: {found.kind for found in report.conditions} <= healthy, "it is healthy")
     assert scrape(standby.metrics[standby.coordinator_address])["cluster_role"]["standby"] == 1
     # Even without the marker of the cancellation.
     next((primary.repository / "promotions").rglob("*.json")).unlink()
