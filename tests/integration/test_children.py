@@ -20,6 +20,7 @@ from coordinator.jobs.drill.assertions import DrillAssertion
 from coordinator.jobs.drill.temporary_cluster import DRILL_CHECK, DRILL_NODE
 from coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from coordinator.jobs.recovery.process import RECOVERY
+from coordinator.standby.follower import FOLLOWER, FollowerTask
 from coordinator.upkeep.archive_state import ARCHIVER, ArchiverTask
 from nodes.index_build.builder import SORTER
 from nodes.scrub.progress import ScrubPosition, ScrubTask
@@ -38,6 +39,7 @@ from tests.support.nodes.snapshots import build_worker_task
 
 TASKS: dict[ChildProgram[Any], object] = {
     ARCHIVER: ArchiverTask([], "c1", "/repository", Protection(), b"", 1.0, None, "c1"),
+    FOLLOWER: FollowerTask([], "/repository", Protection()),
     RECOVERY: RecoveryTask([], RecoverySource(), b"", None),
     PROOF: ProofTask("/repository", Protection(), "s1"),
     ASSERTION_CHECK: AssertionTask("", [DrillAssertion("shop", "SELECT true")]),

@@ -22,6 +22,7 @@ from quiesce.errors import ErrorKind
 from quiesce.records import RID
 from quiesce.v1 import node_pb2
 from quiesce.v1.backup_pb2 import PUBLICATION_IN_DOUBT, CreateBackupRequest
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY, Replication
 from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.latency_pb2 import GetClientLatencyResponse
 from quiesce.v1.node_pb2 import CheckpointPosition, Member, NodeStatus, ReplicaLease, SnapshotProgress
@@ -240,6 +241,9 @@ class Coordinator:
         """Succeed at once."""
 
     ensure_class = prune = check_lineage_conflicts = build_manifest_fields = check_repository = load
+
+    async def get_replication(self) -> Replication:
+        return Replication(role=CLUSTER_ROLE_PRIMARY)
 
     # --- leadership and store
 

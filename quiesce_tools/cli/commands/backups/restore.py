@@ -172,7 +172,7 @@ class _LocalCluster:
 )
 @click.option("--without-users", is_flag=True, help="Leave out users, passwords and tokens.")
 @click.option("--staging", is_flag=True, help="Share no users and no certificate authority with the old cluster.")
-@click.option("--standby", is_flag=True, help="Then follow the archive, and refuse writes.")
+@click.option("--standby", cls=AdvancedOption, is_flag=True, help="Then follow the archive, and refuse writes.")
 @click.option("--dry-run", is_flag=True, help="Check and list what would be restored. Write nothing.")
 @click.option(
     "--wait",

@@ -130,7 +130,7 @@ class PreparedRepositories:
     "--from-kit", "kit_path", type=click.Path(path_type=Path), metavar="FILE", help="Recover the cluster of this kit."
 )
 @click.option("--staging", is_flag=True, help="With --from-kit: a separate cluster with the data, but without users.")
-@click.option("--standby", is_flag=True, help="With --from-kit: a standby at a second site.")
+@click.option("--standby", is_flag=True, help="With --from-kit: prepare a standby.")
 @click.option("--directory", type=DIRECTORY, metavar="DIR", help="New directory for the files (default: NAME).")
 @pass_output
 def init_cluster(
@@ -156,8 +156,8 @@ def init_cluster(
     It also creates the encrypted repositories, the certificate authority, the recovery kit, and a context with all
     rights. Use three or five hosts.
 
-    If the site is lost, use --from-kit. The kit has the name, the hosts, the repositories and the alarms. Give only
-    what has changed, and the address of a repository that is gone.
+    If the site is lost, use --from-kit. Give only what differs from the kit, and
+    the address of a repository that is gone.
     """
     kit = None if kit_path is None else read_kit(kit_path)
     # The kit whose cluster continues here.
