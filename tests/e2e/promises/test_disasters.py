@@ -75,5 +75,6 @@ def test_standby_serves_after_two_commands(production: Production, tmp_path: Pat
             assert f"quiesce policies update {POLICY} --resume" in site.run("standby", "promote", "--force", "--yes")
             write_person(client, 101)
         production.s3.kill()
-        site.run("policies", "update", POLICY, "--resume", "--repository", "offsite", "--no-copies")
+        site.run("policies", "update", POLICY, "--repository", "offsite", "--no-copies")
+        site.run("policies", "update", POLICY, "--resume")
         wait_for_site_archive(site)
