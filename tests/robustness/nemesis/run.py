@@ -124,8 +124,7 @@ async def _wait_for_enough_operations(recorder: Recorder, minutes: float) -> Non
     """Let the clients continue until they reach the minimum counts, which takes longer on a slow machine."""
     if shortcomings := too_little(recorder, minutes):
         recorder.note(f"the clients continue without faults: {'; '.join(shortcomings)}")
-    # The minimum counts grow with the length of the run, so the time to reach them does, too.
-    deadline_s = recorder.seconds() + max(_ENOUGH_OPERATIONS_WITHIN_S, 60 * minutes / 3)
+    deadline_s = recorder.seconds() + _ENOUGH_OPERATIONS_WITHIN_S
     while too_little(recorder, minutes):
         if recorder.seconds() > deadline_s or recorder.violated.is_set():
             return
