@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
 import math
 from collections.abc import Awaitable, Callable, Coroutine
@@ -28,6 +29,8 @@ Result = TypeVar("Result")
 # A job that keeps failing for days must not fill the database with its event log.
 EVENT_LIMIT = 300
 _WRITE_RETRY_S = 0.5
+# Most steps take milliseconds, and use the same log as the document. A write for each of them would slow them down.
+_SAVE_DELAY_S = 0.2
 # A timer of this length that takes twice as long shows that the process or the machine was suspended.
 _TICK_S = 0.5
 # The calls and leases that a suspension has broken fail within this time after it.
@@ -55,7 +58,7 @@ class JobRunner:
         self._store = store
         self._loop = asyncio.get_running_loop()
         self.cancellation: asyncio.Future[str] = self._loop.create_future()
-        self._saved, self._written = asyncio.Event(), asyncio.Event()
+        self._saved, self._write_now, self._written = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._progress_s = self._awake_s = self._loop.time()
         self._suspension_end_s = -math.inf
         self._step_tasks: set[asyncio.Task[Any]] = set()
@@ -88,12 +91,14 @@ class JobRunner:
             self.job.cancelling = True
             self.cancellation.set_result(reason)
             self.add_event(f"cancelled: {reason}")
+            self._write_now.set()
 
     def add_event(self, text: str) -> None:
-        """Add a line to the job's event log, and save the job."""
-        log.info(self._kind_name, job=self.job.id, step=self.job.step, what=text)
+        """Add a line to the job's event log, unless it is empty, and save the job soon."""
+        if text:
+            log.info(self._kind_name, job=self.job.id, step=self.job.step, what=text)
         append_event(self.job, text)
-        self.save()
+        self._save_soon()
 
     def publish_progress(self, **progress: Any) -> None:
         """Send the working state to all watchers, with these fields of `JobProgress`."""
@@ -104,6 +109,10 @@ class JobRunner:
 
     def save(self) -> None:
         """Write the working state in the background, so that the job does not wait for the cluster."""
+        self._save_soon()
+        self._write_now.set()
+
+    def _save_soon(self) -> None:
         self._saved_job = copy.deepcopy(self.job)
         self._written.clear()
         self._saved.set()
@@ -122,6 +131,9 @@ class JobRunner:
     async def _write_saved_states(self) -> None:
         while is_running(self.document.value):
             await self._saved.wait()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_SAVE_DELAY_S):
+                    await self._write_now.wait()
             job = self._saved_job
             try:
                 await self._store.compare_and_set(self.document, job)
@@ -133,6 +145,7 @@ class JobRunner:
                 continue
             if job is self._saved_job:
                 self._saved.clear()
+                self._write_now.clear()
                 self._written.set()
 
     async def run_step(
@@ -152,7 +165,7 @@ class JobRunner:
             QuiesceError: the work has failed, or `failure` has got an error.
         """
         self.job.step = step
-        self.save()
+        self._save_soon()
         self.report_progress()
         hit_failpoint(f"{self._kind_name}.{step}.before")
         task = asyncio.create_task(work)

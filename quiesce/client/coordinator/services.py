@@ -12,9 +12,9 @@ from pathlib import Path
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from quiesce.client.calls import fetch_pages
+from quiesce.client.calls import fetch_pages, is_unanswered
 from quiesce.client.coordinator.calls import COORDINATOR_LOST, FAILOVER_S, ServiceClient
-from quiesce.errors import NotAllowed, NotAuthenticated, QuiesceError, ServerOverloaded, wrap_errors_after_change
+from quiesce.errors import QuiesceError, wrap_errors_after_change
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import arguments
 from quiesce.records.changes import ChangePosition
@@ -73,16 +73,16 @@ class AsyncJobClient(ServiceClient):
                         disconnected_s = 0.0
                         yield progress
                 return
-            except (NotAuthenticated, NotAllowed, ServerOverloaded):
-                with wrap_errors_after_change(f"Job {job_id} has begun, and continues", has_changed=bool(job_id)):
-                    raise
             except QuiesceError as error:
                 # A job also outlives a short outage of the cluster, during which its coordinator cannot read it.
-                is_transient = isinstance(error, COORDINATOR_LOST) or error.retryable
+                is_transient = isinstance(error, COORDINATOR_LOST) or error.retryable or is_unanswered(error)
                 now = time.monotonic()
                 disconnected_s = disconnected_s or now
                 if not job_id or not is_transient or now - disconnected_s >= FAILOVER_S:
-                    raise
+                    # The loss of all coordinators keeps its own error, by which callers know where to look.
+                    continues = bool(job_id) and not isinstance(error, COORDINATOR_LOST)
+                    with wrap_errors_after_change(f"Job {job_id} has begun, and continues", has_changed=continues):
+                        raise
                 await asyncio.sleep(_REWATCH_PAUSE_S)
                 call = rpc.Jobs.Watch(kind=self._kind, job_id=job_id)
 
