@@ -18,8 +18,8 @@ GROUPING_PERIOD_S = 1.0
 MAX_REQUEST_BYTES = 8 << 10
 MAX_GROUP_CALLS = 64
 MAX_DELAY_S = 0.03
-# A pause is this many polls without a new call. One poll is not enough, because the event loop may have been busy.
-_QUIET_POLLS = 2
+# A pause is this many polls without a new call. With fewer, a busy machine splits the groups too often.
+_QUIET_POLLS = 3
 _POLL_INTERVAL_S = 0.001
 
 

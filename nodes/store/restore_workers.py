@@ -26,6 +26,7 @@ from quiesce import reasons
 from quiesce.errors import QuiesceError
 from quiesce_core._native import segment_rows
 from quiesce_core.base import parent_death
+from quiesce_core.base.allocator import keep_freed_memory
 from quiesce_core.snapshot.containers import compute_digest
 from quiesce_core.snapshot.pages import SegmentRow, TableDatabase
 
@@ -128,6 +129,7 @@ def _start_process() -> _WorkerProcess:
 
 def serve_tasks() -> None:
     """Do the tasks that arrive on the standard input, a socket, until it is closed."""
+    keep_freed_memory()
     connection = Connection(sys.stdin.fileno())
     with contextlib.suppress(EOFError, ConnectionError):
         while True:

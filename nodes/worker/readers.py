@@ -11,11 +11,12 @@ import contextlib
 import gc
 import os
 import signal
+import socket
 import threading
 import traceback
 from collections import deque
 from collections.abc import Callable, Iterator
-from multiprocessing.connection import Connection, Pipe
+from multiprocessing.connection import Connection
 from queue import SimpleQueue
 from typing import Generic, NamedTuple, NoReturn, TypeVar
 
@@ -26,6 +27,9 @@ from quiesce_core.daemon.child_protocol import ChildDone, ChildError
 
 Task = TypeVar("Task")
 Result = TypeVar("Result")
+
+# For several segments, so that a reader continues while the worker waits for another one. The system may grant less.
+_SOCKET_BYTES = 1 << 20
 
 
 class ReaderDied(Exception):
@@ -88,7 +92,9 @@ class ReaderPool(Generic[Task, Result]):
             yield message
 
     def _fork_reader(self) -> _Reader:
-        connection, other_end = Pipe()
+        worker_socket, reader_socket = socket.socketpair()
+        reader_socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BYTES)
+        connection, other_end = Connection(worker_socket.detach()), Connection(reader_socket.detach())
         worker_pid = os.getpid()
         with other_end:
             if pid := os.fork():

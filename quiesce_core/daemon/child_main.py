@@ -15,6 +15,7 @@ import traceback
 from collections.abc import Coroutine
 from typing import Any, get_type_hints
 
+from quiesce_core.base.allocator import keep_freed_memory
 from quiesce_core.base.parent_death import set_parent_death_signal
 from quiesce_core.daemon import speed_up_imports
 from quiesce_core.daemon.child_protocol import ChildCrash, ChildDone, ChildError, Parent, decode_value
@@ -58,6 +59,7 @@ def main() -> None:
     parent: Parent[Any] = Parent(sys.stdin.buffer, os.fdopen(os.dup(sys.stdout.fileno()), "wb"))
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
     _limit_memory(int(memory_bytes))
+    keep_freed_memory()
     exit_code = 1
     try:
         parent.send(_call_function(module, name, parent))

@@ -19,6 +19,7 @@ from typing import Any
 import structlog
 
 from quiesce.text import escape_control_characters, escape_to_single_line
+from quiesce_core.base.allocator import fix_mmap_threshold
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE
 from quiesce_core.server.access import AUDIT_EVENT
 from quiesce_core.server.daemon_certificate import allow_plain_text, use_certificates
@@ -163,12 +164,6 @@ def _make_field_adder(fields: dict[str, object]) -> structlog.typing.Processor:
     return add_fields
 
 
-# The number of this option in glibc's mallopt.
-_M_MMAP_THRESHOLD = -3
-# glibc maps larger blocks separately, and unmaps them when they are freed. With a lower limit, copying the records of
-# large batches caused many page faults. Under a flood of batches, nodes then had no time for their heartbeats. With a
-# higher limit the process keeps twice the memory under such a flood.
-_LARGE_BLOCK_BYTES = 4 << 20
 _TRIM_CHECK_INTERVAL_S = 1.0
 # The growth after which free memory is returned. It is not worth the cost to return less and allocate it again.
 _GROWTH_BYTES = 48 << 20
@@ -184,9 +179,7 @@ class HeapTrimmer:
     def __init__(self) -> None:
         library = ctypes.CDLL(None)
         self._trim: Callable[[int], int] | None = getattr(library, "malloc_trim", None)
-        if self._trim is not None:
-            # By default glibc begins with 128 KiB, and raises this to the size of the largest freed block.
-            library.mallopt(_M_MMAP_THRESHOLD, _LARGE_BLOCK_BYTES)
+        fix_mmap_threshold()
 
     def release_free_memory(self) -> None:
         """Return the free memory. This takes about 0.1 s per gigabyte, and does not hold the interpreter lock."""
