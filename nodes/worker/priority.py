@@ -65,6 +65,20 @@ def lower_disk_priority() -> None:
         ctypes.CDLL(None).syscall(syscall_number, _IOPRIO_WHO_PROCESS, 0, _IOPRIO_LOWEST_BEST_EFFORT)
 
 
+# On a busy machine, a worker waits long for its next turn. So it must not give up a turn for each tiny segment.
+_MIN_YIELD_BYTES = 64 << 10
+
+
+def yield_processor(work_bytes: int) -> None:
+    """At idle priority, let waiting processes run after the work on a segment of this size.
+
+    Linux sometimes runs an idle process although others wait, and then until the next timer tick. Without these calls,
+    that raised the clients' p99 by half. With a free processor they return at once.
+    """
+    if work_bytes >= _MIN_YIELD_BYTES and os.sched_getscheduler(0) == os.SCHED_IDLE:
+        os.sched_yield()
+
+
 # A pause, relative to the time that the worker has waited for a processor.
 _PAUSE_FACTOR = 2
 # The longest pause, relative to the time that the worker has run. It limits how much longer a backup takes.

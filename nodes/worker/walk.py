@@ -18,6 +18,7 @@ from typing import NamedTuple, Protocol
 from msgspec.structs import replace
 
 from nodes.worker.deltas import EncodedSegment, SignedBase, VersionReused
+from nodes.worker.priority import yield_processor
 from nodes.worker.readers import ReaderPool
 from nodes.worker.reuse import BaseSnapshot, SegmentLocation
 from quiesce.errors import DamagedStore, UnknownDatabase
@@ -265,9 +266,11 @@ def _encode_page(task: _PageTask, segments: Iterable[tuple[bytes, int]], sink: S
     """Do all work that needs the raw bytes, so that these never leave a reader."""
     _, cluster, page = task.page
     for segment, (raw, records) in enumerate(segments):
+        yield_processor(len(raw))
         checksum = b"" if cluster == DATABASE_PAGE else segment_checksum(page, raw)
         row = SegmentRow(*task.page, segment, compute_digest(raw), records, len(raw), 0, 0, 0, task.stamp, checksum)
         yield row, sink.encode_segment(row, raw, task.bases.get(segment))
+        yield_processor(len(raw))
 
 
 def select_databases(databases: list[Database], names: tuple[str, ...]) -> list[Database]:

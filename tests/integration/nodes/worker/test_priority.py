@@ -129,6 +129,20 @@ def test_worker_pauses_only_after_its_drain_has_ended(monkeypatch: pytest.Monkey
         assert any(pauses) is not is_drained
 
 
+@pytest.mark.parametrize(
+    ("scheduler", "work_bytes", "must_yield"),
+    [(os.SCHED_IDLE, 300_000, True), (os.SCHED_IDLE, 300, False), (os.SCHED_OTHER, 300_000, False)],
+)
+def test_only_an_idle_worker_yields_and_only_after_a_large_segment(
+    monkeypatch: pytest.MonkeyPatch, scheduler: int, work_bytes: int, must_yield: bool
+) -> None:
+    calls: list[None] = []
+    monkeypatch.setattr(priority.os, "sched_getscheduler", lambda _: scheduler)
+    monkeypatch.setattr(priority.os, "sched_yield", lambda: calls.append(None))
+    priority.yield_processor(work_bytes)
+    assert bool(calls) is must_yield
+
+
 def test_times_of_a_worker_include_its_children() -> None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
         assert child.pid in priority.read_thread_times_ns(os.getpid())
