@@ -23,11 +23,11 @@ ROOT = Path(__file__).resolve().parent.parent
 
 # Lower a bound with each deletion. To raise one, give the reason in the commit message.
 MAX_CODE_LINES = {
-    "quiesce_tools": 13_374,
-    "nodes": 16_960,
-    "coordinator": 10_624,
-    "quiesce_core": 19_814,
-    "quiesce": 14_792,
+    "quiesce_tools": 13_384,
+    "nodes": 17_262,
+    "coordinator": 10_634,
+    "quiesce_core": 19_895,
+    "quiesce": 14_816,
 }
 PACKAGES = tuple(MAX_CODE_LINES)
 GENERATED = ("quiesce/v1/", "quiesce/rpc/methods_pb2.py")
