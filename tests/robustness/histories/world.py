@@ -187,9 +187,9 @@ class World:
         change = Change(
             time_ms=cluster.state.change_log.time_ms, database_id=1, database="shop", statement_id=store.index
         )
-        change.position.index = store.index
+        change.position.index, version = store.index, store.last_versions[1, *rid]
         change.clusters.add(
-            cluster=rid[0], positions=rid[1:], versions=[1], kinds=[1 if body else 0], created=[False],
+            cluster=rid[0], positions=rid[1:], versions=[version], kinds=[1 if body else 0], created=[False],
             bodies=[body or b""], next_position=2, records=count, checksum=checksum,
         )  # fmt: skip
         cluster.changes.append(change)

@@ -160,8 +160,14 @@ async def test_a_drill_performs_all_steps_in_order_and_measures_each(location: s
     assert drill.ended_ms >= drill.started_ms
     [record] = steps.records
     assert (record.verified, list(record.parts)) == (True, STEPS[:7])
-    # Every step is stored when it begins. The outcome stays open until the cluster is removed.
-    assert [state.step for state in steps.recorded.states] == [*STEPS, "done"]
+    assert len(steps.recorded.states) == 1, "quick steps share a write"
+
+
+@in_virtual_time
+async def test_each_slow_step_is_stored_and_the_outcome_stays_open_until_the_last(location: str) -> None:
+    steps = DrillHarness(location, dict.fromkeys(STEPS, lambda _: asyncio.sleep(0.5)), DrillTimeouts())
+    await steps.run()
+    assert list(dict.fromkeys(state.step for state in steps.recorded.states)) == [*STEPS, "done"]
     assert all(map(is_running, steps.recorded.states[:-1]))
 
 
