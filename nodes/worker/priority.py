@@ -113,6 +113,15 @@ class YieldingThrottle(Throttle):
             time.sleep(self._compute_pause_s())
             self._measured_at = time.monotonic()
 
+    def choose_cores(self) -> int:
+        """Return how many cores the worker may use.
+
+        Idle priority does not keep readers from using up the CPU quota of a container, and a serving node may get
+        clients at any time.
+        """
+        cores = len(os.sched_getaffinity(0))
+        return cores if self.is_drained else min(cores, 1 if self.has_clients else 2)
+
     def _compute_pause_s(self) -> float:
         had_clients, self._had_clients = self._had_clients, self.has_clients and not self.is_drained
         if not self._had_clients:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -80,9 +79,7 @@ def create_snapshot(task: CheckpointTask[TakeSnapshotRequest], parent: Parent[Sn
                 writer_lease.excluded_names,
                 full=request.full,
             )
-            # Idle priority does not protect a serving node from readers that use up the CPU quota of its container.
-            cores = len(os.sched_getaffinity(0)) if throttle.is_drained else 1
-            builder = SnapshotBuilder(source, repository, reusable, throttle, report_progress, cores)
+            builder = SnapshotBuilder(source, repository, reusable, throttle, report_progress, throttle.choose_cores())
             parameters = SnapshotRequest(
                 request.snapshot_id, task.cluster_id, task.node_id, task.log_position, database_names, task.software
             )

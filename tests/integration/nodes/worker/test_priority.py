@@ -143,6 +143,16 @@ def test_only_an_idle_worker_yields_and_only_after_a_large_segment(
     assert bool(calls) is must_yield
 
 
+@pytest.mark.parametrize(("is_drained", "has_clients", "cores"), [(True, True, 6), (False, True, 1), (False, False, 2)])
+def test_only_a_drained_node_gives_all_cores_to_its_worker(
+    monkeypatch: pytest.MonkeyPatch, is_drained: bool, has_clients: bool, cores: int
+) -> None:
+    monkeypatch.setattr(priority.os, "sched_getaffinity", lambda _: set(range(6)))
+    throttle = YieldingThrottle(0)
+    throttle.is_drained, throttle.has_clients = is_drained, has_clients
+    assert throttle.choose_cores() == cores
+
+
 def test_times_of_a_worker_include_its_children() -> None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
         assert child.pid in priority.read_thread_times_ns(os.getpid())
