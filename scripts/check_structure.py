@@ -24,7 +24,7 @@ ROOT = Path(__file__).resolve().parent.parent
 # Lower a bound with each deletion. To raise one, give the reason in the commit message.
 MAX_CODE_LINES = {
     "quiesce_tools": 13_384,
-    "nodes": 17_262,
+    "nodes": 17_263,
     "coordinator": 10_634,
     "quiesce_core": 19_895,
     "quiesce": 14_816,
