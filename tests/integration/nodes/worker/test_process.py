@@ -299,12 +299,13 @@ async def test_unused_worker_ends_with_the_drain_and_with_the_node(checkpoint: P
 
 
 @pytest.mark.parametrize("keep_serving", [False, True])
-async def test_only_a_drained_node_has_readers(
+async def test_with_clients_only_a_drained_node_has_readers(
     tmp_path: Path, repository: Path, pids: list[int], keep_serving: bool
 ) -> None:
     checkpoint = make_checkpoint(tmp_path, 2 * PAGES_PER_READER * 1024)
     workers = build_workers(checkpoint)
     workers.get_lease = lambda: ReplicaLease(node_id=2, epoch=7, keep_serving=keep_serving)
+    workers.has_clients = lambda: True
     request = build_worker_task(checkpoint, repository, epoch=7, rate_limit=500_000).request
     async with contextlib.aclosing(workers.create_snapshot(request)) as reports:
         while not (await anext(reports)).records:
