@@ -77,9 +77,9 @@ tools: $(TEST_GROUP) ## Install the programs that tests need, such as MinIO and 
 	@$(BIN)/python scripts/install_tools.py test
 
 .PHONY: kubernetes
-kubernetes: tools ## Install and upgrade the Helm chart on a real kube-apiserver and kube-scheduler, without a kubelet
-	@$(BIN)/python scripts/install_tools.py kubernetes
-	@$(BIN)/python -m pytest tests/compat/kubernetes
+kubernetes: $(TEST_GROUP) deb ## Run the chart on real kubelets, Compose on Docker, and the package under systemd; needs root, mmdebstrap and Go
+	@$(BIN)/python scripts/install_tools.py lab
+	@$(BIN)/python -m pytest tests/compat/kubernetes --exitfirst -o faulthandler_timeout=0 $(OPTIONS)
 
 .PHONY: exhaustive
 exhaustive: tools ## Run the unit tests with all their cases, where `make test` runs a sample
@@ -236,8 +236,12 @@ ENGINE ?= docker
 image: ## Build the container image quiesce; ENGINE=podman or buildah, BASE="another image of Debian 13"
 	@$(ENGINE) build --file deploy/Containerfile $(if $(BASE),--build-arg BASE=$(BASE)) --tag quiesce .
 
+.PHONY: chart
+chart: ## Write the Helm chart to dist/; needs Helm, for example from `make tools`
+	@PATH="$(BIN):$$PATH" helm package --destination dist deploy/helm/quiesce
+
 .PHONY: package
-package: deb sbom ## Write everything for a release to dist/: the wheels, the Debian package and the SBOM
+package: deb sbom ## Write the wheels, the Debian package and the SBOM to dist/
 
 .PHONY: bench
 bench: tools ## Measure beside etcd and PostgreSQL for about 40 minutes, and write docs/benchmarks.md; needs Go. CASES="requests" for a part

@@ -258,7 +258,9 @@ class RunningCoordinator:
             if not is_replaced:
                 notify_systemd("STOPPING=1")
             monitor_task.cancel()
-            await asyncio.gather(self._hand_over_work(), asyncio.wait([monitor_task]))
+            await asyncio.gather(
+                self._hand_over_work(), asyncio.wait([monitor_task]), self._monitor.registry.report_stop()
+            )
             for task in (members_task, *tasks):
                 task.cancel()
             await server.stop(STOP_CALLS_S)

@@ -18,21 +18,21 @@ x-quiesce: &quiesce
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   ulimits:
-    nofile: 65536
+    # Containers do not start if this exceeds the hard limit of a rootless engine.
+    nofile: ${QUIESCE_OPEN_FILES:-65536}
   # Without rotation, the logs would fill the disk that the cluster needs.
   logging: &logging
     driver: json-file
     options: {max-size: 10m, max-file: "5"}
 
 x-node-environment: &node-environment
-  # For `quiesce` commands inside the container.
+  # The initial members. `quiesce` commands inside the container use these addresses, too.
   QUIESCE_CLUSTER: *cluster-addresses
   QUIESCE_COORDINATOR: *coordinator-addresses
-  QUIESCE_NODE_DATA: /var/lib/quiesce/node
   QUIESCE_NODE_LISTEN: 0.0.0.0:7101
   # The name of the cluster. Used only while the data directory is empty. It must be the same on every node.
   QUIESCE_NODE_CLUSTER_NAME: ${QUIESCE_CLUSTER_NAME:-quiesce-compose}
-  QUIESCE_NODE_MEMBERS: 1=node-1:7101,2=node-2:7101,3=node-3:7101
+  QUIESCE_NODE_PROMOTE: "true"
   # If the volumes of the nodes are lost, they wait for `quiesce restore --at end`, and start no empty cluster.
   QUIESCE_NODE_REPOSITORY: /var/lib/quiesce-repository
   QUIESCE_NODE_LOG_FORMAT: json
@@ -42,7 +42,8 @@ x-node-environment: &node-environment
 
 x-node: &node
   <<: *quiesce
-  command: [node]
+  # As on Kubernetes, a container with an empty volume replaces its lost node.
+  entrypoint: [python3, /etc/quiesce/start_node.py]
   depends_on: &certified
     certificates: {condition: service_completed_successfully}
   # The node first transfers its leadership and finishes its running calls.
@@ -96,19 +97,19 @@ services:
   node-1:
     <<: *node
     build: *build
-    environment: {<<: *node-environment, QUIESCE_NODE_NODE_ID: "1"}
+    environment: {<<: *node-environment, QUIESCE_NODE_ADVERTISE: "node-1:7101"}
     volumes: ["node-1:/var/lib/quiesce", "repository:/var/lib/quiesce-repository", "certificates:/var/lib/quiesce-certs:ro"]
 
   node-2:
     <<: *node
     build: *build
-    environment: {<<: *node-environment, QUIESCE_NODE_NODE_ID: "2"}
+    environment: {<<: *node-environment, QUIESCE_NODE_ADVERTISE: "node-2:7101"}
     volumes: ["node-2:/var/lib/quiesce", "repository:/var/lib/quiesce-repository", "certificates:/var/lib/quiesce-certs:ro"]
 
   node-3:
     <<: *node
     build: *build
-    environment: {<<: *node-environment, QUIESCE_NODE_NODE_ID: "3"}
+    environment: {<<: *node-environment, QUIESCE_NODE_ADVERTISE: "node-3:7101"}
     volumes: ["node-3:/var/lib/quiesce", "repository:/var/lib/quiesce-repository", "certificates:/var/lib/quiesce-certs:ro"]
 
   # If one fails, the other one continues its work. Their state is stored in the cluster.

@@ -1021,7 +1021,7 @@ def damaged_log(*, file: object, byte: object, detail: object) -> None:
     """The Raft log is damaged in {file} at byte {byte}: {detail}. The data of this node cannot be trusted.
 
     Replace the node by one with a new id and an empty directory: see `quiesce nodes remove --help`, and
-    docs/guide/membership.md.
+    docs/guide/membership.md. In a container, see docs/guide/kubernetes.md#a-volume-is-lost instead.
     """
 
 
@@ -1078,6 +1078,7 @@ def node_removed(*, node_id: object, cluster_id: object) -> None:
     """Node {node_id} was removed from cluster {cluster_id}.
 
     To use the machine again, add a node with a new id and an empty data directory: see `quiesce nodes add --help`.
+    In a container, see docs/guide/kubernetes.md#a-volume-is-lost instead.
     """
 
 
@@ -1113,7 +1114,7 @@ def directory_lost(*, path: object, node_id: object, witness: object, cluster_id
     {cluster_id}. Without its data, the node cannot take part under this id again.
 
     Start it with its original directory, or replace it: `quiesce nodes remove {node_id}`, then add a node with a new
-    id.
+    id. In a container, see docs/guide/kubernetes.md#a-volume-is-lost instead.
     """
 
 
@@ -1124,6 +1125,7 @@ def log_rolled_back(*, node_id: object, last: object, leader_id: object, acknowl
     part any more.
 
     Replace it: `quiesce nodes remove {node_id}`, then add a node with a new id.
+    In a container, see docs/guide/kubernetes.md#a-volume-is-lost instead.
     """
 
 

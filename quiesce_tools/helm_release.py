@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import yaml
 
-from quiesce.errors import InvalidRequest
+from quiesce.errors import FileUnusable, InvalidRequest
 from quiesce.records.recovery_target import END
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, Bucket, parse_repository_address
 from quiesce_core.server.certificates import issue_certificate
@@ -17,6 +19,33 @@ from quiesce_tools.host_directories import CERTIFICATE_DAYS, CERTIFICATES_DIRECT
 VALUES_FILE, SECRETS_FILE = "values.yaml", "secrets.yaml"
 # All pods share one certificate, because a pod gets a new node id if it loses its volume.
 _DAEMON_NAME = "daemon"
+# `quiesce init` decides these anew. An old `bootstrap` would restore an old state. `helm get values` prints the last.
+_DROPPED_VALUES = ("clusterName", "repository", "repositories", "keySecret", "bootstrap", "USER-SUPPLIED VALUES")
+_STAGING_VARIABLE = "QUIESCE_NODE_STAGING"
+
+
+class _HelmDumper(yaml.SafeDumper):
+    """Also quotes texts such as `n` and `1e3`, which Helm would read as a boolean or a number."""
+
+
+_HelmDumper.add_implicit_resolver("!ambiguous", re.compile(r"[yYnN]$|[-+.\d]"), None)
+
+
+def read_helm_values(path: Path) -> str:
+    """Return the values in a file that a recovered cluster keeps, as YAML. Raises FileUnusable."""
+    try:
+        values = yaml.safe_load(path.read_bytes())
+    except (OSError, yaml.YAMLError) as error:
+        raise FileUnusable(file=path, detail=getattr(error, "strerror", error)) from error
+    # If `helm get values` fails, the shell leaves an empty file. That must not erase the values in a kit.
+    if not isinstance(values, dict) or not isinstance(values.get("settings", {}), dict):
+        raise FileUnusable(file=path, detail="it has no values of the chart. Write it with `helm get values quiesce`")
+    values.get("settings", {}).pop(_STAGING_VARIABLE, None)
+    return _format_values({name: value for name, value in values.items() if name not in _DROPPED_VALUES})
+
+
+def _format_values(values: Mapping[str, Any]) -> str:
+    return yaml.dump(values, Dumper=_HelmDumper, sort_keys=False)
 
 
 def check_buckets(addresses: Mapping[str, str]) -> None:
@@ -46,7 +75,8 @@ def write_release_files(directory: Path, plan: ClusterPlan, source_repository: s
     certificate_files = {name: (authority / _DAEMON_NAME / name).read_text() for name in (AUTHORITY, CERTIFICATE, KEY)}
     secrets = [_build_secret("quiesce-certificate", certificate_files)]
     other_repositories = dict(plan.repositories)
-    values: dict[str, object] = {"clusterName": plan.name, "repository": other_repositories.pop(DEFAULT_REPOSITORY)}
+    values: dict[str, Any] = yaml.safe_load(plan.helm_values) or {}
+    values |= {"clusterName": plan.name, "repository": other_repositories.pop(DEFAULT_REPOSITORY)}
     values["repositories"] = other_repositories
     if plan.keys:
         secrets.append(_build_secret("quiesce-key", {KEY_FILE: "".join(f"{key}\n" for key in plan.keys)}))
@@ -58,14 +88,14 @@ def write_release_files(directory: Path, plan: ClusterPlan, source_repository: s
     if variables := {name: value for name, value in alarms.items() if value}:
         secrets.append(_build_secret("quiesce-alarms", variables))
     if plan.staging:
-        values["settings"] = {"QUIESCE_NODE_STAGING": "true"}
+        values.setdefault("settings", {})[_STAGING_VARIABLE] = "true"
     if plan.await_restore:
         # Not an id: an operator may install this file again, after newer backups.
         recovery = {"at": END, "repository": source_repository, "sourceCluster": source_cluster}
         values["bootstrap"] = {"recovery": recovery}
     (directory / SECRETS_FILE).write_text(yaml.safe_dump_all(secrets, sort_keys=False))
     heading = f"# Cluster {plan.name}, from `quiesce init`. All values: deploy/helm/quiesce/values.yaml\n"
-    (directory / VALUES_FILE).write_text(heading + yaml.safe_dump(values, sort_keys=False))
+    (directory / VALUES_FILE).write_text(heading + _format_values(values))
 
 
 def _build_secret(name: str, files: Mapping[str, str]) -> dict[str, object]:

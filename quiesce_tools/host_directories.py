@@ -83,6 +83,7 @@ class ClusterPlan:
         alarms: for the coordinators.
         await_restore: the nodes get their data from a snapshot.
         staging: a restore leaves out the users.
+        helm_values: the operator's values for the chart, as YAML.
     """
 
     name: str
@@ -92,6 +93,7 @@ class ClusterPlan:
     alarms: KitAlarms
     await_restore: bool = False
     staging: bool = False
+    helm_values: str = ""
 
     @property
     def node_addresses(self) -> str:

@@ -40,15 +40,19 @@ PACKAGES_BY_GROUP = {
         Package("haproxy", DEBIAN, ("haproxy",)),
         Package("prometheus", DEBIAN, ("promtool",)),
     ],
-    "kubernetes": [
-        Package("kubernetes-server", "1.34.3", ("kube-apiserver", "kube-scheduler", "kube-controller-manager")),
-        Package("etcd", "3.4.16", ("etcd",)),
-    ],
     "lint": [
         Package("actionlint", "1.7.12", ("actionlint",)),
         Package("biome", "2.4.10", ("biome",)),
     ],
 }
+# The lab of `make kubernetes` mounts these as one directory, and cannot use the programs of this machine.
+LAB_SPECS = [
+    *(f"kubernetes-{part} ==1.34.3" for part in ("server", "node", "client")),
+    "kubernetes-helm ==4.2.0",
+    "etcd ==3.4.16",
+    "coredns ==1.8.4",
+    "minio-server ==2025.01.20.14.49.07",
+]
 
 
 def install_from_conda_forge(specs: list[str], prefix: Path) -> None:
@@ -124,8 +128,11 @@ def ensure_installed(package: Package) -> bool:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("groups", nargs="+", choices=PACKAGES_BY_GROUP)
-    packages = [package for group in parser.parse_args().groups for package in PACKAGES_BY_GROUP[group]]
+    parser.add_argument("groups", nargs="+", choices=[*PACKAGES_BY_GROUP, "lab"])
+    groups = parser.parse_args().groups
+    if "lab" in groups:
+        install_from_conda_forge(LAB_SPECS, TOOLS_DIRECTORY / "lab")
+    packages = [package for group in groups for package in PACKAGES_BY_GROUP.get(group, ())]
     failed_packages = [package.name for package in packages if not ensure_installed(package)]
     if failed_packages and os.environ.get("CI"):
         sys.exit(f"CI needs every tool. Missing: {', '.join(failed_packages)}")

@@ -42,6 +42,8 @@ jobs:
       - uses: ./.github/actions/prepare
         with:
           python: "3.11"
+      - if: matrix.target == 'kubernetes'
+        run: sudo apt-get install --yes mmdebstrap debian-archive-keyring
       # With `shell: bash`, a pipeline fails if any of its commands does.
       - shell: bash
         timeout-minutes: 170

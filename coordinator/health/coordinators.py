@@ -8,6 +8,7 @@ coordinators need no connection to each other.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 
 import msgspec
@@ -16,6 +17,7 @@ from coordinator.health.state import ClockOffset, await_result_or_error
 from coordinator.state.documents import DocumentStore, define_json_class
 from quiesce import __version__
 from quiesce.client import AsyncClient
+from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.health_pb2 import CoordinatorStatus
 from quiesce_core.server.expiry import CertificateExpiry
@@ -23,6 +25,7 @@ from quiesce_core.server.tls import read_certificate_expiry
 
 RENEW_INTERVAL_S = 5.0
 _RENEW_TIMEOUT_S = 10.0
+_STOP_TIMEOUT_S = 1.0
 _MAX_MISSED_RENEWALS = 4
 # A coordinator that has just started trusts the clocks if a document is this old. They differ by 5 minutes at most.
 _OLD_DOCUMENT_MS = 10 * 60_000
@@ -44,6 +47,8 @@ class CoordinatorRecord(msgspec.Struct, frozen=True):
     # Compared with the clocks of the nodes.
     clock_skew: ClockOffset = _NO_SKEW
     lacks_alarm: bool = False
+    # It has shut down, so the others need not wait for missed renewals before they forget it.
+    stopped: bool = False
 
 
 class CoordinatorRegistry:
@@ -83,12 +88,27 @@ class CoordinatorRegistry:
         }
         alive = [
             own_entry.value,
-            *(record for record, missed in self._others.values() if missed < _MAX_MISSED_RENEWALS),
+            *(
+                record
+                for record, missed in self._others.values()
+                if missed < _MAX_MISSED_RENEWALS and not record.stopped
+            ),
         ]
         for holder, entry in entries.items():
             if entry.value not in alive and is_obsolete(entry.value, alive, clock_ms()):
                 del self._others[holder]
                 await self._store.remove(entry)
+
+    async def report_stop(self) -> None:
+        """Mark the own document as stopped, if the cluster answers soon. Cancel `run` first.
+
+        The document stays, because a coordinator that stops without a replacement must raise an alarm.
+        """
+        with contextlib.suppress(QuiesceError, TimeoutError):
+            async with asyncio.timeout(_STOP_TIMEOUT_S):
+                for entry in await self._store.load_all():
+                    if entry.value.holder == self._holder:
+                        await self._store.compare_and_set(entry, msgspec.structs.replace(entry.value, stopped=True))
 
     def list_coordinators(self) -> list[CoordinatorStatus]:
         """Return this coordinator and the others, by address. This does not ask the cluster."""

@@ -107,7 +107,7 @@ class HealthMonitor(ConditionsServicer):
         self._repositories = context.repositories
         self._leadership = leadership
         self._checks = checks
-        self._registry = CoordinatorRegistry(
+        self.registry = CoordinatorRegistry(
             client,
             holder=config.own_name,
             address=config.own_address,
@@ -147,7 +147,7 @@ class HealthMonitor(ConditionsServicer):
     async def run(self) -> None:
         """Refresh the conditions, and renew the document of this coordinator, until cancelled."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._registry.run())
+            group.create_task(self.registry.run())
             group.create_task(self._refresh_regularly())
 
     async def _refresh_regularly(self) -> None:
@@ -204,7 +204,7 @@ class HealthMonitor(ConditionsServicer):
             self._next_full_refresh_s = -math.inf
         if "repositories" in facts:
             _keep_unread_kits(facts["repositories"], self.state.repositories)
-        self._registry.clock_skew = compute_clock_skews(node_state.clocks)[OBSERVER]
+        self.registry.clock_skew = compute_clock_skews(node_state.clocks)[OBSERVER]
         error = node_state.cluster_error
         return replace(
             self.state,
@@ -215,7 +215,7 @@ class HealthMonitor(ConditionsServicer):
             awaits_restore=node_state.awaits_restore,
             clocks=node_state.clocks,
             diverged_nodes=find_diverged_nodes(facts.get("backups", self.state.backups)),
-            coordinators=self._registry.list_coordinators(),
+            coordinators=self.registry.list_coordinators(),
             leadership_error=self._find_leadership_error(),
             read_error=read_error,
             unreadable_policies=self._policies.unreadable,

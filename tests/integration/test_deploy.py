@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import runpy
 import shlex
 import subprocess
 import sys
 import tomllib
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import click
 import pytest
@@ -32,6 +35,7 @@ from quiesce_tools.cli.options import TIMEOUT_S
 from scripts.harness.paths import program
 from tests.support.deploy_files import list_known_variables, parse_arguments
 from tests.support.e2e.metrics import dashboard_queries
+from tests.support.kubernetes import MANIFESTS
 
 
 def test_the_node_example_is_valid(project_root: Path) -> None:
@@ -130,8 +134,16 @@ def environment(service: dict[str, Any]) -> dict[str, str]:
 
 def node_of(compose: dict[str, Any], name: str) -> NodeConfig:
     service = compose["services"][name]
-    assert service["command"][0] == "node"
-    return parse_node_config(parse_arguments(start_node, service["command"][1:], environment(service)))
+    assert service["entrypoint"] == ["python3", "/etc/quiesce/start_node.py"]
+    # The first start: no member answers.
+    with (
+        mock.patch.dict(os.environ, environment(service)),
+        mock.patch("quiesce.Client"),
+        mock.patch("quiesce_core.server.daemon_certificate.get_daemon_credentials", dict),
+        mock.patch("os.execvp") as execvp,
+    ):
+        runpy.run_path(str(MANIFESTS / "start_node.py"))
+    return parse_node_config(parse_arguments(start_node, execvp.call_args.args[1][2:], environment(service)))
 
 
 def coordinator_of(compose: dict[str, Any], name: str) -> CoordinatorConfig:
@@ -188,7 +200,8 @@ def test_each_node_has_its_own_volume_and_all_have_the_repository(compose: dict[
     for name in NODES:
         places = volumes(compose["services"][name])
         assert places == {"/var/lib/quiesce": name, REPOSITORY: "repository", CERTIFICATES: "certificates"}
-        assert node_of(compose, name).data.is_relative_to("/var/lib/quiesce")
+        # The working directory of the image is the volume.
+        assert node_of(compose, name).data == Path.cwd() / name
     for name in COORDINATORS:
         assert volumes(compose["services"][name]) == {
             "/var/lib/quiesce": name,

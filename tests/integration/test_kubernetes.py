@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import functools
+import json
 import os
 import re
 import runpy
 import shlex
 import shutil
+import sys
+import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from unittest import mock
@@ -33,6 +36,7 @@ from tests.support.kubernetes import (
     CHART,
     COORDINATORS,
     MANIFESTS,
+    MEMBER_CHECK,
     NODE_SET,
     NODES,
     RESTORE_JOB,
@@ -48,7 +52,8 @@ from tests.support.kubernetes import (
 COMMON_VARIABLES = {"QUIESCE_CLUSTER", "QUIESCE_COORDINATOR", "QUIESCE_CERTIFICATES", "QUIESCE_KEY_FILE"}
 OTHER_VALUES = {
     "image": "here/quiesce:7", "replicas": "5", "storage": "1Ti", "storageClass": "fast",
-    "resources.limits.memory": "9Gi", "clusterName": "2026", "repository": "s3://near/bank",
+    "coordinators.temporaryStorage": "77Gi", "jobs.resources.limits.memory": "7Gi", "singleMachine": "true",
+    "nodes.resources.limits.memory": "9Gi", "clusterName": "2026", "repository": "s3://near/bank",
     "repositories.offsite": "s3://far/bank?profile=far", "keySecret": "bank-key", "repositorySecret": "bank-variables",
     "profileSecret": "bank-profiles", "serviceAccount.name": "bank-account",
     "serviceAccount.annotations.role": "bank-role", "settings.QUIESCE_COORDINATOR_LEASE": "77s",
@@ -57,6 +62,30 @@ OTHER_VALUES = {
     "web.names[0]": "bank.example", "bootstrap.recovery.at": "12345678901",
 }  # fmt: skip
 OTHER_OPTIONS = ("--set", ",".join(f"{name}={value}" for name, value in OTHER_VALUES.items()))
+POD_OWNERS = (NODE_SET, COORDINATORS, RESTORE_JOB, MEMBER_CHECK, WEB_SERVER)
+REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
+ZONE_RULE = {"topologyKey": "zone"}
+# These have the same names in a pod.
+SPEC_VALUES = {
+    "imagePullSecrets": [{"name": "registry"}],
+    "nodeSelector": {"pool": "general"},
+    "tolerations": [{"key": "database", "operator": "Exists"}],
+    "topologySpreadConstraints": [{"maxSkew": 2, "topologyKey": "rack", "whenUnsatisfiable": "DoNotSchedule"}],
+    "priorityClassName": "high",
+}
+POD_VALUES = SPEC_VALUES | {
+    "affinity": {"podAntiAffinity": {REQUIRED: [ZONE_RULE]}},
+    "imagePullPolicy": "Always",
+    "commonLabels": {"team": "data"},
+    "podLabels": {"app": "wrong", "tier": "store"},
+    "podAnnotations": {"mesh": "off"},
+    "podSecurityContext": {"runAsUser": 1000680000},
+    "extraEnv": [{"name": "TZ", "value": "UTC"}],
+    "extraEnvFrom": [{"secretRef": {"name": "proxy"}}],
+    "extraVolumes": [{"name": "trust", "configMap": {"name": "trust"}}],
+    "extraVolumeMounts": [{"name": "trust", "mountPath": "/trust"}],
+}
+POD_OPTIONS = tuple(f"--set-json={name}={json.dumps(value)}" for name, value in POD_VALUES.items())
 WAITING_STATUS, SERVING_STATUS = NodeStatus(serving=SERVING_STATE_AWAITING_RESTORE), NodeStatus()
 NO_ANSWER = NoAnswer(addresses="all", seconds="2", detail="none")
 
@@ -70,21 +99,21 @@ def process(owner: tuple[str, str], *options: str, pod: str = "quiesce-2") -> tu
 
 
 def test_objects_follow_the_schemas_of_kubernetes() -> None:
-    for manifest in render_cached_chart(*OTHER_OPTIONS).values():
+    for manifest in render_cached_chart(*OTHER_OPTIONS, *POD_OPTIONS).values():
         kubernetes_validate.validate(manifest, kubernetes_validate.latest_version(), strict=True)
 
 
 def test_copy_of_the_chart_makes_the_same_objects_as_kustomize(tmp_path: Path) -> None:
-    objects = render_chart(chart=shutil.copytree(CHART, tmp_path / "chart", symlinks=True))
+    objects = render_chart("--no-hooks", chart=shutil.copytree(CHART, tmp_path / "chart", symlinks=True))
     # Only Helm needs these, for upgrades.
     del objects[NODE_SET]["metadata"]["annotations"]
     for owner in (NODE_SET, COORDINATORS):
-        del objects[owner]["spec"]["template"]["metadata"]["annotations"]
+        del objects[owner]["spec"]["template"]["metadata"]["annotations"]["checksum/settings"]
     assert objects == render_overlay()
 
 
 def test_each_value_of_the_chart_has_an_effect() -> None:
-    assert {name.partition(".")[0] for name in OTHER_VALUES} == yaml.safe_load(
+    assert {name.partition(".")[0] for name in OTHER_VALUES | POD_VALUES} == yaml.safe_load(
         (CHART / "values.yaml").read_text()
     ).keys()
     text = str(render_chart(*OTHER_OPTIONS, namespace="else"))
@@ -98,7 +127,16 @@ def test_each_value_of_the_chart_has_an_effect() -> None:
 
 @pytest.mark.parametrize(
     "value",
-    ["replicas=1", "replicas=12", "replica=3", "bootstrap.recovery.snapshots=x", "bootstrap.recovery.repository=x"],
+    [
+        "replicas=1",
+        "replicas=12",
+        "replica=3",
+        "nodes.toleration=x",
+        "web.enable=true",
+        "jobs.tolerations=x",
+        "bootstrap.recovery.snapshots=x",
+        "bootstrap.recovery.repository=x",
+    ],
 )
 def test_chart_refuses_invalid_value(value: str) -> None:
     with pytest.raises(ValueError, match=value.partition("=")[0].rpartition(".")[2]):
@@ -108,7 +146,7 @@ def test_chart_refuses_invalid_value(value: str) -> None:
 def test_only_an_installation_with_recovery_has_the_job() -> None:
     assert RESTORE_JOB in render_cached_chart(*OTHER_OPTIONS)
     assert RESTORE_JOB not in render_cached_chart()
-    upgraded = render_chart(*OTHER_OPTIONS, "--is-upgrade", "--set", "serviceAccount.create=false")
+    upgraded = render_chart(*OTHER_OPTIONS, "--is-upgrade", "--no-hooks", "--set", "serviceAccount.create=false")
     assert not {"Job", "ServiceAccount"} & {kind for kind, _ in upgraded}
 
 
@@ -116,6 +154,45 @@ def test_target_alone_starts_a_restore() -> None:
     objects = render_chart("--set-string", "bootstrap.recovery.before=00000000000000e1")
     assert "'latest', '--before=00000000000000e1'" in str(objects[RESTORE_JOB])
     assert "QUIESCE_NODE_AWAIT_RESTORE" in str(objects)
+
+
+@pytest.mark.parametrize("owner", POD_OWNERS)
+def test_common_values_reach_every_pod(owner: tuple[str, str]) -> None:
+    objects = render_cached_chart(*OTHER_OPTIONS, *POD_OPTIONS)
+    assert {key for key, manifest in objects.items() if "template" in manifest.get("spec", ())} == {*POD_OWNERS}
+    assert all(manifest["metadata"]["labels"] == {"team": "data"} for manifest in objects.values())
+    metadata, spec = objects[owner]["spec"]["template"]["metadata"], get_pod_spec(objects, owner)
+    app = "quiesce-node" if owner == NODE_SET else owner[1]
+    assert metadata["labels"] == {"app": app, "team": "data", "tier": "store"}
+    assert metadata["annotations"]["mesh"] == "off"
+    assert {name: spec[name] for name in SPEC_VALUES} == SPEC_VALUES
+    assert (spec["affinity"], spec["securityContext"]) == (POD_VALUES["affinity"], POD_VALUES["podSecurityContext"])
+    assert spec["volumes"][-1:] == POD_VALUES["extraVolumes"]
+    assert spec["serviceAccountName"] == ("default" if owner == WEB_SERVER else "bank-account")
+    for container in (*spec["containers"], *spec.get("initContainers", ())):
+        assert (container["image"], container["imagePullPolicy"]) == ("here/quiesce:7", "Always")
+        for field, name in {"env": "extraEnv", "envFrom": "extraEnvFrom", "volumeMounts": "extraVolumeMounts"}.items():
+            assert container[field][-1:] == POD_VALUES[name]
+
+
+def test_component_replaces_common_value_and_nodes_stay_apart() -> None:
+    objects = render_chart(*POD_OPTIONS, "--set=nodes.nodeSelector.disk=fast", "--set-json=nodes.tolerations=[]")
+    nodes, coordinators = get_pod_spec(objects, NODE_SET), get_pod_spec(objects, COORDINATORS)
+    assert (nodes["nodeSelector"], coordinators["nodeSelector"]) == ({"disk": "fast"}, {"pool": "general"})
+    assert "tolerations" not in nodes
+    rules = nodes["affinity"]["podAntiAffinity"][REQUIRED]
+    assert [rule["topologyKey"] for rule in rules] == ["kubernetes.io/hostname", "zone"]
+    assert coordinators["affinity"]["podAntiAffinity"][REQUIRED] == [ZONE_RULE]
+
+
+def test_single_machine_has_space_for_all_nodes() -> None:
+    objects = render_cached_chart(*OTHER_OPTIONS)
+    assert "affinity" not in get_pod_spec(objects, NODE_SET)
+    assert get_container(objects, NODE_SET)["resources"]["requests"] == {"cpu": "50m", "memory": "128Mi"}
+
+
+def test_first_revision_checks_the_members_before_a_rollback() -> None:
+    assert render_cached_chart()[MEMBER_CHECK]["metadata"]["annotations"]["helm.sh/hook"] == "pre-rollback"
 
 
 def test_nodes_need_different_machines() -> None:
@@ -187,6 +264,32 @@ def test_a_pod_keeps_the_node_of_its_volume(admin: mock.Mock, tmp_path: Path) ->
     (tmp_path / "node-7").mkdir()
     (tmp_path / "node-7" / IDENTITY_FILE).touch()
     assert run_script(*process(NODE_SET)) == ["quiesce", "node", "--node-id", "7", "--data", "node-7"]
+
+
+@pytest.mark.parametrize(
+    ("directories", "started"),
+    [(("node-7", "salvaged-7"), "node-7"), (("before-salvage-1", "salvaged-7"), "salvaged-7")],
+)
+def test_interrupted_salvage_leaves_one_node(admin: mock.Mock, directories: tuple[str, ...], started: str) -> None:
+    for name in directories:
+        Path(name).mkdir()
+        Path(name, IDENTITY_FILE).write_text(name)
+    assert run_script(*process(NODE_SET))[2:] == ["--node-id", "7", "--data", "node-7"]
+    assert Path("node-7", IDENTITY_FILE).read_text() == started
+
+
+@pytest.mark.parametrize(("age_s", "message"), [(0, "The salvage failed"), (601, "is ignored")])
+def test_failed_or_expired_salvage_keeps_the_node(
+    admin: mock.Mock, capfd: pytest.CaptureFixture[str], age_s: int, message: str
+) -> None:
+    os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    Path("node-7").mkdir()
+    Path("node-7", IDENTITY_FILE).write_text("damaged")
+    Path("salvage.signal").touch()
+    os.utime("salvage.signal", (0, time.time() - age_s))
+    assert run_script(*process(NODE_SET))[2:] == ["--node-id", "7", "--data", "node-7"]
+    assert message in capfd.readouterr().out
+    assert list(Path().iterdir()) == [Path("node-7")]
 
 
 @pytest.mark.parametrize("pod", ["quiesce-2", "quiesce-3"])
@@ -271,10 +374,10 @@ def test_ports_and_probes_lead_to_the_daemon(owner: tuple[str, str], command: cl
 
 def test_the_commands_of_the_guide_are_valid(project_root: Path) -> None:
     guide = (project_root / "docs" / "guide" / "kubernetes.md").read_text()
-    commands = re.findall(r"^(?:kubectl exec \S+ -- )?quiesce (.*)$", guide, re.MULTILINE)
+    commands = re.findall(r"^(?:kubectl exec (?:-it )?\S+ -- )?quiesce (.*)$", guide, re.MULTILINE)
     assert len(commands) > 4
     for text in commands:
-        words, command = shlex.split(text), cli
+        words, command = shlex.split(text.replace("ID_OF_POD_", "")), cli
         while isinstance(command, click.Group) and words:
             command = command.get_command(click.Context(command), words.pop(0))
         parse_arguments(command, words, {})

@@ -19,6 +19,7 @@ NODES = {number: f"quiesce-{number - 1}.quiesce-nodes.quiesce.svc:7101" for numb
 # Kinds and names of the objects that have pods.
 NODE_SET, COORDINATORS = ("StatefulSet", "quiesce"), ("Deployment", "quiesce-coordinator")
 RESTORE_JOB, WEB_SERVER = ("Job", "quiesce-restore"), ("Deployment", "quiesce-web")
+MEMBER_CHECK = ("Job", "quiesce-check-members")
 
 # By kind and name.
 Objects = dict[tuple[str, str], Any]

@@ -6,10 +6,9 @@ replicas: 3
 # The volume of each node. An empty class is the default class of the cluster.
 storage: 50Gi
 storageClass: ""
-# Of each node.
-resources:
-  requests: {cpu: "1", memory: 2Gi}
-  limits: {memory: 4Gi}
+# For a trial on kind, minikube or Docker Desktop: nodes may share a machine, and pods request almost no CPU and memory.
+# The loss of that machine then destroys all replicas, and backups slow clients down.
+singleMachine: false
 
 # The name of the cluster. It cannot change later. Each installation and each restore gets a random id beside it.
 clusterName: shop
@@ -25,7 +24,7 @@ keySecret: quiesce-key
 repositorySecret: quiesce-s3
 # This one has the files of ~/.aws: `credentials` and `config`. It is mounted at /etc/quiesce-profiles.
 profileSecret: quiesce-profiles
-# Of nodes and coordinators.
+# Of nodes, coordinators and Jobs.
 serviceAccount:
   name: quiesce
   # False: it exists already.
@@ -50,6 +49,51 @@ bootstrap:
     # The name or the id of the snapshot's cluster. Empty: `clusterName`.
     sourceCluster: ""
 
+# Labels of all objects and pods.
+commonLabels: {}
+
+# The values from here to `extraVolumeMounts` apply to every pod, and have the format of Kubernetes. The same key under
+# `nodes`, `coordinators`, `jobs` or `web` replaces the value for these pods.
+# For example, [{name: registry}].
+imagePullSecrets: []
+imagePullPolicy: ""
+nodeSelector: {}
+tolerations: []
+# The rule that keeps nodes on different machines is added to it.
+affinity: {}
+# Empty: if possible, nodes are in different zones, and coordinators on different machines.
+topologySpreadConstraints: []
+priorityClassName: ""
+podLabels: {}
+podAnnotations: {}
+# Empty: user and group 10001, as the Pod Security Standard "restricted" allows.
+podSecurityContext: {}
+# Put credentials under `nodes` and `coordinators`, so that the web server does not get them.
+extraEnv: []
+extraEnvFrom: []
+extraVolumes: []
+extraVolumeMounts: []
+
+nodes:
+  resources:
+    requests: {cpu: "1", memory: 2Gi}
+    limits: {memory: 4Gi}
+  # The size of /tmp.
+  temporaryStorage: 1Gi
+
+coordinators:
+  resources:
+    requests: {cpu: 100m, memory: 512Mi}
+    limits: {memory: 2Gi}
+  # A restore drill restores a whole snapshot there.
+  temporaryStorage: 50Gi
+
+# The restore, and the check of the members before an upgrade or a rollback.
+jobs:
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+    limits: {memory: 1Gi}
+
 # The status page and OrientDB's HTTP interface: see docs/guide/web.md.
 web:
   enabled: false
@@ -58,3 +102,9 @@ web:
   tlsSecret: ""
   # Host names that browsers use, besides those of the Service.
   names: []
+  # Not the account of the daemons, because that may have access to the buckets.
+  serviceAccountName: default
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+    limits: {memory: 3Gi}
+  temporaryStorage: 13Gi

@@ -103,6 +103,8 @@ class RecoveryKit(msgspec.Struct, frozen=True, kw_only=True):
 
     cluster_name: str = ""
     hosts: tuple[str, ...] = ()
+    # The values of the Helm release, as YAML.
+    helm_values: str = ""
     written_ms: int = 0
     authority: KitAuthority | None = None
     repositories: tuple[KitRepository, ...] = ()

@@ -1,119 +1,242 @@
-"""A real API server accepts the chart and its upgrades, and a real scheduler keeps the nodes on different machines."""
+"""The commands of docs/guide/kubernetes.md on real kubelets, while an application with a token writes.
+
+Each test begins and ends with three healthy nodes, so each one can run alone.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import json
-from pathlib import Path
-from typing import Any
+import re
+import time
+from collections.abc import Iterator
 
 import pytest
 
-from scripts.harness.waiting import until
-from tests.support.kubernetes import CHART, OVERLAY, find_helm, find_kubectl, run_tool
+from quiesce.errors import ExitCode
+from tests.compat.kubernetes.box import Box, CommandFailed, read_commands
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = pytest.mark.timeout(1800, func_only=True)
 
-
-class Namespace:
-    """A namespace that enforces the strictest Pod Security Standard."""
-
-    def __init__(self, name: str, directory: Path) -> None:
-        self._name, self._directory = name, directory
-        self.create_object("Namespace", name, labels={"pod-security.kubernetes.io/enforce": "restricted"})
-
-    def run_kubectl(self, *arguments: str | Path) -> str:
-        return run_tool(find_kubectl(), "--namespace", self._name, "--warnings-as-errors", *arguments)
-
-    def run_helm(self, action: str, *values: str) -> None:
-        options = [f"--set={value}" for value in values] + (["--reuse-values"] if action == "upgrade" else [])
-        run_tool(find_helm(), action, "quiesce", CHART, "--namespace", self._name, *options)
-
-    def create_object(self, kind: str, name: str, labels: dict[str, str] | None = None, **fields: Any) -> None:
-        file = self._directory / "object.json"
-        metadata = {"name": name, "labels": labels or {}}
-        file.write_text(json.dumps({"apiVersion": "v1", "kind": kind, "metadata": metadata, **fields}))
-        self.run_kubectl("create", "-f", file)
-
-    def list_objects(self, kind: str, *options: str) -> list[Any]:
-        return list(json.loads(self.run_kubectl("get", kind, "--output", "json", *options))["items"])
-
-    def add_machine(self, name: str) -> None:
-        """Add a machine with space for all pods."""
-        capacity = {"cpu": "64", "memory": "256Gi", "pods": "110"}
-        labels = {"kubernetes.io/hostname": name}
-        self.create_object("Node", name, labels, status={"capacity": capacity, "allocatable": capacity})
-
-    def add_volume(self, name: str) -> None:
-        """Add a volume that each machine can use."""
-        spec = {"capacity": {"storage": "1Ti"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": f"/{name}"}}
-        self.create_object("PersistentVolume", name, spec=spec)
-
-    def wait_for_placement(self, machines: list[str], pending_count: int) -> None:
-        """Wait until each machine has one node, and the scheduler refuses the others because of the anti-affinity."""
-
-        def is_placed() -> bool:
-            pods = self.list_objects("pods", "--selector", "app=quiesce-node")
-            used_machines = sorted(filter(None, (pod["spec"].get("nodeName") for pod in pods)))
-            assert len(set(used_machines)) == len(used_machines), f"two nodes share a machine: {used_machines}"
-            refusal = f"{len(machines)} node(s) didn't match pod anti-affinity rules"
-            refused_count = sum(refusal in str(pod["status"]) for pod in pods)
-            return (used_machines, refused_count) == (machines, pending_count)
-
-        until(is_placed, 30, f"the nodes are on {machines}", every_s=0.5)
+REGISTRY, S3_ENDPOINT = "10.77.0.1:5000", "endpoint=http://10.77.0.1:9000"
+QUIESCE = "kubectl exec deployment/quiesce-coordinator -- quiesce"
+UPGRADE = "helm upgrade quiesce deploy/helm/quiesce --reset-then-reuse-values"
+INSTALLATION = "From nothing to a backup"
+RPO_NS = 5 * 10**9
+# Patterns for the placeholders of the guide.
+LAB_VALUES = {
+    r"REGISTRY/quiesce:[\d.]+": f"{REGISTRY}/quiesce:lab",
+    "REGISTRY": REGISTRY,
+    r"\bUSER\b": "lab",
+    r"\bPASSWORD\b": "$(cat password)",
+    "s3://backups/shop": f"'s3://backups/shop?{S3_ENDPOINT}'",
+    "profile=offsite": f"profile=offsite&{S3_ENDPOINT}",
+    "AWS_ACCESS_KEY_ID=…": "AWS_ACCESS_KEY_ID=lab",
+    "AWS_SECRET_ACCESS_KEY=…": "AWS_SECRET_ACCESS_KEY=$(cat password)",
+    "/media/safe": "safe",
+    # The webhook of the guide is unreachable.
+    "quiesce status": f"quiesce status || [ $? = {ExitCode.ATTENTION:d} ]",
+}
 
 
-def test_two_nodes_never_share_a_machine(tmp_path: Path) -> None:
-    namespace = Namespace("placement", tmp_path)
-    for number in range(5):
-        namespace.add_volume(f"volume-{number}")
-    for machine in ("a", "b"):
-        namespace.add_machine(machine)
-    namespace.run_helm("install")
-    namespace.wait_for_placement(["a", "b"], 1)
-    namespace.add_machine("c")
-    namespace.wait_for_placement(["a", "b", "c"], 0)
-
-    namespace.run_kubectl("delete", "node", "c")
-    # After a minute, Kubernetes would delete the pods of the machine itself.
-    namespace.run_kubectl("delete", "pods", "--field-selector", "spec.nodeName=c", "--force")
-    namespace.wait_for_placement(["a", "b"], 1)
-
-    namespace.add_machine("d")
-    namespace.run_helm("upgrade", "replicas=5")
-    namespace.wait_for_placement(["a", "b", "d"], 2)
+def follow_guide(box: Box, heading: str, block: int = 0, replacements: dict[str, str] | None = None) -> None:
+    script = read_commands("kubernetes.md", heading)[block]
+    for pattern, value in (LAB_VALUES | (replacements or {})).items():
+        script = re.sub(pattern, value, script)
+    box.run(script)
 
 
-def test_recovery_installs_and_upgrades(tmp_path: Path) -> None:
-    namespace = Namespace("recovery", tmp_path)
-    recovery = ("bootstrap.recovery.snapshot=latest", "bootstrap.recovery.repository=offsite")
-    others = ("repositories.offsite=s3://offsite/shop", "web.enabled=true", "web.tlsSecret=https")
-    # The API server changes this size to 1Ti.
-    namespace.run_helm("install", "clusterName=2026", "storage=1024Gi", *recovery, *others)
-
-    def list_applications() -> set[str]:
-        return {pod["metadata"]["labels"]["app"] for pod in namespace.list_objects("pods")}
-
-    applications = {"quiesce-node", "quiesce-coordinator", "quiesce-restore", "quiesce-web"}
-    until(lambda: list_applications() == applications, 30, "the API server admits all pods", every_s=0.5)
-
-    with pytest.raises(ValueError, match="The restore has not finished"):
-        namespace.run_helm("upgrade", "image=quiesce:next")
-    (pod,) = namespace.list_objects("pods", "--selector", "app=quiesce-restore")
-    success = json.dumps({"status": {"phase": "Succeeded"}})
-    namespace.run_kubectl("patch", "pod", pod["metadata"]["name"], "--subresource=status", "--patch", success)
-    namespace.run_kubectl("wait", "job/quiesce-restore", "--for=condition=Complete", "--timeout=100s")
-    namespace.run_helm("upgrade", "image=quiesce:next")
-    assert namespace.list_objects("jobs") == []
-
-    with pytest.raises(ValueError, match="has the name `2026`"):
-        namespace.run_helm("upgrade", "clusterName=other")
-    with pytest.raises(ValueError, match="kubectl delete statefulset quiesce --cascade=orphan"):
-        namespace.run_helm("upgrade", "storage=2Ti")
-    namespace.run_kubectl("delete", "statefulset", "quiesce", "--cascade=orphan")
-    namespace.run_helm("upgrade", "storage=2Ti", "bootstrap.recovery.snapshot=")
-    with pytest.raises(ValueError, match="only `helm install` restores"):
-        namespace.run_helm("upgrade", *recovery)
+def prepare_namespace(box: Box) -> None:
+    follow_guide(box, INSTALLATION, 1)
+    box.run("kubectl label namespace quiesce pod-security.kubernetes.io/enforce=restricted")
 
 
-def test_api_server_accepts_the_overlay(tmp_path: Path) -> None:
-    Namespace("quiesce", tmp_path).run_kubectl("apply", "--kustomize", OVERLAY, "--dry-run=server", "--validate=strict")
+def copy_registry_secret(box: Box, namespace: str) -> None:
+    box.run(f"""
+        kubectl create namespace {namespace}
+        kubectl get secret registry -o json | jq '.metadata |= {{name}}' | kubectl -n {namespace} create -f -
+    """)
+    box.wait_for(f"kubectl -n {namespace} get serviceaccount default")
+
+
+def start_application(box: Box) -> None:
+    copy_registry_secret(box, "app")
+    box.run(f"""
+        {QUIESCE} console -c "CREATE DATABASE shop; CREATE CLASS Item"
+        {QUIESCE} users create web --role writer --database shop --no-password
+        kubectl -n app create secret generic app --from-file shop/certs/ca.crt --from-file /lab/writer.py \\
+            --from-literal token="$({QUIESCE} users tokens create web)"
+        kubectl -n app apply -f /lab/writer.yaml
+    """)
+
+
+@pytest.fixture
+def box(cluster_box: Box) -> Iterator[Box]:
+    """Five machines with the release and the application, which are installed if they are missing."""
+    box = cluster_box
+    box.run("/lab/kubernetes.sh 5")
+    if not box.succeeds("kubectl -n app get pod writer"):
+        box.run("ln -s /project/deploy .; cp /lab/values.yaml my-values.yaml")
+        follow_guide(box, INSTALLATION, 0)
+        box.run("mkdir safe; mv shop/recovery-kit.toml safe/")
+        prepare_namespace(box)
+        follow_guide(box, INSTALLATION, 2)
+        start_application(box)
+    wait_until_healthy(box)
+    yield box
+    box.succeeds("kubectl get events | tail; kubectl get pods --output wide")
+
+
+def wait_until_healthy(box: Box, voters: int = 3) -> None:
+    """Wait for the voters, for the rollouts, and for a new acknowledged write."""
+    box.wait_for(f"{QUIESCE} nodes | grep -cE '(leader|follower) +serving' | grep -x {voters}")
+    box.run("kubectl rollout status statefulset quiesce; kubectl rollout status deployment quiesce-coordinator")
+    box.wait_for(f"kubectl -n app logs writer --tail 5 | awk '$2 > {time.time_ns()}' | grep ^ok")
+
+
+def read_stored_times(box: Box) -> set[int]:
+    times = box.run("kubectl -n app exec writer -- python3 /app/writer.py read").split()
+    assert len(times) == len(set(times)), "a write was applied twice"
+    return set(map(int, times))
+
+
+@contextlib.contextmanager
+def check_writes(box: Box, *, is_disaster: bool = False) -> Iterator[None]:
+    """Check that no write fails or is lost. In a disaster, writes may fail, and those within the RPO may be lost."""
+    started_ns = time.time_ns()
+    expected_times = read_stored_times(box)
+    yield
+    wait_until_healthy(box)
+    lines = re.findall(r"(?m)^(\w+) (\d+)$", box.run("kubectl -n app logs writer"))
+    outcomes = {int(sent_ns): outcome for outcome, sent_ns in lines if int(sent_ns) >= started_ns}
+    expected_times |= {sent_ns for sent_ns, outcome in outcomes.items() if outcome == "ok"}
+    lost_times = expected_times - read_stored_times(box)
+    if is_disaster:
+        assert max(lost_times, default=0) - min(lost_times, default=0) < RPO_NS
+    else:
+        assert (lost_times, set(outcomes.values())) == (set(), {"ok"})
+
+
+def list_machines(box: Box, app: str) -> dict[str, str]:
+    """Return the machine of each pod."""
+    pods = json.loads(box.run(f"kubectl get pods --selector app={app} --output json"))["items"]
+    return {pod["metadata"]["name"]: pod["spec"]["nodeName"] for pod in pods}
+
+
+def cut_power(box: Box, app: str) -> tuple[str, str]:
+    """Cut the power of a machine with a pod of `app`, but without the application. Return the pod and the machine."""
+    pod, machine = next(item for item in list_machines(box, app).items() if item[1] != "machine-1")
+    box.run(f"/lab/kubernetes.sh cut {machine.removeprefix('machine-')}")
+    return pod, machine
+
+
+def back_up(box: Box) -> None:
+    # The policy may be taking its first snapshot.
+    box.wait_for(f"{QUIESCE} policies run nightly --wait")
+
+
+def test_installation_backs_up_and_needs_the_registry_password(box: Box) -> None:
+    assert box.run(f"curl --silent --output /dev/null --write-out '%{{http_code}}' {REGISTRY}/v2/") == "401"
+    assert len(set(list_machines(box, "quiesce-node").values())) == 3
+    with check_writes(box):
+        back_up(box)
+        box.run(f"{QUIESCE} drills run")
+    box.run("kubectl rollout status deployment quiesce-web")
+    box.run("kubectl kustomize /project/deploy/kubernetes | kubectl apply --dry-run=client --validate=strict -f -")
+
+
+def test_rolling_restart_fails_no_write(box: Box) -> None:
+    tag = f"at-{time.time():.0f}"
+    box.run(f"podman push --quiet --tls-verify=false --creds lab:$(cat password) quiesce {REGISTRY}/quiesce:{tag}")
+    with check_writes(box):
+        follow_guide(box, "Upgrade", replacements={"NEW": tag})
+
+
+def test_upgrade_refuses_what_cannot_change(box: Box) -> None:
+    with pytest.raises(CommandFailed, match="has the name `shop`"):
+        box.run(f"{UPGRADE} --set clusterName=other")
+    with pytest.raises(CommandFailed, match="--cascade=orphan"):
+        box.run(f"{UPGRADE} --set storage=70Gi")
+    # After the loss of the site, the release has these values.
+    box.run(f"{UPGRADE} --set bootstrap.recovery.at=")
+    with pytest.raises(CommandFailed, match="only `helm install` restores"):
+        box.run(f"{UPGRADE} --set bootstrap.recovery.at=end")
+    with check_writes(box):
+        box.run(f"kubectl delete statefulset quiesce --cascade=orphan; {UPGRADE}")
+
+
+def test_five_nodes_shrink_only_on_purpose(box: Box) -> None:
+    small_revision = json.loads(box.run("helm status quiesce --output json"))["version"]
+    with check_writes(box):
+        follow_guide(box, "From 3 to 5 nodes")
+        wait_until_healthy(box, 5)
+        for mistake in (f"{UPGRADE} --set replicas=3", f"helm rollback quiesce {small_revision}"):
+            assert not box.succeeds(mistake)
+            assert "would stop members" in box.run("kubectl logs job/quiesce-check-members")
+            assert len(list_machines(box, "quiesce-node")) == 5
+        follow_guide(box, "If Helm refuses", replacements={"REVISION": str(small_revision + 1)})
+        nodes = re.findall(r"(?m)^(\d+) +quiesce-(\d)\.", box.run(f"{QUIESCE} nodes"))
+        follow_guide(box, "From 3 to 5 nodes", 1, {f"ID_OF_POD_{ordinal}": node_id for node_id, ordinal in nodes})
+
+
+@pytest.mark.parametrize("app", ["quiesce-node", "quiesce-coordinator"])
+def test_power_cut_fails_no_write_and_no_command(box: Box, app: str) -> None:
+    with check_writes(box):
+        _, dead_machine = cut_power(box, app)
+        pod = next(pod for pod, machine in list_machines(box, "quiesce-node").items() if machine != dead_machine)
+        # Kubernetes has not noticed the loss yet, so its Services still lead to the dead pods.
+        for _ in range(8):
+            box.run(f"kubectl exec {pod} -- quiesce policies")
+        box.run("/lab/kubernetes.sh 5")
+
+
+def test_lost_volume_is_replaced(box: Box) -> None:
+    with check_writes(box):
+        follow_guide(box, "A volume is lost")
+
+
+def test_lost_machine_is_replaced(box: Box) -> None:
+    with check_writes(box):
+        pod, machine = cut_power(box, "quiesce-node")
+        follow_guide(box, "A machine is lost", replacements={"quiesce-2": pod, "MACHINE": machine})
+
+
+def test_lost_majority_is_salvaged(box: Box) -> None:
+    with check_writes(box, is_disaster=True):
+        box.run("kubectl delete pvc data-quiesce-{1,2} --wait=false; kubectl delete pod quiesce-{1,2} --now")
+        box.wait_for("kubectl logs quiesce-1 | grep the-volumes-of-a-majority-are-lost")
+        follow_guide(box, "The volumes of a majority are lost")
+    back_up(box)
+
+
+def test_lost_site_recovers_with_its_values(box: Box) -> None:
+    box.run(f"{UPGRADE} --set web.podLabels.changed=later")
+    follow_guide(box, "Keep the values in the recovery kit")
+    back_up(box)
+    # These writes are only in the archive, and take longer than the RPO.
+    box.wait_for(f"kubectl -n app logs writer --tail 5 | awk '$2 > {time.time_ns() + 4 * RPO_NS}' | grep ^ok")
+    with check_writes(box, is_disaster=True):
+        # An orderly stop could archive the last writes. The box sees only its own processes.
+        box.run("pkill -STOP --full 'bin/quiesce (node|coordinator) '; kubectl delete namespace quiesce")
+        box.run("rm -rf shop my-values.yaml .config/quiesce")
+        prepare_namespace(box)
+        with_early_upgrade = f"({UPGRADE} 2>&1 || true) | grep 'The restore has not finished'\nkubectl wait"
+        follow_guide(box, "The site is lost", replacements={"kubectl wait": with_early_upgrade})
+    box.run("mv shop/recovery-kit.toml safe/; kubectl wait --for condition=Ready pod --selector changed=later")
+    box.run(UPGRADE)
+    assert not box.succeeds("kubectl get job quiesce-restore")
+    back_up(box)
+
+
+def test_single_machine_is_enough_for_a_trial(box: Box) -> None:
+    copy_registry_secret(box, "trial")
+    try:
+        box.run(f"""
+            kubectl -n trial create secret generic quiesce-profiles --from-file credentials
+            kubectl -n trial apply --server-side -f shop/secrets.yaml
+            helm -n trial install quiesce deploy/helm/quiesce -f shop/values.yaml --set image={REGISTRY}/quiesce:lab \\
+                --set clusterName=trial,bootstrap.recovery.at=,singleMachine=true \\
+                --set-json 'nodeSelector={{"kubernetes.io/hostname": "machine-5"}}' --wait --timeout 10m
+        """)
+    finally:
+        box.run("kubectl delete namespace trial")

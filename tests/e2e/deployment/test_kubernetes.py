@@ -1,4 +1,4 @@
-"""The manifests' own commands on this machine: a new cluster, a lost volume, a drained host, and more nodes."""
+"""The manifests' own commands on this machine: a new cluster, lost volumes, a drained host, and more nodes."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import contextlib
 import os
 import runpy
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -20,9 +22,17 @@ from scripts.harness.cluster import free_ports
 from scripts.harness.daemon import Daemon
 from scripts.harness.waiting import until
 from tests.support.e2e.backup import SLOW
-from tests.support.e2e.people import make_database
+from tests.support.e2e.people import contents, make_database
 from tests.support.errors import raises_error
-from tests.support.kubernetes import COORDINATORS, MANIFESTS, NODE_SET, get_container, render_chart, resolve_process
+from tests.support.kubernetes import (
+    COORDINATORS,
+    MANIFESTS,
+    MEMBER_CHECK,
+    NODE_SET,
+    get_container,
+    render_chart,
+    resolve_process,
+)
 
 # The pods that make the cluster.
 FIRST = (1, 2, 3)
@@ -40,7 +50,7 @@ class Pods:
         self.running: dict[str, Daemon] = {}
         self.objects = render_chart("--set", "keySecret=")
 
-    def start(self, owner: tuple[str, str], name: str, address: str) -> Daemon:
+    def localize_process(self, owner: tuple[str, str], name: str, address: str) -> tuple[list[str], dict[str, str]]:
         fields = {"metadata.name": name, "status.podIP": "127.0.0.1"}
         command, environment = resolve_process(self.objects, get_container(self.objects, owner), fields)
         here = {
@@ -60,9 +70,24 @@ class Pods:
                 text = text.replace(there, replacement)
             return text
 
-        (volume := self.directory / name).mkdir(exist_ok=True)
         environment = os.environ | {variable: local(value) for variable, value in environment.items()}
-        command = [local(word) for word in command]
+        environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.defpath}"
+        return [local(word) for word in command], environment
+
+    def check_members(self, replicas: int) -> str:
+        """Run the hook of a revision, and return its refusal."""
+        self.objects[MEMBER_CHECK] = render_chart("--set", f"replicas={replicas}")[MEMBER_CHECK]
+        return read_refusal(*self.localize_process(MEMBER_CHECK, "hook", self.coordinator), self.directory)
+
+    def request_salvage(self, node: int) -> str:
+        """Run the command of the guide in a pod, and return its refusal."""
+        name = f"quiesce-{node - 1}"
+        _, environment = self.localize_process(NODE_SET, name, self.nodes[node])
+        return read_refusal(["python3", str(MANIFESTS / "request_salvage.py")], environment, self.directory / name)
+
+    def start(self, owner: tuple[str, str], name: str, address: str) -> Daemon:
+        (volume := self.directory / name).mkdir(exist_ok=True)
+        command, environment = self.localize_process(owner, name, address)
         if command[0] == "python3":
             command = becomes(command[1], environment, volume)
         assert command[0] == "quiesce"
@@ -89,6 +114,14 @@ class Pods:
         return False
 
 
+def read_refusal(command: list[str], environment: dict[str, str], directory: Path) -> str:
+    """Return the error of a command, or an empty text if it succeeds."""
+    process = subprocess.run(
+        command, env=environment, cwd=directory, capture_output=True, text=True, check=False, timeout=120
+    )
+    return f"exit code {process.returncode}: {process.stderr}" if process.returncode else ""
+
+
 def becomes(script: str, environment: dict[str, str], directory: Path) -> list[str]:
     """Run a script up to the program that replaces it, and return the command of that program."""
     found: list[list[str]] = []
@@ -100,9 +133,9 @@ def becomes(script: str, environment: dict[str, str], directory: Path) -> list[s
     return found[0]
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def pods(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pods]:
-    """A cluster of three nodes and a coordinator, with some records. Each test leaves it healthy."""
+    """A cluster of three nodes and a coordinator, with some records."""
     made = Pods(tmp_path_factory.mktemp("pods"))
     (made.directory / "repository").mkdir()
     try:
@@ -162,7 +195,7 @@ def test_a_host_is_drained_during_the_backup_of_its_node(pods: Pods) -> None:
 
 
 @pytest.mark.long
-def test_new_pods_become_voters(pods: Pods) -> None:
+def test_new_pods_become_voters_and_keep_their_pods(pods: Pods) -> None:
     """`replicas: 5` is all that an operator changes."""
     for node in (4, 5):
         pods.start_node(node)
@@ -170,3 +203,44 @@ def test_new_pods_become_voters(pods: Pods) -> None:
     expected = {(address, False) for address in pods.nodes.values()}
     with pods.client() as client:
         until(lambda: {(m.address, m.learner) for m in client.admin.members().members} == expected, 10, "five voters")
+        assert pods.check_members(5) == ""
+        for node in (5, 4):
+            assert f"node {node} at {pods.nodes[node]}. Nothing was changed" in pods.check_members(3)
+            client.admin.remove_node(node)
+    # A rollback must be possible while a bad revision keeps a node down.
+    pods.running["quiesce-0"].stop()
+    until(lambda: pods.check_members(3) == "", 10, "three pods are enough")
+    for daemon in pods.running.values():
+        daemon.kill()
+    assert "No node reports the members" in pods.check_members(3)
+
+
+@pytest.mark.long
+def test_survivor_of_a_lost_majority_is_salvaged(pods: Pods) -> None:
+    with pods.client() as client:
+        [database] = client.list_databases()
+        expected = contents(client, database.name)
+        # Only the leader certainly has all writes.
+        survivor = client.admin.members().leader_id
+    lost_nodes = [node for node in FIRST if node != survivor]
+    for node in lost_nodes:
+        assert "has a quorum" in pods.request_salvage(survivor)
+        pods.running[f"quiesce-{node - 1}"].kill()
+        shutil.rmtree(pods.directory / f"quiesce-{node - 1}")
+    until(lambda: pods.request_salvage(survivor) == "", 30, "the survivor has no leader")
+    with pytest.raises(SystemExit, match="the-volumes-of-a-majority-are-lost"):
+        pods.start_node(lost_nodes[0])
+
+    pods.running[f"quiesce-{survivor - 1}"].stop()
+    # Kubernetes may restart an empty pod just now. It finds no cluster, and waits for the initial members.
+    early_pod = pods.start_node(lost_nodes[0])
+    until(lambda: "waiting for all initial members" in early_pod.tail(), 30, "the empty pod waits")
+    pods.start_node(survivor)
+    pods.wait_until_ready(survivor)
+    assert early_pod.wait_for_failure() is reasons.directory_lost
+    for node in lost_nodes:
+        pods.start_node(node)
+    pods.wait_until_ready(*FIRST)
+    with pods.client() as client:
+        assert contents(client, database.name) == expected
+        assert len(client.admin.members().ancestors) == 1

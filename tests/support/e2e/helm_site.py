@@ -152,8 +152,8 @@ class HelmSite(Production):
             template = self.objects[owner]["spec"]["template"]
             for (kind, service_name), service in self.objects.items():
                 if kind == "Service" and service["spec"]["selector"] == template["metadata"]["labels"]:
-                    # A Service leads to its last pod. A headless one has a name for each pod.
-                    prefix = f"{pod_name}." if service["spec"].get("clusterIP") == "None" else ""
+                    # A Service leads to its last pod. That of the StatefulSet has a name for each pod.
+                    prefix = f"{pod_name}." if service_name == self.objects[owner]["spec"].get("serviceName") else ""
                     addresses[f"{prefix}{service_name}.{NAMESPACE}.svc"] = addresses[pod_name]
         self.pods = {
             pod_name: Pod(self.objects, owner, pod_name, self.operator.parent / pod_name, addresses)

@@ -8,7 +8,9 @@ spec:
   progressDeadlineSeconds: 3600
   selector: {matchLabels: {app: quiesce-coordinator}}
   template:
-    metadata: {labels: {app: quiesce-coordinator}}
+    metadata:
+      labels: {app: quiesce-coordinator}
+      annotations: {kubectl.kubernetes.io/default-container: coordinator}
     spec:
       serviceAccountName: quiesce
       automountServiceAccountToken: false
@@ -33,8 +35,8 @@ spec:
         envFrom:
         - configMapRef: {name: quiesce-settings}
         resources:
-          requests: {cpu: 100m, memory: 128Mi}
-          limits: {memory: 512Mi}
+          requests: {cpu: 100m, memory: 512Mi}
+          limits: {memory: 2Gi}
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
@@ -88,3 +90,24 @@ spec:
   selector: {app: quiesce-coordinator}
   ports:
   - {name: clients, port: 7100}
+---
+# The Service above leads to the pod of a lost machine for about a minute. This name has the addresses of all pods, so
+# gRPC connects to one that answers.
+apiVersion: v1
+kind: Service
+metadata: {name: quiesce-coordinators}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {app: quiesce-coordinator}
+  ports:
+  - {name: clients, port: 7100}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: quiesce-coordinator}
+spec:
+  maxUnavailable: 1
+  # A coordinator has no data, so one that cannot start must not block `kubectl drain`.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector: {matchLabels: {app: quiesce-coordinator}}

@@ -8,7 +8,9 @@ spec:
   podManagementPolicy: Parallel
   selector: {matchLabels: {app: quiesce-node}}
   template:
-    metadata: {labels: {app: quiesce-node}}
+    metadata:
+      labels: {app: quiesce-node}
+      annotations: {kubectl.kubernetes.io/default-container: node}
     spec:
       serviceAccountName: quiesce
       automountServiceAccountToken: false

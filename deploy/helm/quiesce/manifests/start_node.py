@@ -1,53 +1,111 @@
-"""Starts the node of this pod.
+"""Starts the node of a container, on Kubernetes or under Compose. The working directory is its volume.
 
-If the volume has a node, the name of its directory contains the id. For an empty volume, the cluster gives the pod a
-new id. If a member has the address of this pod, its volume was lost, and the new node replaces it.
+If the volume has a node, the name of its directory contains the id. For an empty volume, the cluster assigns a new id.
+If a member has the address of this container, its volume was lost, and the new node replaces it.
 """
 
 import os
+import shutil
+import subprocess
 import sys
+import time
 from pathlib import Path
 
 from quiesce import Client, QuiesceError
+from quiesce.v1.node_pb2 import NodeStatus
+from quiesce_core.base.durable_files import sync_directory
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 
-ADDRESS, FIRST = os.environ["QUIESCE_NODE_ADVERTISE"], os.environ["QUIESCE_CLUSTER"]
+ADDRESS, INITIAL_ADDRESSES = os.environ["QUIESCE_NODE_ADVERTISE"], os.environ["QUIESCE_CLUSTER"]
+VOLUME = Path()
+# request_salvage.py writes it. It expires, because a forgotten request must not split the cluster at a later restart.
+SALVAGE_REQUEST = VOLUME / "salvage.signal"
+SALVAGE_REQUEST_TTL_S = 600
 
 
-def identity() -> list[str]:
-    """Return the options that say which node this is, and how it starts for the first time."""
-    for file in Path().glob("node-*/identity.json"):
-        return ["--node-id", file.parent.name.removeprefix("node-")]
-    if has_leader():
-        # Each attempt looks for a second whether the old node is still running.
-        with Client(FIRST, timeout_s=30, **get_daemon_credentials()) as client:
-            members = client.admin.add_node(0, ADDRESS).members
-        (node_id,) = (member.node_id for member in members if member.address == ADDRESS)
-        # The setting may still be there from a restore. This node gets its data from the cluster.
-        os.environ.pop("QUIESCE_NODE_AWAIT_RESTORE", None)
-        return ["--node-id", str(node_id), "--join", FIRST]
-    # There is no cluster yet. If there is one that has no leader now, its nodes refuse this node.
-    initial = {address: node_id for node_id, address in enumerate(FIRST.split(","), 1)}
-    if ADDRESS not in initial:
-        sys.exit("There is no cluster that this node could join.")
-    text = ",".join(f"{node_id}={address}" for address, node_id in initial.items())
-    return ["--node-id", str(initial[ADDRESS]), "--members", text]
+def find_node_id(prefix: str) -> str | None:
+    """Return the id in the name of a complete data directory, such as `node-7`."""
+    return next((file.parent.name.removeprefix(prefix) for file in VOLUME.glob(f"{prefix}*/identity.json")), None)
 
 
-def has_leader() -> bool:
-    """Return whether there is a cluster that could accept this node."""
+def consume_salvage_request() -> bool:
+    """Return whether an operator has just asked for a salvage. Each request allows one attempt."""
+    if not SALVAGE_REQUEST.exists():
+        return False
+    is_valid = abs(time.time() - SALVAGE_REQUEST.stat().st_mtime) < SALVAGE_REQUEST_TTL_S
+    SALVAGE_REQUEST.unlink()
+    sync_directory(VOLUME)
+    if not is_valid:
+        print(f"The request for a salvage is older than {SALVAGE_REQUEST_TTL_S} s, and is ignored.", flush=True)
+    return is_valid
+
+
+def salvage_node(node_id: str) -> None:
+    """Create a new cluster in `salvaged-ID`. Only if that succeeds, move the directory of the old node away."""
+    source, target = VOLUME / f"node-{node_id}", VOLUME / f"salvaged-{node_id}"
+    shutil.rmtree(target, ignore_errors=True)
+    # The standard output says how to start the node by hand, which does not apply here.
+    command = ["quiesce", "nodes", "salvage", str(source), "--data", str(target), "--yes"]
+    if subprocess.run(command, stdout=subprocess.DEVNULL, check=False).returncode:
+        print("The salvage failed. The node starts with its unchanged data.", flush=True)
+        return
+    old_directory = source.rename(VOLUME / f"before-salvage-{time.time():.0f}")
+    sync_directory(VOLUME)
+    print(f"The node is salvaged. Its old data is in {old_directory}.", flush=True)
+
+
+def prepare_volume() -> str | None:
+    """Run a requested salvage. Return the id of the volume's node, or None if the volume is empty."""
+    if consume_salvage_request() and (node_id := find_node_id("node-")):
+        salvage_node(node_id)
+    # Each start checks this, because the volume would look empty after a crash between the two renames.
+    if not find_node_id("node-") and (node_id := find_node_id("salvaged-")):
+        (VOLUME / f"salvaged-{node_id}").rename(VOLUME / f"node-{node_id}")
+        sync_directory(VOLUME)
+    return find_node_id("node-")
+
+
+def fetch_statuses() -> list[NodeStatus]:
+    """Return the statuses of the members that answer. Without a cluster, there are none."""
     # Unusable credentials must end the start, because they do not say that there is no cluster.
-    with Client(FIRST, timeout_s=5, **get_daemon_credentials()) as client:
+    with Client(INITIAL_ADDRESSES, timeout_s=5, **get_daemon_credentials()) as client:
         try:
             statuses = client.admin.statuses(timeout_s=5)
         except QuiesceError:
-            return False
+            return []
+    return [status for _, status in statuses if not isinstance(status, QuiesceError)]
+
+
+def choose_node_options() -> list[str]:
+    """Return the options that say which node this is, and how it starts for the first time."""
+    if node_id := prepare_volume():
+        return ["--node-id", node_id]
+    statuses = fetch_statuses()
     # One answer is not enough, because a node that has just started knows no leader yet.
-    return any(status.leader_id for _, status in statuses if not isinstance(status, QuiesceError))
+    if any(status.leader_id for status in statuses):
+        # Each attempt looks for a second whether the old node is still running.
+        with Client(INITIAL_ADDRESSES, timeout_s=30, **get_daemon_credentials()) as client:
+            members = client.admin.add_node(0, ADDRESS).members
+        (new_id,) = (member.node_id for member in members if member.address == ADDRESS)
+        # The setting may still be there from a restore. This node gets its data from the cluster.
+        os.environ.pop("QUIESCE_NODE_AWAIT_RESTORE", None)
+        return ["--node-id", str(new_id), "--join", INITIAL_ADDRESSES]
+    if survivors := [status.address for status in statuses if status.cluster_id]:
+        sys.exit(
+            f"This volume is empty, and the cluster has no leader that could add a node. Nodes with data: "
+            f"{', '.join(survivors)}. Start the other nodes. If their volumes are lost, see "
+            "docs/guide/kubernetes.md#the-volumes-of-a-majority-are-lost"
+        )
+    # There is no cluster yet. If there is one that does not answer now, its nodes refuse this node later.
+    initial_ids = {address: number for number, address in enumerate(INITIAL_ADDRESSES.split(","), 1)}
+    if ADDRESS not in initial_ids:
+        sys.exit(f"There is no cluster that this node could join. First start or restore {INITIAL_ADDRESSES}.")
+    members_text = ",".join(f"{number}={address}" for address, number in initial_ids.items())
+    return ["--node-id", str(initial_ids[ADDRESS]), "--members", members_text]
 
 
 try:
-    options = identity()
+    options = choose_node_options()
 except QuiesceError as error:
     sys.exit(str(error))
 os.execvp("quiesce", ["quiesce", "node", *options, "--data", f"node-{options[1]}"])  # noqa: S606

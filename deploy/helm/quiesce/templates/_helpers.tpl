@@ -38,7 +38,7 @@
 {{- with .Values.bootstrap.recovery }}{{ if or .snapshot .at .before }}true{{ end }}{{ end }}
 {{- end }}
 
-{{- /* The part of a pod's spec that is the same for the restore and for the web server: no privileges. */}}
+{{- /* The part of a pod's spec that is the same for the Jobs and for the web server: no privileges. */}}
 {{- define "quiesce.unprivilegedPod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
@@ -52,7 +52,6 @@ securityContext:
 
 {{- /* The same for their containers. */}}
 {{- define "quiesce.unprivilegedContainer" -}}
-image: {{ quote .Values.image }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
   allowPrivilegeEscalation: false

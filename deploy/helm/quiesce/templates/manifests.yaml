@@ -7,14 +7,8 @@ The objects in manifests/, with the values of this release. So Helm and kustomiz
 {{- end }}
 {{- $configuration := dict "quiesce-settings" (include "quiesce.settings" . | fromYaml) "quiesce-start" $scripts }}
 {{- range $name, $data := $configuration }}
----
-apiVersion: v1
-kind: ConfigMap
-data:
-  {{- toYaml $data | nindent 2 }}
-metadata:
-  name: {{ $name }}
-  namespace: {{ quote $.Release.Namespace }}
+{{- $configMap := dict "apiVersion" "v1" "kind" "ConfigMap" "metadata" (dict "name" $name) "data" $data }}
+{{- include "quiesce.object" (list $ $configMap) }}
 {{- end }}
 
 {{- $secrets := dict "quiesce-key" .Values.keySecret "quiesce-profiles" .Values.profileSecret }}
@@ -22,15 +16,10 @@ metadata:
 {{- $text := $.Files.Get (printf "manifests/%s" .) | replace ".quiesce.svc" (printf ".%s.svc" $.Release.Namespace) }}
 {{- range regexSplit "(?m)^---$" ($text | replace "quiesce-s3" (quote $.Values.repositorySecret)) -1 }}
 {{- $object := fromYaml . }}
-{{- $_ := set $object.metadata "namespace" $.Release.Namespace }}
 
 {{- with ($object.spec).template }}
 {{- /* Restart the pods after a change. */}}
-{{- $_ := set .metadata "annotations" (dict "checksum/settings" (toJson $configuration | sha256sum)) }}
-{{- $_ := set .spec "serviceAccountName" $.Values.serviceAccount.name }}
-{{- range concat .spec.containers (.spec.initContainers | default list) }}
-{{- $_ := set . "image" $.Values.image }}
-{{- end }}
+{{- $_ := set .metadata.annotations "checksum/settings" (toJson $configuration | sha256sum) }}
 {{- range .spec.volumes }}
 {{- with .secret }}
 {{- $_ := set . "secretName" (get $secrets .secretName | default .secretName) }}
@@ -41,7 +30,9 @@ metadata:
 {{- if eq $object.kind "StatefulSet" }}
 {{- $_ := set $object.metadata "annotations" (dict "quiesce/storage" $.Values.storage) }}
 {{- $_ := set $object.spec "replicas" $.Values.replicas }}
-{{- $_ := set (index $object.spec.template.spec.containers 0) "resources" $.Values.resources }}
+{{- if $.Values.singleMachine }}
+{{- $_ := unset $object.spec.template.spec "affinity" }}
+{{- end }}
 {{- with (index $object.spec.volumeClaimTemplates 0).spec }}
 {{- $_ := set .resources.requests "storage" $.Values.storage }}
 {{- if $.Values.storageClass }}
@@ -58,8 +49,7 @@ metadata:
 {{- end }}
 
 {{- if or (ne $object.kind "ServiceAccount") $.Values.serviceAccount.create }}
----
-{{ toYaml $object }}
+{{- include "quiesce.object" (list $ $object (eq $object.kind "StatefulSet" | ternary $.Values.nodes $.Values.coordinators)) }}
 {{- end }}
 {{- end }}
 {{- end }}

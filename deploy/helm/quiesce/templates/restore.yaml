@@ -2,11 +2,11 @@
 Only the installation has this Job, and the first upgrade deletes it. So no upgrade restores an old snapshot.
 It is no hook: with --wait, Helm would first wait for the nodes, and the nodes wait for this Job.
 */ -}}
+{{- define "quiesce.restoreJob" }}
 {{- $recovery := .Values.bootstrap.recovery }}
-{{- if and (include "quiesce.restores" .) .Release.IsInstall }}
 apiVersion: batch/v1
 kind: Job
-metadata: {name: quiesce-restore, namespace: {{ quote .Release.Namespace }}}
+metadata: {name: quiesce-restore}
 spec:
   backoffLimit: 10
   template:
@@ -32,13 +32,14 @@ spec:
         - --repository={{ $recovery.repository }}
         envFrom:
         - configMapRef: {name: quiesce-settings}
-        resources:
-          requests: {cpu: 100m, memory: 128Mi}
-          limits: {memory: 1Gi}
         volumeMounts:
         - {name: certificate, mountPath: /etc/quiesce-certs, readOnly: true}
         - {name: start, mountPath: /etc/quiesce, readOnly: true}
       volumes:
       - {name: certificate, secret: {secretName: quiesce-certificate, defaultMode: 0440}}
       - {name: start, configMap: {name: quiesce-start}}
+{{- end }}
+
+{{- if and (include "quiesce.restores" .) .Release.IsInstall }}
+{{- include "quiesce.object" (list . (include "quiesce.restoreJob" . | fromYaml) .Values.jobs) }}
 {{- end }}

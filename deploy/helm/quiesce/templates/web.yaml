@@ -1,8 +1,8 @@
+{{- define "quiesce.webServer" }}
 {{- $web := .Values.web }}
-{{- if $web.enabled }}
 apiVersion: apps/v1
 kind: Deployment
-metadata: {name: quiesce-web, namespace: {{ quote .Release.Namespace }}}
+metadata: {name: quiesce-web}
 spec:
   # The sessions of users are in the memory of one process.
   replicas: 1
@@ -39,9 +39,6 @@ spec:
         {{- if $web.tlsSecret }}
         readinessProbe: {httpGet: {path: /, port: web, scheme: HTTPS}, periodSeconds: 5, timeoutSeconds: 5}
         {{- end }}
-        resources:
-          requests: {cpu: 100m, memory: 256Mi}
-          limits: {memory: 3Gi}
         volumeMounts:
         - {name: authority, mountPath: /etc/quiesce-ca, readOnly: true}
         - {name: temporary, mountPath: /tmp}
@@ -50,16 +47,25 @@ spec:
         {{- end }}
       volumes:
       - {name: authority, secret: {secretName: quiesce-certificate, items: [{key: ca.crt, path: ca.crt}]}}
-      - {name: temporary, emptyDir: {sizeLimit: 13Gi}}
+      - {name: temporary, emptyDir: {}}
       {{- if $web.tlsSecret }}
       - {name: https, secret: {secretName: {{ quote $web.tlsSecret }}, defaultMode: 0440}}
----
+      {{- end }}
+{{- end }}
+
+{{- define "quiesce.webService" }}
 apiVersion: v1
 kind: Service
-metadata: {name: quiesce-web, namespace: {{ quote .Release.Namespace }}}
+metadata: {name: quiesce-web}
 spec:
   selector: {app: quiesce-web}
   ports:
   - {name: https, port: 2480}
-      {{- end }}
+{{- end }}
+
+{{- if .Values.web.enabled }}
+{{- include "quiesce.object" (list . (include "quiesce.webServer" . | fromYaml) .Values.web) }}
+{{- if .Values.web.tlsSecret }}
+{{- include "quiesce.object" (list . (include "quiesce.webService" . | fromYaml)) }}
+{{- end }}
 {{- end }}

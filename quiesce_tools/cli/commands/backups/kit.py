@@ -21,6 +21,7 @@ from quiesce_tools.cli.alarm_options import heartbeat_option, update_alarms, web
 from quiesce_tools.cli.formatting import format_properties
 from quiesce_tools.cli.options import DIRECTORY, names_option
 from quiesce_tools.cli.output import Output, pass_output
+from quiesce_tools.helm_release import read_helm_values
 
 _file_argument = click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 
@@ -56,6 +57,9 @@ def kit_group() -> None:
 )
 @webhook_option
 @heartbeat_option
+@click.option(
+    "--helm-values", "values_path", type=click.Path(path_type=Path), metavar="FILE", help="Output of `helm get values`."
+)
 @pass_output
 def write_recovery_kit(
     output: Output,
@@ -66,6 +70,7 @@ def write_recovery_kit(
     key_files: Sequence[Path],
     webhook: str | None,
     heartbeats: Sequence[str],
+    values_path: Path | None,
 ) -> int:
     """Write the recovery kit with the current keys and authority.
 
@@ -83,6 +88,8 @@ def write_recovery_kit(
         command = f"`quiesce repository kit show {shlex.quote(str(file))}`"
         raise InvalidRequest(detail=f"the kit has no repository `{min(unknown_names)}`; see {command}")
     kit = msgspec.structs.replace(kit, alarms=update_alarms(kit.alarms, webhook, heartbeats))
+    if values_path:
+        kit = msgspec.structs.replace(kit, helm_values=read_helm_values(values_path))
     authority, addresses = _select_authority(kit, certs), _parse_repositories(kit, repositories)
     sources = (KeyFile.from_kit(kit), read_configured_key_file(), *map(read_key_file, key_files))
     keys = list(dict.fromkeys(key for source in sources for key in source.keys))

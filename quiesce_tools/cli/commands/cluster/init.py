@@ -61,7 +61,7 @@ from quiesce_core.snapshot.manifest import LATEST, Manifest
 from quiesce_tools.cli.alarm_options import heartbeat_option, update_alarms, webhook_option
 from quiesce_tools.cli.options import DIRECTORY, NEW_REPOSITORY
 from quiesce_tools.cli.output import Output, pass_output
-from quiesce_tools.helm_release import SECRETS_FILE, VALUES_FILE, check_buckets, write_release_files
+from quiesce_tools.helm_release import SECRETS_FILE, VALUES_FILE, check_buckets, read_helm_values, write_release_files
 from quiesce_tools.host_directories import (
     CERTIFICATE_DAYS,
     CERTIFICATES_DIRECTORY,
@@ -124,6 +124,9 @@ class PreparedRepositories:
 @webhook_option
 @heartbeat_option
 @click.option(
+    "--helm-values", "values_path", type=click.Path(path_type=Path), metavar="FILE", help="Your values for the chart."
+)
+@click.option(
     "--from-kit", "kit_path", type=click.Path(path_type=Path), metavar="FILE", help="Recover the cluster of this kit."
 )
 @click.option("--staging", is_flag=True, help="With --from-kit: a separate cluster with the data, but without users.")
@@ -140,6 +143,7 @@ def init_cluster(
     compression: Compression | None,
     webhook: str | None,
     heartbeats: tuple[str, ...],
+    values_path: Path | None,
     kit_path: Path | None,
     staging: bool,
     directory: Path | None,
@@ -162,6 +166,7 @@ def init_cluster(
             staging and (kit is None or name in ("", kit.cluster_name))
         ),
         "--kubernetes and --host exclude each other.": kubernetes and host_texts,
+        "--helm-values needs --kubernetes.": values_path and not kubernetes,
         "The repositories of a kit keep their locks. Omit --lock-days.": own_kit is not None and lock_days,
         "The repositories of a kit keep their compression. Omit --compression.": own_kit is not None and compression,
     }
@@ -175,6 +180,9 @@ def init_cluster(
     name, hosts = parse_cluster_name("NAME", name), parse_hosts(host_texts)
     # Heartbeats from staging would hide that the backups of production have stopped.
     alarms = update_alarms(own_kit.alarms if own_kit else KitAlarms(), webhook, heartbeats)
+    # Staging inherits no values, because they may name the service account and the credentials of production.
+    inherited_values = own_kit.helm_values if own_kit else ""
+    helm_values = read_helm_values(values_path) if values_path else inherited_values
     addresses = {DEFAULT_REPOSITORY: repository} if repository else {}
     addresses |= parse_named_repositories("--repositories", repositories)
     if kubernetes:
@@ -196,7 +204,14 @@ def init_cluster(
             _create_repositories(prepared, addresses, new_keys, lock_days or 0, compression or DEFAULT_COMPRESSION)
         keys = list(dict.fromkeys(filter(None, prepared.keys)))
         plan = ClusterPlan(
-            name, hosts, prepared.addresses, keys, alarms, await_restore=kit is not None, staging=staging
+            name,
+            hosts,
+            prepared.addresses,
+            keys,
+            alarms,
+            await_restore=kit is not None,
+            staging=staging,
+            helm_values=helm_values,
         )
         authority = directory / CERTIFICATES_DIRECTORY
         if own_kit is None:
@@ -206,6 +221,7 @@ def init_cluster(
         new_kit = RecoveryKit(
             cluster_name=name,
             hosts=host_texts,
+            helm_values=helm_values,
             authority=read_authority(authority),
             repositories=tuple(prepared.kit_entries),
             alarms=alarms,
@@ -487,7 +503,7 @@ def _format_next_command(plan: ClusterPlan, prepared: PreparedRepositories) -> s
     if plan.hosts:
         return _format_restore_command(prepared) if plan.await_restore else _format_policy_command(plan)
     if plan.await_restore:
-        return "kubectl logs --follow job/quiesce-restore"
+        return "kubectl wait --for condition=Complete job/quiesce-restore --timeout 24h"
     return f"kubectl exec deployment/quiesce-coordinator -- {_format_policy_command(plan)}"
 
 
@@ -514,10 +530,11 @@ def _format_next_steps(directory: Path, plan: ClusterPlan, report: Sequence[str]
         restore_step = "3. Restore the data:"
     else:
         lines += _format_helm_steps(directory)
-        restore_step = "3. Follow the restore:"
+        restore_step = "3. Wait for the restore:"
     lines += [restore_step if plan.await_restore else "3. Schedule backups:", f"     {next_command}"]
     if plan.await_restore and not plan.staging:
         lines.append("4. Resume the policies, which come back paused. The restore prints the command.")
+        lines.append("5. Restart the applications, because their clients refuse the new cluster.")
     return "\n".join(lines)
 
 

@@ -52,7 +52,7 @@ def salvage_data(
 
     The new cluster has one node. It keeps the whole log, including entries that no majority had. Writes that never
     reached this node are lost. DIRECTORY does not change. If several nodes are left, use --dry-run on each, and salvage
-    the one whose log has the greatest term and index.
+    the one whose log has the greatest term and index. In a container, see docs/guide/kubernetes.md instead.
     """
     from nodes.data_directory import DataDirectory, require_identity
     from nodes.offline.salvage import probe_peers, read_survivor

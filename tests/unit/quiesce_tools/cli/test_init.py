@@ -168,6 +168,33 @@ def test_kubernetes_gets_secrets_without_the_recovery_key(monkeypatch: pytest.Mo
     assert yaml.safe_load(Path("shop/values.yaml").read_text()).keys() == {"clusterName", "repository", "repositories"}
 
 
+def test_kit_brings_helm_values_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quiesce_tools.cli.commands.cluster.init.check_buckets", lambda _: None)
+    own_values, written_values = Path("own.yaml"), Path("shop/values.yaml")
+    own_values.write_text("storage: 1Ti")
+    assert run(["init", "shop", "--kubernetes", "--helm-values", "own.yaml", *INIT[4:]]) == 0
+    assert "storage" in written_values.read_text()
+    update_kit = ["repository", "kit", "write", "shop/recovery-kit.toml", "--helm-values", "own.yaml"]
+    own_values.write_text("{storage: 2Ti, podLabels: {a: '1e3'}, keySecret: '', bootstrap: {recovery: {before: old}}}")
+    assert run(update_kit) == 0
+    for unusable_text in ("", "[", "settings: 1"):
+        own_values.write_text(unusable_text)
+        assert run(update_kit) == FileUnusable.exit_code
+    lose_site()
+
+    assert run([*RECOVER, "--kubernetes"]) == 0
+    values = yaml.safe_load(written_values.read_text())
+    assert values["storage"] == "2Ti"
+    assert "keySecret" not in values
+    assert "before" not in values["bootstrap"]["recovery"]
+    assert "'1e3'" in written_values.read_text()
+    assert read_kit(Path("shop/recovery-kit.toml")).helm_values == read_kit(KIT).helm_values
+
+    staging = ["trial", "--kubernetes", "--staging", "--repository", "./third", "--repositories", "source=./second"]
+    assert run([*RECOVER, *staging]) == 0
+    assert "storage" not in yaml.safe_load(Path("trial/values.yaml").read_text())
+
+
 def test_remedy_for_a_lost_repository_works(capsys: pytest.CaptureFixture[str]) -> None:
     lose_site()
     shutil.rmtree("first")
