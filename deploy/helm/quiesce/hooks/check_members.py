@@ -1,4 +1,4 @@
-"""Fails if the cluster has a member that has no pod in the new revision. See docs/decisions/0170."""
+"""Fails if the cluster has a member that has no pod in the new revision. See docs/decisions/0178."""
 
 import asyncio
 import os
