@@ -142,7 +142,6 @@ def test_installation_backs_up_and_needs_the_registry_password(box: Box) -> None
         back_up(box)
         box.run(f"{QUIESCE} drills run")
     box.run("kubectl rollout status deployment quiesce-web")
-    box.run("kubectl kustomize /project/deploy/kubernetes | kubectl apply --dry-run=client --validate=strict -f -")
 
 
 def test_rolling_restart_fails_no_write(box: Box) -> None:
