@@ -496,7 +496,7 @@ class JobTakenOver(QuiesceError, status=Status.ABORTED):
 
 class UnsupportedAddress(QuiesceError, status=Status.INVALID_ARGUMENT):
     """`{address}` is not a valid address: {detail}. Use a path or file:///path. A repository can also be in a bucket:
-    s3://bucket/prefix.
+    s3://bucket/prefix, gs://bucket/prefix or az://container/prefix?account=name.
     """
 
 

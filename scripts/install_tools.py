@@ -20,6 +20,7 @@ TOOLS_DIRECTORY = Path(__file__).resolve().parent.parent / "build" / "tools"
 BIN_DIRECTORY = Path(sys.prefix) / "bin"
 CHANNEL = os.environ.get("CONDA_FORGE_URL") or "conda-forge"
 INSTALL_TIMEOUT_S = 300
+BUILD_TIMEOUT_S = 900
 # Instead of a version: conda-forge lacks the program, so it comes from this machine's Debian or Ubuntu.
 DEBIAN = "debian"
 
@@ -28,11 +29,15 @@ class Package(NamedTuple):
     name: str
     version: str
     programs: tuple[str, ...]
+    # `npm` or `go`, for a program that its makers publish only there.
+    installer: str = ""
 
 
 PACKAGES_BY_GROUP = {
     "test": [
         Package("minio-server", "2025.01.20.14.49.07", ("minio",)),
+        Package("azurite", "3.37.0", ("azurite-blob",), "npm"),
+        Package("github.com/fsouza/fake-gcs-server", "v1.56.1", ("fake-gcs-server",), "go"),
         Package("kubernetes-helm", "4.2.0", ("helm",)),
         Package("kubernetes-client", "1.34.3", ("kubectl",)),
         Package("fish", "4.6.0", ("fish",)),
@@ -89,6 +94,16 @@ def unpack_from_debian(package: Package, prefix: Path) -> None:
         wrapper.chmod(0o755)
 
 
+def run_installer(package: Package, prefix: Path) -> None:
+    """Install a package with npm or Go into a new directory."""
+    options = (
+        ["--global", f"--prefix={prefix}", "--ignore-scripts", "--loglevel=error"] if package.installer == "npm" else []
+    )
+    command = [package.installer, "install", *options, f"{package.name}@{package.version}"]
+    environment = os.environ | {"GOBIN": str(prefix / "bin"), "CGO_ENABLED": "0"}
+    subprocess.run(command, env=environment, check=True, timeout=BUILD_TIMEOUT_S)
+
+
 def is_available(program: str, prefix: Path) -> bool:
     """Return whether a program can be used: the machine has it, or it was installed in the pinned version."""
     link = BIN_DIRECTORY / program
@@ -99,13 +114,15 @@ def is_available(program: str, prefix: Path) -> bool:
 
 def ensure_installed(package: Package) -> bool:
     """Install a package unless its programs are available. Print the reason and return False if that fails."""
-    prefix = TOOLS_DIRECTORY / f"{package.name}-{package.version}"
+    prefix = TOOLS_DIRECTORY / f"{Path(package.name).name}-{package.version}"
     if all(is_available(program, prefix) for program in package.programs):
         return True
     print(f"Installing {', '.join(package.programs)} in {prefix}", flush=True)
     shutil.rmtree(prefix, ignore_errors=True)
     try:
-        if package.version == DEBIAN:
+        if package.installer:
+            run_installer(package, prefix)
+        elif package.version == DEBIAN:
             unpack_from_debian(package, prefix)
         else:
             install_from_conda_forge([f"{package.name} =={package.version}"], prefix)
@@ -116,6 +133,8 @@ def ensure_installed(package: Package) -> bool:
             (BIN_DIRECTORY / program).symlink_to(prefix / "bin" / program)
     except Exception as error:  # noqa: BLE001 - rattler's errors have no common base class
         remedy = "run `apt-get update`" if package.version == DEBIAN else "set CONDA_FORGE_URL to a mirror"
+        if package.installer:
+            remedy = f"install a current `{package.installer}`"
         print(f"{package.name} cannot be installed: {str(error) or type(error).__name__}", file=sys.stderr)
         print(f"Put {', '.join(package.programs)} on the PATH, or {remedy}.", file=sys.stderr)
         return False

@@ -41,7 +41,7 @@ from quiesce.v1 import health_pb2
 from quiesce.v1.health_pb2_grpc import ConditionsServicer
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
-from quiesce_core.base.paths import parse_repository_address
+from quiesce_core.base.paths import is_bucket_address, parse_repository_address
 from quiesce_core.schema.system import STAGING, SYSTEM
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
@@ -270,7 +270,7 @@ def find_working_buckets(state: HealthState, conditions: Sequence[Condition]) ->
     if policy is None or state.archive is None or any(condition.kind in _DOUBTING_KINDS for condition in conditions):
         return set()
     names = policy.repositories
-    return {status.name for status in state.repositories if status.name in names and status.address.startswith("s3://")}
+    return {status.name for status in state.repositories if status.name in names and is_bucket_address(status.address)}
 
 
 def _keep_unread_kits(statuses: Sequence[RepositoryStatus], previous_statuses: Sequence[RepositoryStatus]) -> None:

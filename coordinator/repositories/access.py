@@ -40,6 +40,7 @@ from quiesce.v1.node_pb2 import RepositoryProtection
 from quiesce.v1.snapshot_pb2 import VerifyProgress
 from quiesce_core.base.paths import (
     DEFAULT_REPOSITORY,
+    is_bucket_address,
     parse_repository_address,
     resolve_shared_repository,
     strip_profile,
@@ -620,7 +621,7 @@ def resolve_repository(repository: str, repositories: Mapping[str, str]) -> str:
     if name in repositories:
         return repositories[name]
     # The address in a remedy has its profile.
-    address = strip_profile(name) if name.startswith("s3://") else name
+    address = strip_profile(name) if is_bucket_address(name) else name
     if address in repositories.values():
         return address
     raise reasons.unknown_repository(repository=name, known=", ".join(repositories) or "none")

@@ -137,10 +137,10 @@ class TrackedStore:
         with self._track():
             self._inner.delete(name)
 
-    def check_empty(self) -> None:
+    def check_initializable(self) -> None:
         """Check that a new repository can begin here."""
         with self._track():
-            self._inner.check_empty()
+            self._inner.check_initializable()
 
     def check_writable(self) -> None:
         """Write something and remove it."""

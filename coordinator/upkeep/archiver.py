@@ -26,7 +26,7 @@ from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms
 from quiesce.v1.change_pb2 import Change, ChangeLogStatus, WatchResponse
 from quiesce_core.base.failpoints import hit_failpoint
-from quiesce_core.base.paths import resolve_shared_repository, strip_profile
+from quiesce_core.base.paths import is_bucket_address, resolve_shared_repository, strip_profile
 from quiesce_core.daemon.child_protocol import ChildCrash, Parent
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
@@ -117,7 +117,7 @@ class Archiver:
     @property
     def _location(self) -> str:
         address = self._task.repository
-        return strip_profile(address) if address.startswith("s3://") else address
+        return strip_profile(address) if is_bucket_address(address) else address
 
     def _open_archive(self) -> Archive:
         repository = open_repository(resolve_shared_repository(self._task.repository), expected=self._task.protection)

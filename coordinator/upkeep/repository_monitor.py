@@ -37,6 +37,7 @@ from quiesce.text import format_time
 from quiesce.v1.health_pb2 import ArchiveStatus
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.base.paths import is_bucket_address
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.archive.archive_format import GROUP_FILES, ChangeFileHeader
@@ -351,7 +352,7 @@ def _read_outlines(window: RecoveryWindow, caches: dict[str, dict[Any, Any]]) ->
 
     Only requests to a bucket are worth saving. After damage, a number may belong to another file.
     """
-    is_bucket, reusable_headers = window.repository.location.startswith("s3://"), {}
+    is_bucket, reusable_headers = is_bucket_address(window.repository.location), {}
     for timeline in window.timelines.values():
         timeline.archive.headers = caches.get(timeline.id, {})
         if not timeline.outline.lost_numbers and timeline.outline.spans and is_bucket:

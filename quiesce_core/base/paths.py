@@ -10,8 +10,9 @@ import os
 import re
 from collections.abc import Mapping
 from datetime import UTC, datetime
+from enum import StrEnum
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeGuard
 from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 
 from quiesce.errors import InvalidConfiguration, UnsupportedAddress
@@ -19,13 +20,15 @@ from quiesce.errors import InvalidConfiguration, UnsupportedAddress
 # `s3:`, `sftp:`, `C:`, and also `host:` of scp and rsync. A real path of this form can be written as `./name:x`.
 _SCHEME = re.compile(r"([^/:]*):")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
-_BUCKET_NAME = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
+# Google's rule, which includes the names of the other providers.
+_BUCKET_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{1,220}[a-z0-9]")
+_AZURE_ACCOUNT = re.compile(r"[a-z0-9]{3,24}")
 # Characters that need no escape in any tool for object stores. The first one prevents `.` and `..`.
 _PREFIX_PART = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._=+-]*")
-_ENDPOINT = re.compile(r"(https?)://((?:[\w.-]+|\[[0-9a-f:.]+\])(?::(\d{1,5}))?)/*", re.ASCII | re.IGNORECASE)
+_ENDPOINT = re.compile(r"(https?)://((?:[\w.-]+|\[[0-9a-f:.]+\])(?::(\d{1,5}))?)(/\w+)?/*", re.ASCII | re.IGNORECASE)
 # No comma, because it separates addresses in lists.
 _PROFILE_NAME = re.compile(r"[A-Za-z0-9_.@+:/-]{1,128}")
-_BUCKET_OPTIONS = ("endpoint", "region", "bucket-time", "profile")
+_BUCKET_OPTIONS = ("account", "endpoint", "region", "bucket-time", "profile")
 # The name of the repository that a coordinator uses if a request names none.
 DEFAULT_REPOSITORY = "default"
 _REPOSITORY_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
@@ -81,34 +84,64 @@ def resolve_shared_path(address: str) -> str:
     return str(resolve_local_path(path))
 
 
-class Bucket(NamedTuple):
-    """The place of a repository in an S3 bucket. As text, it is its address.
+class Provider(StrEnum):
+    """The interface of an object store. The value is the scheme of its addresses."""
 
-    Without an endpoint, it is in Amazon's S3; without a region, in the region that the environment names. With
+    S3 = "s3"
+    AZURE = "az"
+    GOOGLE = "gs"
+
+
+# The form of each provider's addresses, and the options that they may have.
+_BUCKET_FORMS = {
+    Provider.S3: ("s3://BUCKET/PREFIX", ("endpoint", "region", "profile", "bucket-time")),
+    Provider.AZURE: ("az://CONTAINER/PREFIX?account=ACCOUNT", ("account", "endpoint")),
+    Provider.GOOGLE: ("gs://BUCKET/PREFIX", ("endpoint",)),
+}
+
+
+class Bucket(NamedTuple):
+    """The place of a repository in a bucket, which Azure calls a container. As text, it is its address.
+
+    Without an endpoint, it is in the provider's cloud; without a region, in the region that the environment names. With
     `bucket_time`, such as `2026-12-20T10:00:00Z`, it is the repository as it was at that time. `profile` names
     credentials in the files of Amazon's tools. It is no part of the repository's identity: see `strip_profile`.
+    `account` is Azure's storage account.
     """
 
+    provider: Provider
     name: str
     prefix: str
+    account: str = ""
     endpoint: str = ""
     region: str = ""
     bucket_time: str = ""
     profile: str = ""
 
     def __str__(self) -> str:
-        options = {key: value for key, value in zip(_BUCKET_OPTIONS, self[2:], strict=True) if value}
+        options = {key: value for key, value in zip(_BUCKET_OPTIONS, self[3:], strict=True) if value}
         query = f"?{urlencode(options, safe=':/')}" if options else ""
-        return f"s3://{self.name}/{self.prefix}".rstrip("/") + query
+        return f"{self.provider}://{self.name}/{self.prefix}".rstrip("/") + query
+
+
+def is_bucket_address(address: str) -> bool:
+    """Return whether an address has the scheme of an object store. The rest of it may be invalid."""
+    match = _SCHEME.match(address.strip())
+    return match is not None and match[1].lower() in _BUCKET_FORMS
+
+
+def supports_versions(location: Path | Bucket) -> TypeGuard[Bucket]:
+    """Return whether Quiesce can lock objects in this kind of storage, and read their earlier versions."""
+    return isinstance(location, Bucket) and location.provider is Provider.S3
 
 
 def parse_repository_address(address: str) -> Path | Bucket:
     """Return the directory on this machine, or the place in a bucket, that the address of a repository names.
 
     Raises:
-        UnsupportedAddress: it is neither a path nor an `s3` address.
+        UnsupportedAddress: it is neither a path nor the address of a bucket.
     """
-    if address.strip()[:3].lower() == "s3:":
+    if is_bucket_address(address):
         return _parse_bucket_address(address.strip())
     return resolve_local_path(address)
 
@@ -119,7 +152,7 @@ def strip_profile(address: str | Path | Bucket) -> str:
     Two processes may reach one repository with different profiles, and an operator may change the profile.
 
     Raises:
-        UnsupportedAddress: it is neither a path nor an `s3` address.
+        UnsupportedAddress: it is neither a path nor the address of a bucket.
     """
     location = parse_repository_address(address) if isinstance(address, str) else address
     return str(location._replace(profile="") if isinstance(location, Bucket) else location)
@@ -173,11 +206,11 @@ def build_past_address(address: str, bucket_time: str) -> str:
     """Return the address of a repository as it was at a time. `bucket_time` is a result of `normalize_utc_time`.
 
     Raises:
-        UnsupportedAddress: it is in a directory, which has no past.
+        UnsupportedAddress: it is not in an S3 bucket.
     """
     location = parse_repository_address(address)
-    if not isinstance(location, Bucket):
-        raise UnsupportedAddress(address=address, detail="only a bucket can show a repository as it was")
+    if not supports_versions(location):
+        raise UnsupportedAddress(address=address, detail="only an S3 bucket can show a repository as it was")
     return str(location._replace(bucket_time=bucket_time))
 
 
@@ -217,19 +250,21 @@ def _parse_bucket_address(text: str) -> Bucket:
         options = dict(parse_qsl(parts.query, keep_blank_values=True, strict_parsing=bool(parts.query)))
     except ValueError as error:
         raise build_address_error(error) from None
-    if "@" in parts.netloc or options.keys() - {*_BUCKET_OPTIONS}:
+    provider, account = Provider(parts.scheme), options.get("account", "")
+    form, allowed_options = _BUCKET_FORMS[provider]
+    if "@" in parts.netloc or options.keys() - {*allowed_options}:
         raise build_address_error(
-            "its only options are `endpoint`, `region`, `profile` and `bucket-time`; "
-            "credentials come from the environment, or from a profile in ~/.aws/credentials"
+            f"it must have the form {form}, and no options except `{'`, `'.join(allowed_options)}`; "
+            "credentials never belong in an address"
         )
-    if _BUCKET_NAME.fullmatch(parts.netloc) is None or parts.fragment:
-        raise build_address_error(
-            "an `s3` address has the form s3://BUCKET/PREFIX?endpoint=https://HOST:PORT&region=REGION"
-        )
+    # The account never comes from a variable, because the address in a recovery kit must find the repository.
+    lacks_account = provider is Provider.AZURE and _AZURE_ACCOUNT.fullmatch(account) is None
+    if _BUCKET_NAME.fullmatch(parts.netloc) is None or parts.fragment or lacks_account:
+        raise build_address_error(f"it must have the form {form}")
     prefix = [part for part in parts.path.split("/") if part]
     if not all(map(_PREFIX_PART.fullmatch, prefix)):
         raise build_address_error("names in a bucket consist of letters, digits and . _ = + -")
-    endpoint = parse_endpoint(options.get("endpoint", ""))
+    endpoint = parse_endpoint(options.get("endpoint", ""), account)
     if endpoint is None:
         raise build_address_error("the endpoint has the form https://HOST:PORT")
     if "profile" in options and _PROFILE_NAME.fullmatch(options["profile"]) is None:
@@ -238,17 +273,21 @@ def _parse_bucket_address(text: str) -> Bucket:
         bucket_time = normalize_utc_time(options["bucket-time"]) if "bucket-time" in options else ""
     except ValueError as error:
         raise build_address_error(error) from None
-    return Bucket(
-        parts.netloc, "/".join(prefix), endpoint, options.get("region", ""), bucket_time, options.get("profile", "")
-    )
+    region, profile = options.get("region", ""), options.get("profile", "")
+    return Bucket(provider, parts.netloc, "/".join(prefix), account, endpoint, region, bucket_time, profile)
 
 
-def parse_endpoint(text: str) -> str | None:
-    """Return the address of a server without a slash at its end, or None if it is invalid."""
+def parse_endpoint(text: str, account: str = "") -> str | None:
+    """Return the address of a server without a slash at its end, or None if it is invalid.
+
+    Its path may only be an Azure `account`, as in the endpoints of Azurite.
+    """
     if not text:
         return ""
     match = _ENDPOINT.fullmatch(text)
-    return f"{match[1].lower()}://{match[2]}" if match and int(match[3] or 0) <= 65_535 else None
+    if match is None or int(match[3] or 0) > 65_535 or match[4] not in (None, f"/{account}"):
+        return None
+    return f"{match[1].lower()}://{match[2]}{match[4] or ''}"
 
 
 def _strip_file_scheme(address: str) -> str:

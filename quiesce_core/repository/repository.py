@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from quiesce import reasons
 from quiesce.errors import DamagedObject, LeaseLost, RepositoryUnusable, UnknownSnapshot
 from quiesce.text import DAY_MS, clock_ms
-from quiesce_core.base.paths import Bucket, parse_repository_address
+from quiesce_core.base.paths import Bucket, parse_repository_address, supports_versions
 from quiesce_core.repository import markers
 from quiesce_core.repository.keys.key_files import KeyFile, read_configured_key_file
 from quiesce_core.repository.storage import storage
@@ -143,11 +143,11 @@ def open_repository(
             protection, compression = _create_missing_repository(objects, location, expected, key_file, create=create)
     locking = (
         ObjectLockSettings(location, protection.lock_days)
-        if protection.lock_days and isinstance(location, Bucket)
+        if protection.lock_days and supports_versions(location)
         else None
     )
     pinned = key_file.kit.list_protections(location) if key_file.kit else []
-    # A directory locks nothing, even if its files were copied from a locked bucket.
+    # Other storage locks nothing, even if its objects were copied from a locked bucket.
     effective_protection = protection if locking else protection._replace(lock_days=0)
     check_protection(location, effective_protection, expected, allow_plain=protection in pinned)
     if pinned and protection not in pinned:

@@ -1,4 +1,4 @@
-"""A proxy in front of an S3 server that records the requests and injects faults. It runs in threads."""
+"""A proxy in front of an object store that records the requests and injects faults. It runs in threads."""
 
 from __future__ import annotations
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -21,16 +22,49 @@ BUCKET = "backups"
 LOCKED_BUCKET = "locked-backups"
 
 
-class S3Server:
-    """One server process. After `kill`, `start` continues with the same data."""
+class BucketServer(ABC):
+    """The process of an object store that has the bucket BUCKET."""
 
-    def __init__(self, program: str, directory: Path, credentials: tuple[str, str] = (KEY, SECRET)) -> None:
-        self._key, self._secret = credentials
+    def __init__(self, program: str, directory: Path) -> None:
         self._program = program
         self._directory = directory
         self._process: subprocess.Popen[bytes] | None = None
         self.port = free_port_range(1)
         self.endpoint = f"http://127.0.0.1:{self.port}"
+
+    @abstractmethod
+    def address(self, prefix: str, endpoint: str = "", bucket: str = BUCKET) -> str:
+        """Return the address of a repository on this server, or through a proxy at `endpoint`."""
+
+    def send_signal(self, number: int) -> None:
+        """Send a signal to the server. After SIGSTOP it hangs."""
+        assert self._process is not None
+        self._process.send_signal(number)
+
+    def kill(self) -> None:
+        """End the process at once."""
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+            self._process = None
+
+    def _launch(self, arguments: list[str], **variables: str) -> None:
+        self._directory.mkdir(parents=True, exist_ok=True)
+        environment = {**os.environ, **variables, "HOME": str(self._directory)}
+        with (self._directory / "log").open("ab") as log:
+            self._process = subprocess.Popen([self._program, *arguments], stdout=log, stderr=log, env=environment)
+
+    def _assert_running(self) -> None:
+        assert self._process is not None
+        assert self._process.poll() is None, (self._directory / "log").read_text(errors="replace")[-2000:]
+
+
+class S3Server(BucketServer):
+    """One process of MinIO. After `kill`, `start` continues with the same data."""
+
+    def __init__(self, program: str, directory: Path, credentials: tuple[str, str] = (KEY, SECRET)) -> None:
+        self._key, self._secret = credentials
+        super().__init__(program, directory)
 
     def address(self, prefix: str, endpoint: str = "", bucket: str = BUCKET) -> str:
         """Return the address of a repository on this server, or through a proxy at `endpoint`."""
@@ -60,26 +94,9 @@ class S3Server:
             "MINIO_BROWSER": "off",
             "MINIO_UPDATE": "off",
         }
-        with (self._directory / "log").open("ab") as log:
-            self._process = subprocess.Popen(
-                [self._program, "server", "--address", f"127.0.0.1:{self.port}", str(self._directory / "data")],
-                stdout=log,
-                stderr=log,
-                env={**os.environ, **secrets, "HOME": str(self._directory), "GOMEMLIMIT": "384MiB"},
-            )
+        arguments = ["server", "--address", f"127.0.0.1:{self.port}", str(self._directory / "data")]
+        self._launch(arguments, **secrets, GOMEMLIMIT="384MiB")
         self._wait()
-
-    def send_signal(self, number: int) -> None:
-        """Send a signal to the server. After SIGSTOP it hangs."""
-        assert self._process is not None
-        self._process.send_signal(number)
-
-    def kill(self) -> None:
-        """End the process at once."""
-        if self._process is not None:
-            self._process.kill()
-            self._process.wait()
-            self._process = None
 
     def _wait(self) -> None:
         import obstore
@@ -97,8 +114,7 @@ class S3Server:
         )
 
         def stores_object() -> bool:
-            assert self._process is not None
-            assert self._process.poll() is None, (self._directory / "log").read_text(errors="replace")[-2000:]
+            self._assert_running()
             with suppress(BaseError, FileNotFoundError):
                 return bool(obstore.put(store, "ready", b"x"))
             return False

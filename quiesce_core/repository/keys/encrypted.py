@@ -184,9 +184,9 @@ class EncryptedStore:
         self.refuse_if_read_only()
         self.inner.delete(self.to_stored_name(name))
 
-    def check_empty(self) -> None:
+    def check_initializable(self) -> None:
         """Check that a new repository can begin here."""
-        self.inner.check_empty()
+        self.inner.check_initializable()
 
     def check_writable(self) -> None:
         """Write something and remove it."""

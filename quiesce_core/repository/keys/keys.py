@@ -118,7 +118,7 @@ def create_repository(
         raise exists_error
     if lock_days:
         check_lockable(location)
-    objects.check_empty()
+    objects.check_initializable()
     # The format file comes last. So the repository is not used before all its keys are stored.
     for label, key in keys.items():
         add_key(objects, protection.id, master_keys, key, label, now_ms)

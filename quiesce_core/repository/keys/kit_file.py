@@ -120,7 +120,7 @@ class RecoveryKit(msgspec.Struct, frozen=True, kw_only=True):
 def is_same_location(first: Path | Bucket, second: Path | Bucket) -> bool:
     """Return whether two addresses name the same objects."""
     if isinstance(first, Bucket) and isinstance(second, Bucket):
-        return (first.name, first.prefix, first.endpoint) == (second.name, second.prefix, second.endpoint)
+        return first._replace(region=second.region, bucket_time=second.bucket_time, profile=second.profile) == second
     return first == second
 
 

@@ -1,7 +1,7 @@
-"""Keeps the objects of a repository in a bucket of Amazon's S3, or of a server with the same interface.
+"""Keeps the objects of a repository in a bucket of S3, Azure Blob Storage or Google Cloud Storage.
 
-An object is created by one request that fails if the name is taken (`If-None-Match: *`). Such servers answer a request
-only after the object is durable.
+An object is created by one request that fails if the name is taken. These servers answer a request only after the
+object is durable.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import base64
 import contextlib
 import itertools
 import os
+import re
 import secrets
 import shlex
 import time
@@ -19,16 +20,16 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, TypeVar
 
 import obstore
-from obstore.exceptions import AlreadyExistsError, BaseError
-from obstore.store import S3Store
+from obstore.exceptions import AlreadyExistsError, BaseError, PreconditionError
 
 from quiesce.errors import DamagedObject, ObjectArchived, RepositoryUnusable
 from quiesce_core.base.failpoints import hit_failpoint
-from quiesce_core.base.paths import Bucket
-from quiesce_core.repository.storage.s3_connection import (
+from quiesce_core.base.paths import Bucket, Provider
+from quiesce_core.repository.storage.bucket_connection import (
     API_THREADS,
     ARCHIVED_CODE,
-    S3Connection,
+    BucketConnection,
+    StoreClient,
     get_error_code,
     is_cut_listing,
 )
@@ -60,17 +61,19 @@ _LIST_ATTEMPTS = 4
 # Holds the name of the writer of an object. After a lost answer, the writer recognises its own object by it.
 _WRITER_ATTRIBUTE = "writer"
 _PROBE_NAME = "probe"
+_ANY_PROBE_NAME = re.compile(rf"{_PROBE_NAME}(-[0-9a-f]+)?")
 # Objects in these storage classes can be read only after they are thawed, and then only for some days.
 _ARCHIVE_CLASSES = frozenset(("GLACIER", "DEEP_ARCHIVE"))
 # Intelligent-Tiering can archive an object after 90 days without access. A listing does not show that.
 MIN_TIERING_ARCHIVE_AGE = timedelta(days=89)
+_AZURE_TIER_SAMPLES = 8
 
 
 class BucketStore:
     """The storage below a prefix of a bucket. Many processes and threads may use it at the same time."""
 
     def __init__(self, bucket: Bucket) -> None:
-        self._connection = S3Connection(bucket)
+        self._connection = BucketConnection(bucket)
         self.location = self._connection.location
 
     def to_stored_name(self, name: str) -> str:
@@ -81,11 +84,8 @@ class BucketStore:
         """Create an object durably. Return False if the name is taken."""
         writer_id = secrets.token_hex(8)
         kind = name.partition("/")[0]
-        failure = RepositoryUnusable(
-            repository=self.location, detail=f"writing {name}: other requests for this name were always in the way"
-        )
 
-        def create_object(store: S3Store) -> None:
+        def create_object(store: StoreClient) -> None:
             obstore.put(
                 store, name, data, mode="create", use_multipart=False, attributes={_WRITER_ATTRIBUTE: writer_id}
             )
@@ -96,14 +96,13 @@ class BucketStore:
                 time.sleep(FIRST_PAUSE_S * 2**attempt)
             try:
                 self._write(f"writing {name}", create_object)
-            except AlreadyExistsError:
-                # If an answer was lost, the library repeats the request, and finds the object of the first one.
-                stored_writer_id = self._read_writer_id(name)
-                if stored_writer_id is None:
-                    continue  # it was deleted meanwhile, and the server refused both requests
-                return stored_writer_id == writer_id
             except RepositoryUnusable as error:
-                if not isinstance(error.__cause__, BaseError) or get_error_code(error):
+                if isinstance(error.__cause__, AlreadyExistsError | PreconditionError):
+                    # If an answer was lost, the library repeats the request, and finds the object of the first one.
+                    # Without an object, it was deleted meanwhile, or the conflict has another cause.
+                    if (stored_writer_id := self._read_writer_id(name)) is not None:
+                        return stored_writer_id == writer_id
+                elif not isinstance(error.__cause__, BaseError) or get_error_code(error):
                     raise
                 failure = error
             else:
@@ -126,7 +125,7 @@ class BucketStore:
     def get(self, name: str, limit: int = MAX_SEALED_BYTES) -> bytes:
         """Return a whole object of at most `limit` bytes."""
 
-        def download_object(store: S3Store) -> bytes:
+        def download_object(store: StoreClient) -> bytes:
             response = self._get_object(store, name, {})
             if (size := response.meta["size"]) > limit:
                 detail = f"it is {size} bytes long, more than {limit}"
@@ -147,7 +146,7 @@ class BucketStore:
                 return b""  # the object ends before `offset`
             raise
 
-    def _get_object(self, store: S3Store, name: str, options: GetOptions) -> GetResult:
+    def _get_object(self, store: StoreClient, name: str, options: GetOptions) -> GetResult:
         return obstore.get(store, name, options=options)
 
     def get_size(self, name: str) -> int:
@@ -155,9 +154,12 @@ class BucketStore:
         try:
             return self._read(name, lambda store: obstore.head(store, name)["size"])
         except FileNotFoundError:
-            # This request has no text in its answer. If the whole bucket is missing, this one reports it.
-            self._list_prefix(_PROBE_NAME, 1)
+            self._check_bucket_exists()
             raise
+
+    def _check_bucket_exists(self) -> None:
+        """Raise RepositoryUnusable if the bucket is missing. The 404 of HEAD, and of Azure's deletions, has no code."""
+        self._list_prefix(_PROBE_NAME, 1)
 
     def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:
         """Yield the objects below `prefix/` in any order."""
@@ -171,7 +173,7 @@ class BucketStore:
             raise RepositoryUnusable(repository=self.location, detail=detail)
 
     def _list_prefix(self, prefix: str, limit: int) -> list[ObjectInfo]:
-        def read_listing(store: S3Store) -> list[ObjectInfo]:
+        def read_listing(store: StoreClient) -> list[ObjectInfo]:
             infos: list[ObjectInfo] = []
             for page in obstore.list(store, prefix, chunk_size=1_000):
                 for metadata in page:
@@ -186,7 +188,7 @@ class BucketStore:
 
         return self._list(prefix, read_listing)
 
-    def _list(self, prefix: str, request: Callable[[S3Store], Result]) -> Result:
+    def _list(self, prefix: str, request: Callable[[StoreClient], Result]) -> Result:
         for _ in range(_LIST_ATTEMPTS - 1):
             try:
                 return self._read(prefix, request)
@@ -202,6 +204,34 @@ class BucketStore:
 
     def list_archived_objects(self, prefix: str) -> set[str]:
         """Return the names of the objects below `prefix/` that are in an archive class, even if they are thawed."""
+        match self._connection.bucket.provider:
+            case Provider.S3:
+                return self._list_archived_in_s3(prefix)
+            case Provider.AZURE:
+                return self._list_archived_in_azure(prefix)
+            case Provider.GOOGLE:
+                return set()  # all its storage classes can be read at once
+
+    def _list_archived_in_azure(self, prefix: str) -> set[str]:
+        # obstore shows no tier, so only a read can tell. Lifecycle rules go by age, so the oldest object and some of
+        # other ages show whether a request for each object is needed.
+        names = [info.name for info in sorted(self.list_objects(prefix), key=lambda info: info.modified_ms)]
+        samples = names[:: len(names) // _AZURE_TIER_SAMPLES + 1]
+        with ThreadPoolExecutor(API_THREADS, thread_name_prefix="tiers") as pool:
+            if not any(pool.map(self._needs_thawing, samples)):
+                return set()
+            return set(itertools.compress(names, pool.map(self._needs_thawing, names)))
+
+    def _needs_thawing(self, name: str) -> bool:
+        try:
+            self.get_range(name, 0, 1)
+        except ObjectArchived:
+            return True
+        except FileNotFoundError:
+            pass  # deleted since it was listed
+        return False
+
+    def _list_archived_in_s3(self, prefix: str) -> set[str]:
         # obstore's listings lack the storage class.
         key_prefix, count = self._connection.key_prefix, 0
         archived_names, tiered_names, continuation = set[str](), list[str](), dict[str, str]()
@@ -235,20 +265,39 @@ class BucketStore:
 
     def delete(self, name: str) -> None:
         """Remove an object durably. It is no error if it does not exist."""
-        with contextlib.suppress(FileNotFoundError):
+        try:
             self._connection.call_store(f"removing {name}", lambda store: obstore.delete(store, name))
+        except FileNotFoundError:
+            self._check_bucket_exists()
         hit_failpoint(f"repository.{name.partition('/')[0]}.deleted")
 
-    def check_empty(self) -> None:
-        """Check that there are no other objects below the prefix. Raises RepositoryUnusable otherwise."""
-        infos = self._list_prefix("", 1_000)
-        if any(info.name not in (FORMAT, _PROBE_NAME) and not info.name.startswith(f"{KEYS}/") for info in infos):
+    def check_initializable(self) -> None:
+        """Raise RepositoryUnusable if there are other objects below the prefix, or if the server overwrites objects."""
+        names = (info.name for info in self._list_prefix("", 1_000))
+        if not all(name == FORMAT or name.startswith(f"{KEYS}/") or _ANY_PROBE_NAME.fullmatch(name) for name in names):
             raise RepositoryUnusable(repository=self.location, detail=f"it holds other objects {NOT_A_REPOSITORY_HINT}")
+        # The name is unique, so that no other process deletes the object between the two writes.
+        probe_name = f"{_PROBE_NAME}-{secrets.token_hex(8)}"
+        self.put_if_absent(probe_name, b"")
+        is_overwritten = self.put_if_absent(probe_name, b"")
+        # Creating a repository needs no right to delete, and an empty object harms nothing.
+        with contextlib.suppress(RepositoryUnusable):
+            self.delete(probe_name)
+        if is_overwritten:
+            detail = (
+                "its server ignores create-only writes, so two writers could destroy each other's objects. Use a "
+                "server and a proxy that support `If-None-Match: *`, or Google's `x-goog-if-generation-match: 0`"
+            )
+            raise RepositoryUnusable(repository=self.location, detail=detail)
 
     def check_writable(self) -> None:
         """Write an object and remove it. Raises RepositoryUnusable or RepositoryFull if that fails."""
-        self._write("a trial write failed", lambda store: obstore.put(store, _PROBE_NAME, b"", use_multipart=False))
-        self.delete(_PROBE_NAME)
+        name = _PROBE_NAME
+        if self._connection.bucket.provider is Provider.GOOGLE:
+            # Google allows one write per second to a name, and all nodes probe at once. 256 names bound the leftovers.
+            name += f"-{secrets.token_hex(1)}"
+        self._write("a trial write failed", lambda store: obstore.put(store, name, b"", use_multipart=False))
+        self.delete(name)
 
     def remove_stale_temp_files(self, now_s: float) -> None:
         """Do nothing: an interrupted upload leaves no object."""
@@ -256,14 +305,14 @@ class BucketStore:
     def abort_writes(self) -> None:
         """Do nothing: an interrupted upload leaves no object."""
 
-    def _write(self, operation: str, request: Callable[[S3Store], object]) -> None:
+    def _write(self, operation: str, request: Callable[[StoreClient], object]) -> None:
         try:
             self._connection.call_store(operation, request)
         except FileNotFoundError:
             detail = f"{operation}: the server answers 404. Check the endpoint and the bucket in the address"
             raise RepositoryUnusable(repository=self.location, detail=detail) from None
 
-    def _read(self, name: str, request: Callable[[S3Store], Result]) -> Result:
+    def _read(self, name: str, request: Callable[[StoreClient], Result]) -> Result:
         try:
             return self._connection.call_store(
                 f"reading {name or 'it'}", request, for_packs=name.startswith(f"{PACKS}/")

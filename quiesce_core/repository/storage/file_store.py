@@ -180,7 +180,7 @@ class FileStore:
     def _refuse_change(self, *_arguments: object, **_keywords: object) -> NoReturn:
         raise RepositoryUnusable(repository=self.location, detail="a snapshot file cannot be changed")
 
-    replace = delete = check_empty = check_writable = remove_stale_temp_files = abort_writes = _refuse_change
+    replace = delete = check_initializable = check_writable = remove_stale_temp_files = abort_writes = _refuse_change
 
     def _read(self, offset: int, length: int) -> bytes:
         with self._translate_read_errors():

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from quiesce.errors import DamagedObject, RepositoryUnusable
-from quiesce_core.base.paths import Bucket
+from quiesce_core.base.paths import Bucket, supports_versions
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.repository.storage.storage import DirectoryStore, ObjectStore
@@ -41,8 +41,9 @@ class FormatFile(NamedTuple):
 
 def check_lockable(location: Path | Bucket) -> None:
     """Check that a storage can lock objects. Raises RepositoryUnusable otherwise."""
-    if not isinstance(location, Bucket):
-        raise RepositoryUnusable(repository=location, detail="only objects in a bucket can be locked")
+    if not supports_versions(location):
+        detail = "only objects in an S3 bucket can be locked. Use one, or create a repository without --lock-days"
+        raise RepositoryUnusable(repository=location, detail=detail)
     # Imported here, because the library takes time to load.
     from quiesce_core.repository.storage.versions import BucketVersions
 
@@ -104,11 +105,6 @@ def encode_format_file(format_file: FormatFile) -> bytes:
 
 def create_format_file(objects: ObjectStore, format_file: FormatFile) -> bytes:
     """Write the format file of a new repository, and return the one that is there now."""
-    objects.check_empty()
-    data = encode_format_file(format_file)
-    objects.put_if_absent(storage.FORMAT, data)
-    if objects.put_if_absent(storage.FORMAT, data):
-        # Some servers ignore the condition. Two writers could then destroy each other's objects.
-        detail = "its server overwrites objects instead of refusing to. It must support `If-None-Match: *`"
-        raise RepositoryUnusable(repository=objects.location, detail=detail)
+    objects.check_initializable()
+    objects.put_if_absent(storage.FORMAT, encode_format_file(format_file))
     return objects.get(storage.FORMAT)

@@ -16,7 +16,7 @@ from quiesce import reasons
 from quiesce.errors import RepositoryMissing
 from quiesce.text import format_protection
 from quiesce.v1.node_pb2 import RepositoryProtection
-from quiesce_core.base.paths import Bucket, parse_repository_address, strip_profile
+from quiesce_core.base.paths import Bucket, parse_repository_address, strip_profile, supports_versions
 
 KEY_FILE_VARIABLE = "QUIESCE_KEY_FILE"
 # The addresses, separated by commas, of repositories that may be plain although a key is configured.
@@ -99,8 +99,8 @@ def check_creatable(location: Path | Bucket, min_protection: Protection) -> None
     if min_protection.encrypted or needs_encryption(location):
         # With the cluster's key alone, the snapshots would be lost together with the cluster.
         reason = "it must be encrypted, and that needs a recovery key. Create it with"
-    elif min_protection.lock_days and not isinstance(location, Bucket):
-        reason = f"it should lock snapshots for {min_protection.lock_days} days, so use a bucket with object lock. "
+    elif min_protection.lock_days and not supports_versions(location):
+        reason = f"it should lock snapshots for {min_protection.lock_days} days, so use an S3 bucket with object lock. "
         reason += "To give up the locks, create it with"
     else:
         return
@@ -109,16 +109,19 @@ def check_creatable(location: Path | Bucket, min_protection: Protection) -> None
 
 def build_missing_repository_error(location: Path | Bucket, min_protection: Protection) -> RepositoryMissing:
     """Return the error for an address without a repository. Its remedy has the protection that is known."""
-    first_step = (
-        "and they were deleted from a bucket with versions, add `--bucket-time TIME` to read its earlier state"
-        if isinstance(location, Bucket)
-        else "mount its file system first"
-    )
+    if supports_versions(location):
+        first_step = (
+            "and they were deleted from a bucket with versions, add `--bucket-time TIME` to read its earlier state"
+        )
+    elif isinstance(location, Bucket):
+        first_step = "undelete its objects with the provider's tools"
+    else:
+        first_step = "mount its file system first"
     detail = (
         f"there is no repository there. If it already had snapshots, {first_step}, or correct "
         f"the address. Otherwise create it with `{format_init_command(location, min_protection)}`"
     )
-    if isinstance(location, Bucket) and not min_protection.lock_days and not min_protection.id:
+    if supports_versions(location) and not min_protection.lock_days and not min_protection.id:
         detail += ". Add `--lock-days` if it had locks, or gets copies of locked snapshots"
     return RepositoryMissing(repository=location, detail=detail)
 
@@ -129,11 +132,11 @@ def format_repair_command(location: str) -> str:
 
 
 def format_init_command(location: Path | Bucket, min_protection: Protection) -> str:
-    """Return the command that creates a repository with this encryption and, in a bucket, with these locks."""
+    """Return the command that creates a repository with this encryption and, in an S3 bucket, with these locks."""
     arguments = ["quiesce", "repository", "init", _strip_bucket_time(location)]
     if min_protection.encrypted or needs_encryption(location):
         key_file = os.environ.get(KEY_FILE_VARIABLE) or "cluster.key"
         arguments += ["--key-file", key_file, "--recovery-key-file", "recovery.key"]
-    if min_protection.lock_days and isinstance(location, Bucket):
+    if min_protection.lock_days and supports_versions(location):
         arguments += ["--lock-days", str(min_protection.lock_days)]
     return shlex.join(arguments)

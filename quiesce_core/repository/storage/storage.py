@@ -94,8 +94,8 @@ class ObjectStore(Protocol):
     def delete(self, name: str) -> None:
         """Remove an object durably. It is no error if it does not exist. Its absence is then durable, too."""
 
-    def check_empty(self) -> None:
-        """Check that a new repository can begin here. Raises RepositoryUnusable if there is anything else."""
+    def check_initializable(self) -> None:
+        """Check that a new repository can begin here: it is empty, and `put_if_absent` overwrites nothing."""
 
     def check_writable(self) -> None:
         """Write something and remove it. Raises RepositoryUnusable or RepositoryFull if that fails."""
@@ -319,7 +319,7 @@ class DirectoryStore:
         except OSError as error:
             raise self._translate_os_error(error, f"removing {name}") from error
 
-    def check_empty(self) -> None:
+    def check_initializable(self) -> None:
         """Check that the directory is empty or missing. Raises RepositoryUnusable otherwise."""
         try:
             names = {entry.name for entry in self.root.iterdir() if not entry.name.startswith(".")}

@@ -1,4 +1,4 @@
-"""Uses the versions of objects that some buckets keep: locks them against deletion, and reads a repository as it was.
+"""Uses the versions of objects that S3 buckets keep: locks them against deletion, and reads a repository as it was.
 
 In a bucket with object lock, a deletion only hides an object, and a new object with the same name hides the old one.
 A locked version cannot be removed before its lock ends, not even by an administrator. These requests use another
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from quiesce.errors import RepositoryUnusable
 from quiesce_core.base.paths import Bucket
 from quiesce_core.repository.storage.bucket import BucketStore
-from quiesce_core.repository.storage.s3_connection import API_THREADS, S3Connection, get_error_code
+from quiesce_core.repository.storage.bucket_connection import API_THREADS, BucketConnection, StoreClient, get_error_code
 from quiesce_core.repository.storage.storage import (
     ARCHIVE_ENDS,
     CHANGES,
@@ -30,7 +30,6 @@ from quiesce_core.repository.storage.storage import (
 
 if TYPE_CHECKING:
     from obstore import GetOptions, GetResult
-    from obstore.store import S3Store
 
 _MAX_CACHED_FOLDERS = 64
 
@@ -39,7 +38,7 @@ class BucketVersions:
     """The versions of the objects below the prefix of a bucket."""
 
     def __init__(self, bucket: Bucket) -> None:
-        self._connection = S3Connection(bucket)
+        self._connection = BucketConnection(bucket)
 
     def check_lockable(self) -> None:
         """Check that the bucket has object lock. Raises RepositoryUnusable otherwise."""
@@ -149,7 +148,7 @@ class PastBucketStore(BucketStore):
         parts = name.split("/")
         return self._list_folder_cached("/".join(parts[: 3 if parts[0] in (CHANGES, ARCHIVE_ENDS) else 1]))
 
-    def _get_object(self, store: S3Store, name: str, options: GetOptions) -> GetResult:
+    def _get_object(self, store: StoreClient, name: str, options: GetOptions) -> GetResult:
         return super()._get_object(store, name, {**options, "version": self._get_object_info(name).version})
 
     def get_size(self, name: str) -> int:
@@ -177,7 +176,7 @@ class PastBucketStore(BucketStore):
         """Raise RepositoryUnusable."""
         raise self._build_read_only_error()
 
-    def check_empty(self) -> None:
+    def check_initializable(self) -> None:
         """Raise RepositoryUnusable."""
         raise self._build_read_only_error()
 

@@ -279,7 +279,7 @@ def restore_key_objects(kit: RecoveryKit, address: str, now_ms: int, *, name: st
     repository = kit.find_repository(protection.id) if protection else identify_repository(objects, location, kit)
     if repository is None and protection is None and name:
         repository = next((candidate for candidate in kit.repositories if candidate.name == name), None)
-        objects.check_empty()
+        objects.check_initializable()
         if repository and repository.lock_days and isinstance(location, Bucket):
             check_lockable(location)
     if repository is None or protection not in (None, repository.protection):

@@ -226,7 +226,8 @@ def _read_log_tail(log: Path) -> str:
 _REDACTED = "[removed]"
 # The address of a webhook permits everyone to send messages there.
 _SENSITIVE_KEYWORDS = (
-    r"password|passwd|passphrase|secret|token|authorization|credential|access_?key|private_?key|signature|webhook"
+    r"password|passwd|passphrase|secret|token|authorization|credential|signature|webhook"
+    r"|(?:access|private|account|storage|sas|master|encryption)_?key"
 )
 _SECRET_PATTERNS = (
     (re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(-----END [A-Z ]*PRIVATE KEY-----|\Z)", re.DOTALL), _REDACTED),

@@ -470,6 +470,13 @@ self.store.commit(self.pending.drain_to_batch(), state)
         where="coordinator.state.change_log:has_diverged",
         changes={"archived.digest() != committed.digest()": "False"},
     ),
+    Mutant(
+        "overwriting-server-is-accepted",
+        breaks="two archivers overwrite the change files of each other",
+        kill="pytest tests/integration/quiesce_core/repository/test_store_contract.py -k server_that_overwrites",
+        where="quiesce_core.repository.storage.bucket:BucketStore.check_initializable",
+        changes={'is_overwritten = self.put_if_absent(probe_name, b"")': "is_overwritten = False"},
+    ),
     # P18: Right or refused.
     Mutant(
         "number-literal-loses-digits",
@@ -499,6 +506,13 @@ self.store.commit(self.pending.drain_to_batch(), state)
         kill="pytest tests/unit/coordinator/health/test_rules.py -k only_a_snapshot",
         where="coordinator.health.rules:_check_backups",
         changes={"backups.last_success_ms or backups.since_ms": "max(backups.last_success_ms, backups.since_ms)"},
+    ),
+    Mutant(
+        "every-bucket-counts-as-locked",
+        breaks="the status shows locks that the provider does not have",
+        kill="pytest tests/integration/quiesce_core/repository/test_azure_and_google.py -k never_claimed",
+        where="quiesce_core.repository.repository:open_repository",
+        changes={"supports_versions(location)": "isinstance(location, Bucket)"},
     ),
     # P20: Undo keeps later work.
     Mutant(

@@ -130,10 +130,11 @@ class Production(RunningCluster):
     def _format_logs(self) -> list[str]:
         return [f"--- {daemon.log.name}\n{daemon.tail(5)}" for daemon in self.daemons]
 
-    def create(self, *init_options: str, schedule: tuple[str, str] = DAILY) -> None:
+    def create(self, *init_options: str, schedule: tuple[str, str] = DAILY, locked: bool = True) -> None:
         """Install the cluster, with data, an application's user and a policy. It has no snapshot yet."""
         repositories = ("--repository", self.repository, "--repositories", f"offsite={self.offsite}")
-        self.run("init", NAME, *self.format_host_options(1, 2, 3), *repositories, "--lock-days", "1", *init_options)
+        locks = ("--lock-days", "1") if locked else ()
+        self.run("init", NAME, *self.format_host_options(1, 2, 3), *repositories, *locks, *init_options)
         self.kit.parent.mkdir()
         shutil.move(self.operator / NAME / "recovery-kit.toml", self.kit)
         self.deploy(NAME)

@@ -1,4 +1,4 @@
-"""Repositories for tests: in a directory, and in a bucket of a real S3 server."""
+"""Repositories for tests: in a directory, and in a bucket of each provider."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ import pytest
 
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.keys.keys import create_repository, generate_key
-from quiesce_core.repository.storage import bucket, s3_connection
+from quiesce_core.repository.storage import bucket, bucket_connection
+from scripts.harness.cloud_servers import AzureServer, GoogleServer, running_azure, running_google
 from scripts.harness.s3_proxy import Proxy, running_proxy
-from scripts.harness.s3_server import S3Server, running_s3
+from scripts.harness.s3_server import BucketServer, S3Server, running_s3
 
 
 @pytest.fixture
@@ -22,11 +23,15 @@ def no_power_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def proxy(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[Proxy]:
+def fast_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bucket, "FIRST_PAUSE_S", 0.001)
     pauses = {"init_backoff": timedelta(milliseconds=1), "max_backoff": timedelta(milliseconds=5), "base": 2}
     for requests in ("RETRY", "PACK_RETRY"):
-        monkeypatch.setattr(s3_connection, requests, {"max_retries": 3, "backoff": pauses})
+        monkeypatch.setattr(bucket_connection, requests, {"max_retries": 3, "backoff": pauses})
+
+
+@pytest.fixture
+def proxy(s3: S3Server, fast_retries: None) -> Iterator[Proxy]:
     with running_proxy(s3.endpoint) as running:
         yield running
 
@@ -112,3 +117,25 @@ def small_groups(monkeypatch: pytest.MonkeyPatch) -> None:
 def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
     with running_s3(tmp_path_factory.mktemp("s3")) as server:
         yield server
+
+
+@pytest.fixture(scope="session")
+def azure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AzureServer]:
+    with running_azure(tmp_path_factory.mktemp("azure")) as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def google(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GoogleServer]:
+    with running_google(tmp_path_factory.mktemp("google")) as server:
+        yield server
+
+
+# The names of the three fixtures above.
+PROVIDERS = [pytest.param(name, marks=pytest.mark.xdist_group("s3")) for name in ("s3", "azure", "google")]
+
+
+@pytest.fixture(params=PROVIDERS)
+def bucket_server(request: pytest.FixtureRequest) -> BucketServer:
+    server: BucketServer = request.getfixturevalue(request.param)
+    return server

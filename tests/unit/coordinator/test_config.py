@@ -34,7 +34,7 @@ from quiesce_tools.cli.commands.cluster.coordinator import start_coordinator
         ({"repositories": {"off site": "/a"}}, "`off site`"),
         ({"repositories": {"default": "/a"}}, "`default` is the one of the key `repository`"),
         ({"repositories": {"offsite": 5}}, "offsite"),
-        ({"repositories": {"offsite": "gs://bucket"}}, "offsite: .*gs:"),
+        ({"repositories": {"offsite": "ftp://bucket"}}, "offsite: .*ftp:"),
         ({"repositories": "offsite=/a,offsite=/b"}, "`offsite` is not a new name"),
         ({"repositories": "offsite"}, "offsite: .*it is empty"),
     ],

@@ -108,7 +108,7 @@ repository_group.add_command(kit_group)
     "--lock-days",
     type=click.IntRange(1, MAX_LOCK_DAYS),
     metavar="DAYS",
-    help="For this time, snapshots cannot be deleted from the bucket.",
+    help="For this time, snapshots cannot be deleted from the S3 bucket.",
 )
 @click.option(
     "--compression",

@@ -19,7 +19,7 @@ from quiesce.records.schema import Schema
 from quiesce.text import escape_to_single_line, format_amount, format_size
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.base.advanced_option import AdvancedOption
-from quiesce_core.base.paths import parse_repository_address
+from quiesce_core.base.paths import is_bucket_address, parse_repository_address
 from quiesce_core.orientdb import (
     ExportOptions,
     ExportProgress,
@@ -86,14 +86,14 @@ def run_export(
     $ quiesce export shop shop.json.gz
 
     The export has the database NAME as it was at one moment. Writes continue. FILE is NAME.json.gz by default, and `-`
-    is standard output. For Parquet, FILE is a directory or s3://BUCKET/PREFIX.
+    is standard output. For Parquet, FILE is a directory or a bucket's address.
     """
     exported = _ExportedDatabase(name, cluster, source.select_optional(snapshot, *targets))
     options = build_export_options(**flag_values)
     if file_format == "json":
         if file.lower().endswith(".parquet"):
             raise click.UsageError(f"{file} would contain JSON. Add --format parquet, or choose another name.")
-        if file.startswith("s3://"):
+        if is_bucket_address(file):
             raise click.UsageError("Only Parquet is written to a bucket. Add --format parquet, or name a file.")
         _export_json(output, exported, file, options, gzip=not plain, overwrite=overwrite)
         return

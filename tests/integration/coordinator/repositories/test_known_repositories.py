@@ -131,7 +131,7 @@ async def test_a_policy_copies_to_a_site_without_locks_only_after_it_is_accepted
     create_repository(str(site.here), {}, 1, 1)
     snapshot_id = await site.backup(10)
     # `copy` creates the plain target when it lists the copies.
-    for remedy in ("use a bucket with object lock", "quiesce repository accept"):
+    for remedy in ("use an S3 bucket with object lock", "quiesce repository accept"):
         assert await site.copy() == []
         assert remedy in (await site.result()).error
         site.time_ms += HOUR

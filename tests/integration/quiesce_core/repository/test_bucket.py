@@ -17,7 +17,7 @@ from quiesce_core.repository import ObjectStore, Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.repository import list_snapshot_objects
-from quiesce_core.repository.storage import bucket, s3_connection, storage
+from quiesce_core.repository.storage import bucket, storage
 from quiesce_core.repository.storage.format_file import open_store
 from quiesce_core.repository.upkeep.copying import copy_snapshot
 from quiesce_core.repository.upkeep.damage import report_damage
@@ -42,34 +42,6 @@ def store(address: str) -> ObjectStore:
 
 
 @pytest.mark.parametrize(
-    "fault",
-    [Fault.ANSWER_LOST, Fault.ANSWER_REPLACED, Fault.UPLOAD_CUT, Fault.CONFLICT, Fault.SLOW_DOWN],
-)
-def test_writer_recognises_own_object_after_fault(store: ObjectStore, proxy: Proxy, fault: Fault) -> None:
-    data = os.urandom(100_000)
-    proxy.inject(fault, fault)
-    assert store.put_if_absent("packs/a", data)
-    assert store.get("packs/a", len(data)) == data
-    proxy.inject(fault)
-    assert not store.put_if_absent("packs/a", b"of another writer")
-
-
-def test_an_interrupted_download_is_repeated(store: ObjectStore, proxy: Proxy) -> None:
-    data = os.urandom(100_000)
-    store.put_if_absent("packs/a", data)
-    proxy.inject(Fault.DOWNLOAD_CUT, Fault.SLOW_DOWN, Fault.ANSWER_LOST, method="GET")
-    assert store.get("packs/a", len(data)) == data
-
-
-def test_an_interrupted_listing_is_repeated(store: ObjectStore, proxy: Proxy) -> None:
-    store.put_if_absent("changes/a/b", b"x")
-    proxy.inject(Fault.DOWNLOAD_CUT, method="GET")
-    assert [info.name for info in store.list_objects("changes")] == ["changes/a/b"]
-    proxy.inject(Fault.DOWNLOAD_CUT, method="GET")
-    assert store.list_folders("changes") == ["a"]
-
-
-@pytest.mark.parametrize(
     ("fault", "error", "remedy"),
     [
         (Fault.FULL, RepositoryFull, "Free some space"),
@@ -83,29 +55,6 @@ def test_a_refusal_names_the_remedy(
     proxy.inject(*[fault] * 20)
     with pytest.raises(error, match=remedy):
         store.put_if_absent("packs/a", b"x")
-
-
-def test_a_missing_bucket_is_not_an_empty_repository(s3: S3Server) -> None:
-    address = s3.address("x").replace("s3://backups", "s3://no-such-bucket")
-    with pytest.raises(RepositoryUnusable, match="no such bucket"):
-        open_repository(address, create=True)
-    with pytest.raises(RepositoryUnusable, match="no such bucket"):
-        open_store(parse_repository_address(address)).get_size("packs/a")
-
-
-def test_unreachable_server_is_reported(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(s3_connection, "RETRY", {"max_retries": 0})
-    with pytest.raises(RepositoryUnusable, match=r"does not answer \(Connection refused\)"):
-        open_repository(s3.address("x", "http://127.0.0.1:1"))
-
-
-def test_a_server_that_overwrites_objects_is_refused(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    real = bucket.obstore.put
-    monkeypatch.setattr(
-        bucket.obstore, "put", lambda store, name, data, **options: real(store, name, data, use_multipart=False)
-    )
-    with pytest.raises(RepositoryUnusable, match="If-None-Match"):
-        open_repository(address, create=True)
 
 
 def test_the_requests_of_a_backup_do_not_grow_with_the_number_of_snapshots(

@@ -25,7 +25,7 @@ from quiesce.errors import RepositoryUnusable
 from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.repository import ObjectStore, open_repository
 from quiesce_core.repository.repository import open_store
-from quiesce_core.repository.storage import s3_connection, s3_settings
+from quiesce_core.repository.storage import bucket_connection, bucket_settings
 from scripts.harness.s3_proxy import Proxy, running_proxy
 from scripts.harness.s3_server import KEY, SECRET, S3Server
 
@@ -49,7 +49,7 @@ def home(s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
             monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", CLOSED)
-    monkeypatch.setattr(s3_connection, "RETRY", {"max_retries": 0})
+    monkeypatch.setattr(bucket_connection, "RETRY", {"max_retries": 0})
     monkeypatch.chdir(tmp_path)
     (tmp_path / ".aws").mkdir()
     return tmp_path
@@ -144,7 +144,7 @@ def test_web_identity_is_exchanged_and_renewed(s3: S3Server, proxy: Proxy, monke
         endpoint = f"http://127.0.0.1:{service.server_port}"
         monkeypatch.setenv("AWS_WEB_IDENTITY_TOKEN_FILE", "token")
         configure(monkeypatch, AWS_ROLE_ARN=ROLE, AWS_ENDPOINT_URL_STS=endpoint)
-        monkeypatch.setattr(s3_settings, "RELOAD_S", 0)
+        monkeypatch.setattr(bucket_settings, "RELOAD_S", 0)
         assert_works(s3.address("x", proxy.endpoint))
         Path("token").write_text("second")
         proxy.expired_keys.update(issued_keys)
@@ -172,7 +172,7 @@ def test_renewed_file_is_read_after_a_refusal(
 
 
 def test_unreadable_file_does_not_end_a_running_job(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(s3_settings, "RELOAD_S", 0)
+    monkeypatch.setattr(bucket_settings, "RELOAD_S", 0)
     configure(monkeypatch, f"[default]\n{KEYS}")
     assert_works(s3.address("x"))
     configure(monkeypatch, "[defa")
@@ -218,14 +218,14 @@ def test_invalid_encryption_variable_is_a_typed_error(s3: S3Server, monkeypatch:
 
 
 def test_hanging_credential_process_is_killed(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(s3_settings, "PROCESS_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(bucket_settings, "PROCESS_TIMEOUT_S", 0.05)
     config = f"[default]\nrole_arn = {ROLE}\nsource_profile = base\n[profile base]\ncredential_process = sleep 999"
     configure(monkeypatch, config=config)
     assert_fails(s3.address("x"), "`sleep` did not end")
 
 
 def test_hanging_search_has_a_deadline(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(s3_settings, "SEARCH_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(bucket_settings, "SEARCH_TIMEOUT_S", 0.05)
     # This server accepts connections, and never answers.
     with HTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as service:
         endpoint = f"http://127.0.0.1:{service.server_port}"

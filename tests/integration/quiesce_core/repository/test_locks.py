@@ -27,7 +27,7 @@ from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.repository import compute_lock_end_ms, list_snapshot_objects, publish_snapshot
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.storage.s3_connection import S3Connection
+from quiesce_core.repository.storage.bucket_connection import BucketConnection
 from quiesce_core.repository.storage.versions import BucketVersions
 from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
 from quiesce_core.repository.upkeep.copying import copy_snapshot
@@ -145,14 +145,14 @@ def test_the_check_of_locks_covers_the_change_files_of_a_snapshot(s3: S3Server, 
 def test_deleted_objects_are_readable_in_the_past_and_can_be_stored_again(
     address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real = S3Connection.call_api
+    real = BucketConnection.call_api
 
-    def call(self: S3Connection, method: str, name: str = "", **arguments: Any) -> Any:
+    def call(self: BucketConnection, method: str, name: str = "", **arguments: Any) -> Any:
         # With a real page of 1,000 versions, this test would take long.
         size = {"MaxKeys": 2} if method == "list_object_versions" else {}
         return real(self, method, name, **arguments, **size)
 
-    monkeypatch.setattr(S3Connection, "call_api", call)
+    monkeypatch.setattr(BucketConnection, "call_api", call)
     store, repository = build_sample_store(pages=1), open_repository(address)
     back_up(store, repository, "s1")
     there = capture_time_between_changes()

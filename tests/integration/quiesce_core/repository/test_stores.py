@@ -1,4 +1,4 @@
-"""Storages for repositories: what all of them promise, and how a directory keeps it."""
+"""How a directory keeps the promises of test_store_contract.py."""
 
 from __future__ import annotations
 
@@ -7,60 +7,18 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
-from quiesce.errors import DamagedObject, RepositoryFull, RepositoryUnusable
-from quiesce_core.repository import DirectoryStore, ObjectStore, open_repository
+from quiesce.errors import RepositoryFull, RepositoryUnusable
+from quiesce_core.repository import DirectoryStore, open_repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.storage import TEMP_FILE_GRACE_S
 from quiesce_core.repository.upkeep.archive_upkeep import prune_archive
 from scripts.harness.archives import make_change, write_archive
 from tests.support.e2e.small_disks import use_all_space
-
-
-@pytest.fixture
-def any_store(address: str) -> ObjectStore:
-    return open_repository(address, create=True).objects
-
-
-def test_an_object_can_be_read_in_whole_and_in_part(any_store: ObjectStore) -> None:
-    assert any_store.put_if_absent("a/b/c", b"hello")
-    assert any_store.get("a/b/c") == b"hello"
-    assert any_store.get_range("a/b/c", 1, 3) == b"ell"
-    assert any_store.get_range("a/b/c", 3, 30) == b"lo"
-    assert any_store.get_range("a/b/c", 9, 3) == b""
-    assert any_store.get_size("a/b/c") == 5
-    assert [(found.name, found.size) for found in any_store.list_objects("a")] == [("a/b/c", 5)]
-    assert list(any_store.list_objects("x")) == []
-    with pytest.raises(DamagedObject, match="more than"):
-        any_store.get("a/b/c", 4)
-
-
-def test_no_object_is_overwritten(any_store: ObjectStore) -> None:
-    assert any_store.put_if_absent("a", b"first")
-    assert not any_store.put_if_absent("a", b"second")
-    assert any_store.get("a") == b"first"
-
-
-def test_one_of_many_writers_creates_an_object(any_store: ObjectStore) -> None:
-    with ThreadPoolExecutor(8) as pool:
-        created = list(pool.map(lambda n: any_store.put_if_absent("a/b", b"%d" % n), range(40)))
-    assert created.count(True) == 1
-    assert any_store.get("a/b") == b"%d" % created.index(True)
-
-
-def test_a_missing_object(any_store: ObjectStore) -> None:
-    any_store.put_if_absent("a", b"x")
-    any_store.delete("a")
-    any_store.delete("a")
-    for read in (any_store.get, any_store.get_size, lambda name: any_store.get_range(name, 0, 1)):
-        with pytest.raises(FileNotFoundError):
-            read("a")
-    assert any_store.put_if_absent("a", b"again")
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.repository.storage.bucket import BucketStore
 from quiesce_tools.parquet import destination, files
 from quiesce_tools.parquet.destination import MANIFEST, ExportDestination
-from scripts.harness.s3_server import running_s3
+from scripts.harness.s3_server import BucketServer
 from tests.support.core.parquet_exports import ScannedDatabase
 from tests.support.errors import raises_error
 
@@ -161,10 +161,8 @@ def test_paused_export_adds_nothing_to_its_successor(tmp_path: Path) -> None:
     check_two_exports(tmp_path, lambda: {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*.*")})
 
 
-@pytest.mark.long
-def test_paused_export_adds_nothing_to_its_successor_in_a_bucket(tmp_path: Path) -> None:
-    with running_s3(tmp_path) as server:
-        bucket: Any = parse_repository_address(server.address("lake/shop"))
-        check_two_exports(bucket, lambda: {info.name for info in BucketStore(bucket).list_objects("")})
-        with pytest.raises(FileUnusable, match="missing"):
-            ExportDestination(bucket._replace(name="missing"), overwrite=False)
+def test_paused_export_adds_nothing_to_its_successor_in_a_bucket(bucket_server: BucketServer) -> None:
+    bucket: Any = parse_repository_address(bucket_server.address("lake/shop"))
+    check_two_exports(bucket, lambda: {info.name for info in BucketStore(bucket).list_objects("")})
+    with pytest.raises(FileUnusable, match="missing"):
+        ExportDestination(bucket._replace(name="missing"), overwrite=False)

@@ -49,6 +49,8 @@ def test_directory_address_is_normalized(address: str) -> None:
     ("address", "same"),
     [
         ("s3://bucket", "s3://bucket/"),
+        ("gs://my_bucket/a", "GS://my_bucket//a/"),
+        ("az://box/a?account=shop&endpoint=http://h:9/shop", "az://box/a/?endpoint=http://h:9/shop/&account=shop"),
         ("s3://bucket/a/b", " S3://bucket//a/b/ "),
         ("s3://bucket/a?bucket-time=2026-12-20T09:00:00Z", "s3://bucket/a?bucket-time=2026-12-20T10:00%2B01:00"),
         ("s3://bucket/a?bucket-time=2026-12-20T09:00:00Z", "s3://bucket/a?bucket-time=2026-12-20T09:00Z"),
@@ -70,7 +72,9 @@ def test_bucket_address_is_normalized(address: str, same: str) -> None:
         "s3:/bucket/x", "s3:bucket", "s3://", "s3:///x", "s3://B/x", "s3://bucket/../x", "s3://bucket/a b", "s3://bucket/x#y",
         "s3://bucket/x?endpoint=ftp://h", "s3://bucket/x?endpoint=https://h/path", "s3://bucket/x?y", "s3://bucket/\x1b",
         "s3://key:hunter2@bucket/x", "s3://bucket/x?secret=hunter2", "s3://bucket/x?endpoint=https://k:hunter2@h",
-        "gs://bucket/x", "", "s3://bucket/x?bucket-time=noon",
+        "ftp://bucket/x", "", "s3://bucket/x?bucket-time=noon",
+        "az://box/x", "az://box/x?account=evil.com/", "az://box/x?account=shop&sig=hunter2", "s3://bucket?account=shop",
+        "az://box/x?account=shop&endpoint=http://h/other", "gs://bucket?profile=far", "gs://bucket?bucket-time=2026-12-20",
     ],
 )  # fmt: skip
 def test_other_addresses_of_repositories_are_refused_without_repeating_secrets(address: str) -> None:
@@ -92,7 +96,7 @@ def test_a_relative_path_is_for_this_machine_only(tmp_path: Path, monkeypatch: p
         resolve_local_path("~nobody-of-that-name/b")
 
 
-@pytest.mark.parametrize("address", ["gs://bucket/x", ""])
+@pytest.mark.parametrize("address", ["ftp://bucket/x", ""])
 @pytest.mark.parametrize(
     "words",
     [
@@ -122,17 +126,17 @@ def test_data_directories_use_same_address_parser(tmp_path: Path, monkeypatch: p
     with pytest.raises(InvalidConfiguration, match=r"data: .*s3"):
         parse_node_config({"node_id": "1", "data": "s3://bucket/x"})
     for key in ("repository", "drill_directory", "spool_directory"):
-        with pytest.raises(InvalidConfiguration, match=rf"{key}: .*gs"):
-            parse_coordinator_config({key: "gs://bucket/x"})
+        with pytest.raises(InvalidConfiguration, match=rf"{key}: .*ftp"):
+            parse_coordinator_config({key: "ftp://bucket/x"})
     assert not list(tmp_path.iterdir())
 
 
 def test_requests_use_same_address_parser(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with pytest.raises(UnsupportedAddress):
-        resolve_shared_repository("gs://bucket/x")
+        resolve_shared_repository("ftp://bucket/x")
     with pytest.raises(UnsupportedAddress):
-        open_repository("gs://bucket/x", create=True)
+        open_repository("ftp://bucket/x", create=True)
     members = [Member(node_id=1, address="127.0.0.1:1")]
     for repository, snapshot_id in (("b", "one"), ("/b", "latest")):
         request = RestoreNodeRequest(repository=repository, snapshot_id=snapshot_id, cluster_id="c", members=members)

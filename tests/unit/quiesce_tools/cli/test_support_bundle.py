@@ -30,6 +30,8 @@ KEY = "-----BEGIN PRIVATE KEY-----\nMIGHAgEAMB\nhunter2\n-----END PRIVATE KEY---
         "AWS_SESSION_TOKEN='hunter2'",
         "https://bucket/x?X-Amz-Credential=hunter2&X-Amz-Signature=hunter2",
         "QUIESCE_PASSPHRASE=hunter2",
+        "AZURE_STORAGE_KEY=hunter2",
+        "AccountName=shop;AccountKey=hunter2",
         "key AKIAIOSFODNN7EXAMPLE",
         '{"webhook": "https://hooks.example.com/T0/hunter2"}',
     ],

@@ -1,4 +1,4 @@
-"""Sends the requests to a bucket with either library, and explains their failures.
+"""Sends the requests to a bucket of any provider, and explains their failures.
 
 If the server refuses the credentials, they are read again, and the request is repeated once with the new ones.
 """
@@ -18,20 +18,21 @@ from urllib.parse import urlsplit
 import botocore.session
 from botocore import exceptions
 from botocore.config import Config
-from obstore.exceptions import AlreadyExistsError, BaseError, PermissionDeniedError, UnauthenticatedError
-from obstore.store import S3Store
+from obstore.exceptions import BaseError, PermissionDeniedError, UnauthenticatedError
+from obstore.store import AzureStore, GCSStore, S3Store
 
 from quiesce.errors import InvalidConfiguration, QuiesceError, RepositoryFull, RepositoryUnusable
-from quiesce_core.base.paths import Bucket, strip_profile
-from quiesce_core.repository.storage.s3_settings import S3Settings, create_trust_file, get_settings_cache
+from quiesce_core.base.paths import Bucket, Provider, strip_profile
+from quiesce_core.repository.storage.bucket_settings import BucketSettings, create_trust_file, get_settings_cache
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, RetryConfig, S3Credential
 
 Result = TypeVar("Result")
+StoreClient = S3Store | AzureStore | GCSStore
 # The number of requests that one process sends through botocore at the same time.
 API_THREADS = 8
-_CONNECT_TIMEOUT_S, _READ_TIMEOUT_S, _MAX_RETRIES = 5, 30, 8
+_CONNECT_TIMEOUT_S, READ_TIMEOUT_S, _MAX_RETRIES = 5, 30, 8
 # A pack has 32 MiB, and a slow line may need minutes for it. A connection that stands still ends much earlier.
 _TRANSFER_TIMEOUT = timedelta(minutes=10)
 # A user may be waiting for the answer, so these requests fail after some seconds.
@@ -41,19 +42,31 @@ PACK_RETRY: RetryConfig = {**RETRY, "backoff": {"init_backoff": timedelta(second
 # obstore has the details of a failure only in its text.
 _ERROR_CODE = re.compile(r"<Code>(\w+)</Code>")
 _CUT_LISTING = "ListResponseBody"
-_STATUS = re.compile(r"status code: (\d{3})")
+_TOKEN_FAILURE = re.compile(r"\b(TokenRequest|TokenResponseBody|FederatedTokenFile)\b")
+# Azurite answers a range that starts exactly at the end of an object with no bytes, instead of an error.
+_EMPTY_RANGE = "Wanted range starting at"
+# The second form is that of a deletion in Azure.
+_STATUS = re.compile(r'(?:status code: |code: ")(\d{3})\b')
 _CERTIFICATE_ERROR = re.compile(r"InvalidCertificate\(\s*(?:Other\(\s*OtherError\(\s*)?(\w+)|verify failed: ([^(]+)")
 # Why a request got no answer: `message: "Connection refused"`, `TunnelUnsuccessful`, `source: TimedOut`.
 _CONNECTION_ERROR = re.compile(
     r'HttpError \{.*(?:(?:message|error): "([^"]+)"|(Tunnel\w+|ProxyAuthRequired|TimedOut|InvalidMessage))', re.DOTALL
 )
-# S3's error codes, and what a user can do.
+_VARIABLES = {Provider.S3: "AWS_*", Provider.AZURE: "AZURE_*", Provider.GOOGLE: "GOOGLE_*"}
+_CREDENTIAL_REMEDIES = {
+    Provider.AZURE: "Set AZURE_STORAGE_KEY to a key in Base64, "
+    "or check the identity, AZURE_CLIENT_ID and AZURE_TENANT_ID",
+    Provider.GOOGLE: "Check the identity, or set GOOGLE_APPLICATION_CREDENTIALS to the key file of a service account. "
+    "Files of the type `external_account` are not supported",
+}
+# Error codes, and what a user can do. Google uses those of S3.
 _REMEDIES = {
     "NoSuchBucket": "{server} has no such bucket. Create it, or correct the address",
     "InvalidAccessKeyId": "{server} does not know the access key from {source}. Correct it, or the endpoint",
     "SignatureDoesNotMatch": "{server} says that the secret key is wrong. Correct it in {source}",
     "AccessDenied": "{server} denies this to the credentials from {source}. "
     "Give them the rights that docs/guide/repositories.md lists",
+    "AuthenticationFailed": "{server} refuses the credentials from {source}. Check them, and the clock of this machine",
     "ExpiredToken": "{server} says that the credentials from {source} have expired. Renew them",
     "InvalidToken": "{server} refuses the session token from {source}. Renew it, or remove it",
     "RequestTimeTooSkewed": "{server} says that the clock of this machine is wrong. Correct it",
@@ -61,7 +74,13 @@ _REMEDIES = {
     "NotImplemented": "{server} lacks a feature for this request. Check AWS_SERVER_SIDE_ENCRYPTION, and its version",
     "ObjectLockConfigurationNotFoundError": "its bucket has no object lock. Create a new bucket with object lock",
 }
+ARCHIVED_CODE = "InvalidObjectState"
 _CODE_ALIASES = {
+    "AuthenticationRequired": "AuthenticationFailed",
+    "AuthorizationPermissionMismatch": "AccessDenied",
+    "BlobArchived": ARCHIVED_CODE,
+    "BlobBeingRehydrated": ARCHIVED_CODE,
+    "ContainerNotFound": "NoSuchBucket",
     "InvalidTokenId": "InvalidToken",
     "TokenRefreshRequired": "ExpiredToken",
     "PermanentRedirect": "AuthorizationHeaderMalformed",
@@ -74,11 +93,10 @@ _CERTIFICATE_REMEDIES = {
     "NotValidYet": "Correct the clock of this machine, or the certificate",
 }
 _STORAGE_FULL_CODES = frozenset(("InsufficientStorage", "QuotaExceeded", "XMinioStorageFull"))
-ARCHIVED_CODE = "InvalidObjectState"
 _api_client_lock = threading.Lock()
 
 
-class S3Connection:
+class BucketConnection:
     """The requests to the objects below the prefix of a bucket. Several threads may use it at the same time."""
 
     def __init__(self, bucket: Bucket) -> None:
@@ -87,21 +105,23 @@ class S3Connection:
         self.key_prefix = f"{bucket.prefix}/" if bucket.prefix else ""
         self._settings_cache = get_settings_cache(bucket)
 
-    def call_store(self, operation: str, request: Callable[[S3Store], Result], *, for_packs: bool = False) -> Result:
+    def call_store(
+        self, operation: str, request: Callable[[StoreClient], Result], *, for_packs: bool = False
+    ) -> Result:
         """Send a request with obstore. `operation` describes it in errors. `for_packs` allows longer pauses.
 
         Raises:
-            FileNotFoundError, AlreadyExistsError: the object does not exist, or it does.
+            FileNotFoundError: the object does not exist.
             RepositoryUnusable, RepositoryFull: any other failure. `get_error_code` returns the server's code.
         """
         return self._send(operation, lambda settings: request(_create_store(self.bucket, settings, for_packs)))
 
     def call_api(self, method: str, name: str = "", **arguments: Any) -> Any:
-        """Call a method of botocore's client for the bucket, or for the object `name`. Errors: as in `call_store`."""
+        """Call a method of botocore's client for an S3 bucket, or for its object `name`. Errors: as in `call_store`."""
         if name:
             arguments["Key"] = self.key_prefix + name
 
-        def call_method(settings: S3Settings) -> Any:
+        def call_method(settings: BucketSettings) -> Any:
             with _api_client_lock:
                 client = _create_api_client(settings)
             return getattr(client, method)(Bucket=self.bucket.name, **arguments)
@@ -109,13 +129,16 @@ class S3Connection:
         return self._send(f"{method} {name}".strip(), call_method)
 
     def format_thaw_command(self, name: str) -> str:
-        """Return the command of Amazon's tool that makes an archived object readable for a week."""
+        """Return the command of the provider's tool that makes an archived object readable."""
+        if self.bucket.provider is Provider.AZURE:
+            container = f"--account-name {self.bucket.account} --container-name {self.bucket.name}"
+            return f"az storage blob set-tier {container} --name {shlex.quote(self.key_prefix + name)} --tier Cool"
         arguments = ["aws", "s3api", "restore-object", "--bucket", self.bucket.name, "--key", self.key_prefix + name]
         options = {"--endpoint-url": self.bucket.endpoint, "--profile": self.bucket.profile}
         arguments += [text for option, value in options.items() if value for text in (option, value)]
         return shlex.join([*arguments, "--restore-request", "Days=7"])
 
-    def _send(self, operation: str, request: Callable[[S3Settings], Result]) -> Result:
+    def _send(self, operation: str, request: Callable[[BucketSettings], Result]) -> Result:
         try:
             settings = self._settings_cache.get()
             try:
@@ -130,7 +153,7 @@ class S3Connection:
         except InvalidConfiguration as error:
             raise RepositoryUnusable(repository=self.location, detail=error.fields["detail"]) from None
         except (BaseError, FileNotFoundError, exceptions.ClientError, exceptions.BotoCoreError) as error:
-            if isinstance(error, AlreadyExistsError | FileNotFoundError) and get_error_code(error) != "NoSuchBucket":
+            if isinstance(error, FileNotFoundError) and get_error_code(error) != "NoSuchBucket":
                 raise
             error_type = RepositoryFull if get_error_code(error) in _STORAGE_FULL_CODES else RepositoryUnusable
             detail = f"{operation}: {_describe_failure(error, settings)}"
@@ -139,18 +162,24 @@ class S3Connection:
             # A panic of Rust is no `Exception`, so it would end a daemon. Its class cannot be imported.
             if type(error).__module__ != "pyo3_runtime":
                 raise
-            detail = f"{operation}: the S3 library refuses a value. Check the address and the variables AWS_*"
+            variables = _VARIABLES[self.bucket.provider]
+            detail = (
+                f"{operation}: the storage library refuses a value. Check the address and the variables {variables}"
+            )
             raise RepositoryUnusable(repository=self.location, detail=detail) from None
 
 
 def get_error_code(error: BaseException | None) -> str:
-    """Return the error code in the answer of the server, such as `AccessDenied`, or "" if there is none."""
+    """Return the error code in the server's answer, in S3's terms, such as `AccessDenied`, or "" if there is none."""
     if isinstance(error, QuiesceError):
         return get_error_code(error.__cause__)
     if isinstance(error, exceptions.ClientError):
-        return str(error.response.get("Error", {}).get("Code", ""))
-    match = _ERROR_CODE.search(str(error))
-    return match[1] if match else ""
+        code = str(error.response.get("Error", {}).get("Code", ""))
+    elif match := _ERROR_CODE.search(str(error)):
+        code = match[1]
+    else:
+        code = "InvalidRange" if _EMPTY_RANGE in str(error) else ""
+    return _CODE_ALIASES.get(code, code)
 
 
 def is_cut_listing(error: QuiesceError) -> bool:
@@ -172,14 +201,19 @@ def _may_be_refused_credentials(error: Exception) -> bool:
     return _get_status(error) in (400, 401, 403) and get_error_code(error) != ARCHIVED_CODE
 
 
-def _describe_failure(error: Exception, settings: S3Settings) -> str:
+def _describe_failure(error: Exception, settings: BucketSettings) -> str:
     """Return who failed, and the remedy."""
     code, text, server = get_error_code(error), str(error), f"the server {settings.server}"
-    if remedy := _REMEDIES.get(_CODE_ALIASES.get(code, code)):
+    variables = _VARIABLES[settings.provider]
+    if settings.provider is not Provider.S3 and (match := _TOKEN_FAILURE.search(text)):
+        cause = _get_status(error) or _find_connection_problem(error) or match[1]
+        return f"this process got no token for {settings.source} ({cause}). {_CREDENTIAL_REMEDIES[settings.provider]}"
+    if remedy := _REMEDIES.get(code):
         return remedy.format(server=server, source=settings.source, region=settings.region)
     if not code and (match := _CERTIFICATE_ERROR.search(text)):
         reason = (match[1] or match[2]).strip().removesuffix("Context")
-        remedy = _CERTIFICATE_REMEDIES.get(reason, "Set AWS_CA_BUNDLE to a file with the certificate of its authority")
+        variable = "AWS_CA_BUNDLE" if settings.provider is Provider.S3 else "SSL_CERT_FILE"
+        remedy = _CERTIFICATE_REMEDIES.get(reason, f"Set {variable} to a file with the certificate of its authority")
         return f"this machine refuses the certificate of {server} ({reason}). {remedy}"
     if not code and (reason := _find_connection_problem(error)):
         if settings.proxy:
@@ -194,13 +228,14 @@ def _describe_failure(error: Exception, settings: S3Settings) -> str:
         customer_key = os.environ.get("AWS_SSE_CUSTOMER_KEY_BASE64")
         for secret in filter(None, (settings.secret_key, settings.token, settings.proxy, customer_key)):
             text = text.replace(secret, "…")
-        return f"the request to {server} failed: {text}. Check the address, its `region=`, and the variables AWS_*"
+        address = "the address, its `region=`," if settings.region else "the address"
+        return f"the request to {server} failed: {text}. Check {address} and the variables {variables}"
     # The body of an answer may repeat the request with its token, so only the code is shown.
     sender = f"{server} or the proxy {settings.proxy_address}" if settings.proxy else server
     remedy = (
         "Check its state"
         if status >= 429
-        else f"Check its log, the variables AWS_*, and the credentials from {settings.source}"
+        else f"Check its log, the variables {variables}, and the credentials from {settings.source}"
     )
     return f"{sender} answers {status}{f' {code}' if code and code != str(status) else ''}. {remedy}"
 
@@ -214,19 +249,47 @@ def _find_connection_problem(error: Exception) -> str:
 
 
 @functools.lru_cache(maxsize=16)
-def _create_store(bucket: Bucket, settings: S3Settings, for_packs: bool) -> S3Store:
+def _create_store(bucket: Bucket, settings: BucketSettings, for_packs: bool) -> StoreClient:
     """Return obstore's client for a bucket. It keeps its connections, so it is reused."""
     client_options: ClientConfig = {
         "connect_timeout": timedelta(seconds=_CONNECT_TIMEOUT_S),
-        "read_timeout": timedelta(seconds=_READ_TIMEOUT_S),
+        "read_timeout": timedelta(seconds=READ_TIMEOUT_S),
         "timeout": _TRANSFER_TIMEOUT,
-        "allow_http": settings.endpoint.startswith("http:"),
+        "allow_http": settings.server.startswith("http:"),
+    }
+    if settings.authorities:
+        client_options["root_certificate"] = settings.authorities
+    options: dict[str, Any] = {
+        "prefix": bucket.prefix or None,
+        "retry_config": PACK_RETRY if for_packs else RETRY,
+        "skip_signature": False,
+        **dict(settings.credential_options),
+    }
+    if bucket.provider is Provider.S3:
+        return _create_s3_store(bucket, settings, client_options, options)
+    # obstore reads the proxy variables itself here, because the token service may need another route than the bucket.
+    options["client_options"] = client_options
+    try:
+        # The server is always given, so that no variable redirects an address.
+        if bucket.provider is Provider.GOOGLE:
+            return GCSStore(bucket.name, base_url=settings.server, **options)
+        return AzureStore(
+            bucket.name, account_name=bucket.account, endpoint=settings.server, use_emulator=False, **options
+        )
+    except BaseError:
+        # The text of the error may quote the secret.
+        problem = f"the credentials from {settings.source} are malformed or incomplete"
+        raise InvalidConfiguration(detail=f"{problem}. {_CREDENTIAL_REMEDIES[bucket.provider]}") from None
+
+
+def _create_s3_store(
+    bucket: Bucket, settings: BucketSettings, client_options: ClientConfig, options: dict[str, Any]
+) -> S3Store:
+    proxy_options: ClientConfig = {
         # Without a proxy, obstore would use that of the environment. So it gets one that applies to no host.
         "proxy_url": settings.proxy or "http://unused.invalid",
         "proxy_excludes": "" if settings.proxy else "*,0.0.0.0/0,::/0",
     }
-    if settings.authorities:
-        client_options["root_certificate"] = settings.authorities
     # Keys in the options would be mixed with AWS_SESSION_TOKEN of the environment. Those of a provider are not.
     credential: S3Credential = {
         "access_key_id": settings.access_key,
@@ -238,18 +301,16 @@ def _create_store(bucket: Bucket, settings: S3Settings, for_packs: bool) -> S3St
     endpoint_option: dict[str, Any] = {"aws_endpoint_url_s3": settings.endpoint} if settings.endpoint else {}
     return S3Store(
         bucket.name,
-        prefix=bucket.prefix or None,
         region=settings.region,
         credential_provider=lambda: credential,
-        client_options=client_options,
-        retry_config=PACK_RETRY if for_packs else RETRY,
+        client_options=client_options | proxy_options,
         # Some servers do not support the request that deletes many objects.
         disable_bulk_delete=True,
         # The environment must not change these for one of the two libraries.
         virtual_hosted_style_request=False,
-        skip_signature=False,
         conditional_put="etag",
         **endpoint_option,
+        **options,
     )
 
 
@@ -262,11 +323,11 @@ def _create_api_session() -> Any:
 
 
 @functools.lru_cache(maxsize=16)
-def _create_api_client(settings: S3Settings) -> Any:
+def _create_api_client(settings: BucketSettings) -> Any:
     """Return botocore's client. Only one thread at a time may call this."""
     config = Config(
         connect_timeout=_CONNECT_TIMEOUT_S,
-        read_timeout=_READ_TIMEOUT_S,
+        read_timeout=READ_TIMEOUT_S,
         max_pool_connections=API_THREADS,
         retries={"mode": "standard", "max_attempts": RETRY["max_retries"]},
         proxies=dict.fromkeys(("http", "https"), settings.proxy) if settings.proxy else {},

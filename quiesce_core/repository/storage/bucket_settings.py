@@ -1,10 +1,10 @@
 """Finds the credentials, the endpoint, the proxy and the trusted certificates for a bucket.
 
-obstore transfers objects, and botocore makes the other requests. Each would read the environment by its own rules. So
-both get the `S3Settings` from here, and search for nothing themselves.
+For S3, obstore transfers objects, and botocore makes the other requests. Each would read the environment by its own
+rules. So both get the `BucketSettings` from here, with credentials from botocore's chain, as in Amazon's command.
+For Azure and Google, the settings only say where the credentials are. obstore fetches and renews the tokens.
 
-Credentials come from botocore's chain, as in Amazon's command. No message here may contain a secret, so the texts of
-foreign errors are shown only if their content is known.
+No message here may contain a secret, so the texts of foreign errors are shown only if their content is known.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from botocore.config import Config
 from botocore.configprovider import ConfiguredEndpointProvider
 
 from quiesce.errors import InvalidConfiguration
-from quiesce_core.base.paths import Bucket, parse_endpoint
+from quiesce_core.base.paths import Bucket, Provider, parse_endpoint
 
 # Settings are read again after this time. botocore renews temporary credentials 15 minutes before they expire.
 RELOAD_S = 60.0
@@ -42,7 +42,7 @@ RELOAD_S = 60.0
 SEARCH_TIMEOUT_S = 12.0
 PROCESS_TIMEOUT_S = 10.0
 _TOKEN_SERVICE_CONFIG = Config(connect_timeout=3, read_timeout=5, retries={"mode": "standard", "max_attempts": 2})
-_SETTING_VARIABLE = re.compile(r"AWS_.*|SSL_CERT_.*|HOME|(?i:.*_proxy)")
+_SETTING_VARIABLE = re.compile(r"(AWS|AZURE|GOOGLE|SSL_CERT)_.*|HOME|(?i:.*_proxy)")
 # These values become headers. obstore panics if they contain a line feed.
 _HEADER_VALUE = re.compile(r"[!-~]([ -~]*[!-~])?")
 _ENCRYPTION_VARIABLES = ("AWS_SERVER_SIDE_ENCRYPTION", "AWS_SSE_KMS_KEY_ID", "AWS_SSE_CUSTOMER_KEY_BASE64")
@@ -55,32 +55,51 @@ _CREDENTIAL_SOURCES = {
     "container-role": "the role of the container",
     "iam-role": "the role of this machine",
 }
+# The first variable that is set decides. Each has obstore's type of credentials, and the option for its value.
+_AZURE_SOURCES = {
+    "AZURE_STORAGE_KEY": ("access_key", "account_key"),
+    "AZURE_STORAGE_ACCOUNT_KEY": ("access_key", "account_key"),
+    "AZURE_STORAGE_SAS_TOKEN": ("sas_token", "sas_key"),
+    "AZURE_STORAGE_TOKEN": ("bearer_token", "token"),
+    "AZURE_CLIENT_SECRET": ("client_secret", "client_secret"),
+    "AZURE_FEDERATED_TOKEN_FILE": ("workload_identity", "federated_token_file"),
+}
+# obstore prefers these to Google's own chain, and no option prevents that.
+_GOOGLE_OVERRIDES = (
+    "GOOGLE_BEARER_TOKEN",
+    "GOOGLE_SERVICE_ACCOUNT_KEY",
+    "GOOGLE_SERVICE_ACCOUNT_PATH",
+    "GOOGLE_SERVICE_ACCOUNT",
+    "SERVICE_ACCOUNT",
+)
+_GCLOUD_FILE = "~/.config/gcloud/application_default_credentials.json"
 
 # At the level `debug`, botocore logs tokens and the answers of the token service.
 logging.getLogger("botocore").setLevel(logging.CRITICAL)
 
 
 @dataclass(frozen=True, slots=True)
-class S3Settings:
+class BucketSettings:
     """All that a client needs to reach a bucket."""
 
-    # Empty: Amazon's S3.
-    endpoint: str
-    region: str
+    provider: Provider
+    # The address of the server.
+    server: str
     # Where the credentials come from, for messages.
     source: str
-    access_key: str = field(repr=False)
-    secret_key: str = field(repr=False)
-    token: str = field(repr=False)
     # Empty: a direct connection. It may contain a password.
     proxy: str = field(repr=False)
     # Authorities in PEM that are trusted beside those of the machine.
     authorities: bytes = field(repr=False)
-
-    @property
-    def server(self) -> str:
-        """The address of the server."""
-        return _format_server(self.endpoint, self.region)
+    # For Azure and Google: the content of `source`, if it is a variable or a file.
+    secret_key: str = field(default="", repr=False)
+    # Only for S3. An empty endpoint is Amazon's.
+    endpoint: str = ""
+    region: str = ""
+    access_key: str = field(default="", repr=False)
+    token: str = field(default="", repr=False)
+    # Only for Azure: the options that make obstore use `source`.
+    credential_options: tuple[tuple[str, str], ...] = field(default=(), repr=False)
 
     @property
     def proxy_address(self) -> str:
@@ -94,13 +113,13 @@ class SettingsCache:
     def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket
         self._lock = threading.Lock()
-        self._settings: S3Settings | None = None
+        self._settings: BucketSettings | None = None
         self._reload_at_s = 0.0
         # Temporary credentials. They are kept, so that a reload does not call their service each time.
         self._refreshable_credentials: Any = None
-        self._search: Future[S3Settings] | None = None
+        self._search: Future[BucketSettings] | None = None
 
-    def get(self) -> S3Settings:
+    def get(self) -> BucketSettings:
         """Return the settings. Raises InvalidConfiguration if they were never found."""
         with self._lock:
             settings, is_due = self._settings, time.monotonic() >= self._reload_at_s
@@ -114,7 +133,7 @@ class SettingsCache:
                 return self._reload()
         return settings
 
-    def renew(self, refused: S3Settings) -> S3Settings:
+    def renew(self, refused: BucketSettings) -> BucketSettings:
         """Return the settings after the server has refused some. They may be equal. Raises InvalidConfiguration."""
         with self._lock:
             if self._settings is not None and self._settings != refused:
@@ -122,7 +141,7 @@ class SettingsCache:
             self._refreshable_credentials = None
         return self._reload()
 
-    def _reload(self) -> S3Settings:
+    def _reload(self) -> BucketSettings:
         """Search in another thread, because files, name servers and token services can hang."""
         with self._lock:
             if self._search is None or self._search.done():
@@ -137,7 +156,7 @@ class SettingsCache:
                 "Check the profile's `credential_process`, the token service and the metadata service"
             ) from None
 
-    def _run_search(self, search: Future[S3Settings]) -> None:
+    def _run_search(self, search: Future[BucketSettings]) -> None:
         try:
             settings, credentials = _find_settings(self._bucket, self._refreshable_credentials)
         except InvalidConfiguration as error:
@@ -152,7 +171,7 @@ class SettingsCache:
 
 
 def get_settings_cache(bucket: Bucket) -> SettingsCache:
-    """Return the cache that all repositories with this endpoint, region and profile share."""
+    """Return the cache that all repositories with this server, region and profile share."""
     variables = frozenset(pair for pair in os.environ.items() if _SETTING_VARIABLE.fullmatch(pair[0]))
     return _create_settings_cache(bucket._replace(name="", prefix="", bucket_time=""), variables)
 
@@ -162,8 +181,57 @@ def _create_settings_cache(bucket: Bucket, _variables: frozenset[tuple[str, str]
     return SettingsCache(bucket)
 
 
-def _find_settings(bucket: Bucket, credentials: Any) -> tuple[S3Settings, Any]:
+def _find_settings(bucket: Bucket, credentials: Any) -> tuple[BucketSettings, Any]:
     """Return the settings, and botocore's credentials. If `credentials` is None, the chain is searched."""
+    if bucket.provider is Provider.S3:
+        return _find_s3_settings(bucket, credentials)
+    if bucket.provider is Provider.AZURE:
+        server = bucket.endpoint or f"https://{bucket.account}.blob.core.windows.net"
+        source, secret, options = _find_azure_credentials()
+    else:
+        server, options = bucket.endpoint or "https://storage.googleapis.com", {}
+        source, secret = _find_google_credentials()
+    settings = BucketSettings(
+        bucket.provider,
+        server,
+        source,
+        _find_proxy(server),
+        _read_authorities(""),
+        secret_key=secret,
+        credential_options=tuple(options.items()),
+    )
+    return settings, None
+
+
+def _find_azure_credentials() -> tuple[str, str, dict[str, str]]:
+    """Return the source, its content, and obstore's options."""
+    for variable, (credential_type, option) in _AZURE_SOURCES.items():
+        if value := os.environ.get(variable):
+            _check_header_value(value, variable)
+            # With a type, incomplete settings are an error. Otherwise obstore would use the identity of the machine.
+            return variable, value, {"credential_type": credential_type, option: value}
+    return "the managed identity of this machine", "", {"credential_type": "managed_identity"}
+
+
+def _find_google_credentials() -> tuple[str, str]:
+    """Return the source that obstore will use, and its content. A replaced key file thus gets a new client."""
+    for variable in _GOOGLE_OVERRIDES:
+        if variable in os.environ:
+            return variable, os.environ[variable]
+    named_file = os.environ.get("GOOGLE_APPLICATION_CREDENTIALS")
+    # `Path.expanduser` and `Path.exists` raise errors for a daemon that has no access to a home directory.
+    file = named_file or os.path.expanduser(_GCLOUD_FILE)  # noqa: PTH111
+    if named_file is None and not os.path.exists(file):  # noqa: PTH110
+        return "the service account of this machine or pod", ""
+    # The value is not shown, because it is a common mistake to put the key itself into the variable.
+    source = _GCLOUD_FILE if named_file is None else "GOOGLE_APPLICATION_CREDENTIALS"
+    try:
+        return source, Path(file).read_text(errors="replace")
+    except OSError as error:
+        raise InvalidConfiguration(detail=f"{source} must name a readable key file: {error.strerror}") from None
+
+
+def _find_s3_settings(bucket: Bucket, credentials: Any) -> tuple[BucketSettings, Any]:
     session = botocore.session.Session(profile=bucket.profile or None)
     profile = session.get_scoped_config()
     endpoint = bucket.endpoint or _find_endpoint(bucket, session)
@@ -191,9 +259,18 @@ def _find_settings(bucket: Bucket, credentials: Any) -> tuple[S3Settings, Any]:
     _check_header_value(keys.token or "", f"the session token from {source}")
     if keys.secret_key != keys.secret_key.strip():
         raise _build_whitespace_error(f"the secret key from {source}")
-    proxy = _find_proxy(_format_server(endpoint, region))
-    settings = S3Settings(
-        endpoint, region, source, keys.access_key, keys.secret_key, keys.token or "", proxy, authorities
+    server = endpoint or f"https://s3.{region}.amazonaws.com"
+    settings = BucketSettings(
+        bucket.provider,
+        server,
+        source,
+        _find_proxy(server),
+        authorities,
+        secret_key=keys.secret_key,
+        endpoint=endpoint,
+        region=region,
+        access_key=keys.access_key,
+        token=keys.token or "",
     )
     return settings, credentials
 
@@ -214,10 +291,6 @@ def _find_endpoint(bucket: Bucket, session: Any) -> str:
         detail = "the endpoint in AWS_ENDPOINT_URL_S3, AWS_ENDPOINT_URL or the profile lacks the form https://HOST:PORT"
         raise InvalidConfiguration(detail=f"{detail}. Correct it, or add `?endpoint=` to the address")
     return endpoint
-
-
-def _format_server(endpoint: str, region: str) -> str:
-    return endpoint or f"https://s3.{region}.amazonaws.com"
 
 
 def _check_header_value(value: str, name: str) -> None:
