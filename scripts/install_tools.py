@@ -96,9 +96,11 @@ def unpack_from_debian(package: Package, prefix: Path) -> None:
 
 def run_installer(package: Package, prefix: Path) -> None:
     """Install a package with npm or Go into a new directory."""
-    options = (
-        ["--global", f"--prefix={prefix}", "--ignore-scripts", "--loglevel=error"] if package.installer == "npm" else []
-    )
+    options = {
+        "npm": ["--global", f"--prefix={prefix}", "--ignore-scripts", "--loglevel=error"],
+        # For a short build: no optimization, no debug information, and no optional parts of Google's client library.
+        "go": ["-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w", "-tags=disable_grpc_modules"],
+    }[package.installer]
     command = [package.installer, "install", *options, f"{package.name}@{package.version}"]
     environment = os.environ | {"GOBIN": str(prefix / "bin"), "CGO_ENABLED": "0"}
     subprocess.run(command, env=environment, check=True, timeout=BUILD_TIMEOUT_S)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import shlex
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from scripts.harness.cloud_servers import running_azure, running_google
+from scripts.harness.s3_server import BucketServer
 from scripts.harness.waiting import until
 from tests.support.e2e.production import NAME, POLICY, open_empty_site, turn_on_in_production
 from tests.support.e2e.site_data import read_databases, write_and_back_up, write_person
@@ -24,12 +26,13 @@ from tests.support.e2e.site_data import read_databases, write_and_back_up, write
     ],
 )
 def test_copy_at_another_provider_restores_to_the_end(first: str, second: str, tmp_path: Path) -> None:
-    with (
-        running_azure(tmp_path / "azure") as azure,
-        running_google(tmp_path / "google") as google,
-        open_empty_site(tmp_path) as site,
-    ):
-        servers = {"s3": site.s3, "azure": azure, "google": google}
+    with ExitStack() as stack:
+        emulators = {"azure": running_azure, "google": running_google}
+        servers: dict[str, BucketServer] = {
+            name: stack.enter_context(emulators[name](tmp_path / name)) for name in (first, second) if name != "s3"
+        }
+        site = stack.enter_context(open_empty_site(tmp_path))
+        servers["s3"] = site.s3
         site.repository, site.offsite = servers[first].address(NAME), servers[second].address(NAME)
         site.create(locked=False)
         turn_on_in_production(site)
