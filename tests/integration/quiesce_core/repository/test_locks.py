@@ -253,7 +253,7 @@ def test_a_snapshot_that_cannot_be_locked_is_not_published(address: str, monkeyp
 def test_only_a_bucket_with_object_lock_can_have_locks(s3: S3Server, tmp_path: Path) -> None:
     for address, detail in (
         (s3.address("x"), "Create a new bucket"),
-        (str(tmp_path / "x"), "only objects in a bucket"),
+        (str(tmp_path / "x"), "only objects in an S3 bucket"),
     ):
         with pytest.raises(RepositoryUnusable, match=detail):
             create_repository(address, {}, clock_ms(), DAYS)
