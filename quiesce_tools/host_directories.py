@@ -84,6 +84,7 @@ class ClusterPlan:
         await_restore: the nodes get their data from a snapshot.
         staging: a restore leaves out the users.
         standby: after the restore, the cluster follows the archive.
+        helm_values: the operator's values for the chart, as YAML.
     """
 
     name: str
@@ -94,6 +95,7 @@ class ClusterPlan:
     await_restore: bool = False
     staging: bool = False
     standby: bool = False
+    helm_values: str = ""
 
     @property
     def node_addresses(self) -> str:

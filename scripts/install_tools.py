@@ -20,6 +20,7 @@ TOOLS_DIRECTORY = Path(__file__).resolve().parent.parent / "build" / "tools"
 BIN_DIRECTORY = Path(sys.prefix) / "bin"
 CHANNEL = os.environ.get("CONDA_FORGE_URL") or "conda-forge"
 INSTALL_TIMEOUT_S = 300
+BUILD_TIMEOUT_S = 900
 # Instead of a version: conda-forge lacks the program, so it comes from this machine's Debian or Ubuntu.
 DEBIAN = "debian"
 
@@ -28,11 +29,15 @@ class Package(NamedTuple):
     name: str
     version: str
     programs: tuple[str, ...]
+    # `npm` or `go`, for a program that its makers publish only there.
+    installer: str = ""
 
 
 PACKAGES_BY_GROUP = {
     "test": [
         Package("minio-server", "2025.01.20.14.49.07", ("minio",)),
+        Package("azurite", "3.37.0", ("azurite-blob",), "npm"),
+        Package("github.com/fsouza/fake-gcs-server", "v1.56.1", ("fake-gcs-server",), "go"),
         Package("kubernetes-helm", "4.2.0", ("helm",)),
         Package("kubernetes-client", "1.34.3", ("kubectl",)),
         Package("fish", "4.6.0", ("fish",)),
@@ -40,15 +45,19 @@ PACKAGES_BY_GROUP = {
         Package("haproxy", DEBIAN, ("haproxy",)),
         Package("prometheus", DEBIAN, ("promtool",)),
     ],
-    "kubernetes": [
-        Package("kubernetes-server", "1.34.3", ("kube-apiserver", "kube-scheduler", "kube-controller-manager")),
-        Package("etcd", "3.4.16", ("etcd",)),
-    ],
     "lint": [
         Package("actionlint", "1.7.12", ("actionlint",)),
         Package("biome", "2.4.10", ("biome",)),
     ],
 }
+# The lab of `make kubernetes` mounts these as one directory, and cannot use the programs of this machine.
+LAB_SPECS = [
+    *(f"kubernetes-{part} ==1.34.3" for part in ("server", "node", "client")),
+    "kubernetes-helm ==4.2.0",
+    "etcd ==3.4.16",
+    "coredns ==1.8.4",
+    "minio-server ==2025.01.20.14.49.07",
+]
 
 
 def install_from_conda_forge(specs: list[str], prefix: Path) -> None:
@@ -89,6 +98,18 @@ def unpack_from_debian(package: Package, prefix: Path) -> None:
         wrapper.chmod(0o755)
 
 
+def run_installer(package: Package, prefix: Path) -> None:
+    """Install a package with npm or Go into a new directory."""
+    options = {
+        "npm": ["--global", f"--prefix={prefix}", "--ignore-scripts", "--loglevel=error"],
+        # For a short build: no optimization, no debug information, and no optional parts of Google's client library.
+        "go": ["-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w", "-tags=disable_grpc_modules"],
+    }[package.installer]
+    command = [package.installer, "install", *options, f"{package.name}@{package.version}"]
+    environment = os.environ | {"GOBIN": str(prefix / "bin"), "CGO_ENABLED": "0"}
+    subprocess.run(command, env=environment, check=True, timeout=BUILD_TIMEOUT_S)
+
+
 def is_available(program: str, prefix: Path) -> bool:
     """Return whether a program can be used: the machine has it, or it was installed in the pinned version."""
     link = BIN_DIRECTORY / program
@@ -99,13 +120,15 @@ def is_available(program: str, prefix: Path) -> bool:
 
 def ensure_installed(package: Package) -> bool:
     """Install a package unless its programs are available. Print the reason and return False if that fails."""
-    prefix = TOOLS_DIRECTORY / f"{package.name}-{package.version}"
+    prefix = TOOLS_DIRECTORY / f"{Path(package.name).name}-{package.version}"
     if all(is_available(program, prefix) for program in package.programs):
         return True
     print(f"Installing {', '.join(package.programs)} in {prefix}", flush=True)
     shutil.rmtree(prefix, ignore_errors=True)
     try:
-        if package.version == DEBIAN:
+        if package.installer:
+            run_installer(package, prefix)
+        elif package.version == DEBIAN:
             unpack_from_debian(package, prefix)
         else:
             install_from_conda_forge([f"{package.name} =={package.version}"], prefix)
@@ -116,6 +139,8 @@ def ensure_installed(package: Package) -> bool:
             (BIN_DIRECTORY / program).symlink_to(prefix / "bin" / program)
     except Exception as error:  # noqa: BLE001 - rattler's errors have no common base class
         remedy = "run `apt-get update`" if package.version == DEBIAN else "set CONDA_FORGE_URL to a mirror"
+        if package.installer:
+            remedy = f"install a current `{package.installer}`"
         print(f"{package.name} cannot be installed: {str(error) or type(error).__name__}", file=sys.stderr)
         print(f"Put {', '.join(package.programs)} on the PATH, or {remedy}.", file=sys.stderr)
         return False
@@ -124,8 +149,11 @@ def ensure_installed(package: Package) -> bool:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("groups", nargs="+", choices=PACKAGES_BY_GROUP)
-    packages = [package for group in parser.parse_args().groups for package in PACKAGES_BY_GROUP[group]]
+    parser.add_argument("groups", nargs="+", choices=[*PACKAGES_BY_GROUP, "lab"])
+    groups = parser.parse_args().groups
+    if "lab" in groups:
+        install_from_conda_forge(LAB_SPECS, TOOLS_DIRECTORY / "lab")
+    packages = [package for group in groups for package in PACKAGES_BY_GROUP.get(group, ())]
     failed_packages = [package.name for package in packages if not ensure_installed(package)]
     if failed_packages and os.environ.get("CI"):
         sys.exit(f"CI needs every tool. Missing: {', '.join(failed_packages)}")

@@ -41,7 +41,7 @@ from quiesce.v1 import health_pb2
 from quiesce.v1.health_pb2_grpc import ConditionsServicer
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
-from quiesce_core.base.paths import parse_repository_address
+from quiesce_core.base.paths import is_bucket_address, parse_repository_address
 from quiesce_core.schema.system import STAGING, SYSTEM
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
@@ -107,7 +107,7 @@ class HealthMonitor(ConditionsServicer):
         self._repositories = context.repositories
         self._leadership = leadership
         self._checks = checks
-        self._registry = CoordinatorRegistry(
+        self.registry = CoordinatorRegistry(
             client,
             holder=config.own_name,
             address=config.own_address,
@@ -147,7 +147,7 @@ class HealthMonitor(ConditionsServicer):
     async def run(self) -> None:
         """Refresh the conditions, and renew the document of this coordinator, until cancelled."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._registry.run())
+            group.create_task(self.registry.run())
             group.create_task(self._refresh_regularly())
 
     async def _refresh_regularly(self) -> None:
@@ -204,7 +204,7 @@ class HealthMonitor(ConditionsServicer):
             self._next_full_refresh_s = -math.inf
         if "repositories" in facts:
             _keep_unread_kits(facts["repositories"], self.state.repositories)
-        self._registry.clock_skew = compute_clock_skews(node_state.clocks)[OBSERVER]
+        self.registry.clock_skew = compute_clock_skews(node_state.clocks)[OBSERVER]
         error = node_state.cluster_error
         return replace(
             self.state,
@@ -216,7 +216,7 @@ class HealthMonitor(ConditionsServicer):
             clocks=node_state.clocks,
             replication=node_state.replication if error is None else self.state.replication,
             diverged_nodes=find_diverged_nodes(facts.get("backups", self.state.backups)),
-            coordinators=self._registry.list_coordinators(),
+            coordinators=self.registry.list_coordinators(),
             leadership_error=self._find_leadership_error(),
             read_error=read_error,
             unreadable_policies=self._policies.unreadable,
@@ -271,7 +271,7 @@ def find_working_buckets(state: HealthState, conditions: Sequence[Condition]) ->
     if policy is None or state.archive is None or any(condition.kind in _DOUBTING_KINDS for condition in conditions):
         return set()
     names = policy.repositories
-    return {status.name for status in state.repositories if status.name in names and status.address.startswith("s3://")}
+    return {status.name for status in state.repositories if status.name in names and is_bucket_address(status.address)}
 
 
 def _keep_unread_kits(statuses: Sequence[RepositoryStatus], previous_statuses: Sequence[RepositoryStatus]) -> None:
