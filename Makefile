@@ -142,7 +142,7 @@ interop: $(TEST_GROUP) ## Carry exports through Quiesce and the real OrientDB (J
 .PHONY: spark
 spark: tools ## Let Spark read Parquet exports, and run its part of the guide; downloads pyspark, and needs Java
 	@test -d build/spark || $(BIN)/python -m pip install --quiet --target build/spark pyspark==4.3.0
-	@SPARK=1 PYTHONPATH=$(CURDIR)/build/spark $(BIN)/python -m pytest tests/compat/interop/test_parquet.py tests/e2e/deployment/test_docs.py -k parquet
+	@SPARK=1 PYTHONPATH=$(CURDIR)/build/spark $(BIN)/python -m pytest tests/compat/interop/test_parquet.py tests/e2e/pages -k parquet
 
 .PHONY: interop-table
 interop-table: $(TEST_GROUP) ## The same for every file, and write docs/interop.md and docs/http.md

@@ -8,7 +8,7 @@ import pytest
 
 from scripts.harness.paths import ROOT
 from tests.compat.kubernetes.box import Box, read_commands
-from tests.support.e2e.console import steps
+from tests.support.pages.steps import steps
 
 pytestmark = pytest.mark.timeout(1800)
 UNITS = "quiesce-node quiesce-coordinator quiesce-web"

@@ -17,7 +17,7 @@ import pytest
 from scripts.harness.cluster import free_port_range
 from scripts.harness.daemon import Daemon
 from scripts.harness.paths import ROOT
-from tests.support.e2e.console import program, with_ports
+from tests.support.pages.steps import program, with_ports
 
 pytestmark = [pytest.mark.xdist_group("wheels"), pytest.mark.timeout(600)]
 PACKAGES = {"quiesce": ("quiesce",), "quiesce_server": ("quiesce_core", "nodes", "coordinator", "quiesce_tools")}
