@@ -802,7 +802,7 @@ def awaiting_restore(*, node_id: object) -> None:
 def cluster_awaits_restore() -> None:
     """The nodes have no data, and wait for a restore.
 
-    Run `quiesce restore --at end`, or wait until the restore has ended: docs/guide/disaster.md.
+    Run `quiesce restore --at end`, or wait until the restore has ended: docs/runbooks/site-lost.md.
     """
 
 

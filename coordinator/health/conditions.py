@@ -36,51 +36,135 @@ class Topic(StrEnum):
 
 
 class ConditionKind(StrEnum):
-    """The kinds of conditions. Alerts contain their values, so a value never changes."""
+    """The kinds of conditions. Alerts contain their values, so a value never changes.
 
+    `make generate` writes docs/reference/conditions.md from the comments. Each must name the page with the remedy.
+    """
+
+    # No node answers, the nodes refuse the caller, or they wait for a restore. Severity: error. See
+    # docs/runbooks/site-lost.md.
     CLUSTER_UNREACHABLE = "cluster-unreachable", Topic.MEMBERS
+    # The cluster has no quorum, and accepts no writes. Severity: error. See docs/runbooks/majority-lost.md.
     NO_LEADER = "no-leader", Topic.MEMBERS
+    # A node does not answer the coordinator within 5 s, or not the leader. Severity: error. Subject: node. See
+    # docs/runbooks/node-lost.md.
     NODE_DOWN = "node-down", Topic.MEMBERS
+    # An operator has drained the node, a backup has drained it for 6 hours, or it has been catching up for a minute.
+    # Severity: warning. Subject: node. See docs/guide/membership.md.
     NODE_NOT_SERVING = "node-not-serving", Topic.MEMBERS
+    # The node has other records than the majority. Severity: error. Subject: node. See docs/runbooks/node-lost.md.
     NODE_DIVERGED = "node-diverged", Topic.MEMBERS
+    # The scrub has found damage in the node's store. Severity: error. Subject: node. See docs/runbooks/node-lost.md.
     NODE_DAMAGED = "node-damaged", Topic.MEMBERS
+    # The leader slows writes until this node has the store. Severity: warning; error if it does not end. Subject: node.
+    # See docs/guide/membership.md.
     STATE_TRANSFER_SLOW = "state-transfer-slow", Topic.MEMBERS
+    # A clock differs from the others by more than a second. Synchronize it with NTP. Severity: warning; error above 5
+    # minutes. Subject: node, or address of a coordinator. See docs/guide/production.md.
     CLOCK_SKEW = "clock-skew", Topic.CLOCKS
+    # Most clocks were ahead, so changes get a time that is more than 10 s ahead. Until the clocks catch up, restore by
+    # log position or with `--before`. Severity: warning. See docs/guide/production.md.
     CHANGE_TIME_AHEAD = "change-time-ahead", Topic.CLOCKS
+    # Daemons have different versions, or the level is held. Severity: warning. See docs/guide/upgrades.md.
     UPGRADE_UNFINISHED = "upgrade-unfinished", Topic.VERSIONS
+    # Less than twice the reserve is free. Severity: warning; error if it refuses writes. Subject: node. See
+    # docs/runbooks/disk-full.md.
     DISK_LOW = "disk-low", Topic.DISKS
+    # Views or checkpoints keep dropped data on the disk, or any old tables on a full disk. Severity: warning. Subject:
+    # node. See docs/runbooks/disk-full.md.
     SPACE_HELD = "space-held", Topic.DISKS
+    # The node has not checked its whole store within `scrub_period`. Remove the obstacle that the status names, or
+    # raise that setting. Severity: warning. Subject: node. See docs/how-backups-work.md.
     SCRUB_OVERDUE = "scrub-overdue", Topic.DISKS
+    # A certificate expires within 30 days. Severity: warning; error after the end. Subject: node, or address of a
+    # coordinator. See docs/guide/security.md.
     CERTIFICATE_EXPIRES = "certificate-expires", Topic.CERTIFICATES
+    # An authority in the chain of a daemon's certificate expires within 30 days. Severity: warning; error after the
+    # end. See docs/guide/security.md.
     AUTHORITY_EXPIRES = "authority-expires", Topic.CERTIFICATES
+    # No coordinator answers, or none can become the leader. Severity: error. See docs/guide/membership.md.
     NO_COORDINATOR = "no-coordinator", Topic.COORDINATOR
+    # A coordinator has been silent for 20 s, and only one is left. If you removed it on purpose, this ends after 7
+    # days. Severity: warning. Subject: address. See docs/guide/membership.md.
     COORDINATOR_DOWN = "coordinator-down", Topic.COORDINATOR
+    # Another cluster answers at the addresses of a coordinator, and was not restored or salvaged from its own. A
+    # restart of the coordinator accepts it. Severity: error. See docs/guide/restore.md.
     WRONG_CLUSTER = "wrong-cluster", Topic.COORDINATOR
+    # The state of the backups cannot be read, for example without the role `monitor`. Severity: error. See
+    # docs/guide/security.md.
     STATE_UNKNOWN = "state-unknown", Topic.COORDINATOR
+    # No backup is scheduled. Severity: error. See docs/guide/backups.md.
     NO_POLICY = "no-policy", Topic.BACKUPS
+    # A heartbeat is configured for a policy that was deleted or never created. Or a coordinator cannot read a policy,
+    # for example without its time zone. Severity: error. Subject: policy. See docs/guide/backups.md.
     POLICY_MISSING = "policy-missing", Topic.BACKUPS
+    # An operator has paused the policy, or has not resumed it after a restore. Severity: warning; error after a
+    # restore, except in staging. Subject: policy. See docs/guide/backups.md.
     POLICY_PAUSED = "policy-paused", Topic.BACKUPS
+    # All policies select other databases. If that is intended, name it in the coordinators' setting
+    # `databases_without_backup`. Severity: warning. Subject: database. See docs/guide/backups.md.
     DATABASE_WITHOUT_POLICY = "database-without-policy", Topic.BACKUPS
+    # A new policy has not run yet, or continuous backup lacks a snapshot to start from. Or its last snapshot was
+    # deleted or lost; this can take half an hour to show. Severity: warning. Subject: policy. See
+    # docs/guide/backups.md.
     NO_SNAPSHOT = "no-snapshot", Topic.BACKUPS
+    # A backup is late by almost one interval, or by almost 6 hours, whichever is shorter. The cause does not matter:
+    # only a new snapshot ends it, also for a paused policy. Severity: error. Subject: policy. See
+    # docs/guide/backups.md.
     SNAPSHOT_TOO_OLD = "snapshot-too-old", Topic.BACKUPS
+    # The last backup failed. Severity: warning; error after the last retry. Subject: policy. See docs/guide/backups.md.
     BACKUP_FAILED = "backup-failed", Topic.BACKUPS
+    # A copy failed, or is 12 hours late. Or its change files are 5 minutes late. Severity: warning; error after the
+    # last retry. Subject: policy/repository. See docs/guide/repositories.md.
     COPY_BEHIND = "copy-behind", Topic.BACKUPS
+    # Continuous backup fails, or is more than 30 s behind. Severity: warning; error after 2 minutes. Subject: policy.
+    # See docs/guide/backups.md.
     ARCHIVE_BEHIND = "archive-behind", Topic.BACKUPS
+    # Changes were lost before they were archived, or a change file is missing or damaged. Severity: error until a
+    # snapshot follows the gap; then a warning. Subject: policy; for a copy, policy/repository. See
+    # docs/runbooks/repository-damaged.md.
     ARCHIVE_GAP = "archive-gap", Topic.BACKUPS
+    # All disks were set back, so backups have stopped. Severity: error. See docs/guide/restore.md.
     ARCHIVE_DIVERGED = "archive-diverged", Topic.BACKUPS
+    # The recovery window has lost times that the policy promises. Severity: warning; error if the newest writes cannot
+    # be restored. Subject: as for `archive-gap`. See docs/runbooks/repository-damaged.md.
     WINDOW_SHORT = "window-short", Topic.BACKUPS
+    # The last restore drill failed. Treat this as if there were no backup. Severity: error. Subject: policy. See
+    # docs/guide/backups.md.
     DRILL_FAILED = "drill-failed", Topic.BACKUPS
+    # A scheduled drill is a day late. Without a schedule: none has succeeded for 35 days. Severity: warning. Subject:
+    # policy. See docs/guide/backups.md.
     DRILL_OVERDUE = "drill-overdue", Topic.BACKUPS
+    # The state of a standby is older than five minutes. Severity: error. See docs/guide/standby.md.
     STANDBY_BEHIND = "standby-behind", Topic.BACKUPS
+    # A standby cannot follow the archive, or could not build an index. Severity: error; warning at the first failure.
+    # Subject: none, or an index. See docs/guide/standby.md.
     STANDBY_STOPPED = "standby-stopped", Topic.BACKUPS
+    # The cluster refuses writes, because it was demoted or its standby was promoted. Severity: error. See
+    # docs/guide/standby.md.
     CLUSTER_DEMOTED = "cluster-demoted", Topic.MEMBERS
+    # A promotion marker has no valid signature, so the cluster ignores it. Severity: error. Subject: repository. See
+    # docs/guide/standby.md.
     PROMOTION_UNTRUSTED = "promotion-untrusted", Topic.REPOSITORIES
+    # The repository is lost, has not answered for 15 s, or has another id, encryption or lock time. Severity: error;
+    # warning if it was never created. Subject: repository. See docs/runbooks/repository-damaged.md.
     REPOSITORY_UNUSABLE = "repository-unusable", Topic.REPOSITORIES
+    # Less than 10 % of the repository's file system is free. Severity: warning. Subject: repository. See
+    # docs/guide/retention.md.
     REPOSITORY_LOW = "repository-low", Topic.REPOSITORIES
+    # A snapshot has disappeared. Severity: error. Subject: repository. See docs/runbooks/repository-damaged.md.
     SNAPSHOT_MISSING = "snapshot-missing", Topic.REPOSITORIES
+    # A backup or a check has found an object of a snapshot damaged or missing. Severity: error. Subject: repository.
+    # See docs/runbooks/repository-damaged.md.
     SNAPSHOT_DAMAGED = "snapshot-damaged", Topic.REPOSITORIES
+    # The coordinator cannot check the repository, so damage would go unnoticed. Severity: error. Subject: repository.
+    # See docs/runbooks/repository-damaged.md.
     CHECK_FAILED = "check-failed", Topic.REPOSITORIES
+    # The repository has backups of a related cluster that has run beside this one, such as a trial restore. Severity:
+    # warning. Subject: repository. See docs/guide/restore.md.
     OTHER_LINEAGE = "other-lineage", Topic.REPOSITORIES
+    # The recovery kit lacks a repository, a key or the certificate authority. Severity: warning. Subject: repository.
+    # See docs/guide/keys.md.
     KIT_OUTDATED = "kit-outdated", Topic.KIT
 
     topic: Topic

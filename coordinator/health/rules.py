@@ -74,7 +74,7 @@ def _check_cluster(state: HealthState) -> Iterator[Condition]:
         observer = f"coordinator {state.observer}" if state.observer else "this machine"
         if state.awaits_restore:
             summary = "The nodes have no data, and wait for a restore."
-            remedy = "Restore the newest state with `quiesce restore --at end`: docs/guide/disaster.md"
+            remedy = "Restore the newest state with `quiesce restore --at end`: docs/runbooks/site-lost.md"
         elif not isinstance(error, NotAuthenticated):
             summary = f"No node answers {observer}."
             remedy = "Start the nodes. If they run, check their addresses, their ports and the certificates."
@@ -86,7 +86,8 @@ def _check_cluster(state: HealthState) -> Iterator[Condition]:
     elif not state.has_leader:
         yield Condition(
             Kind.NO_LEADER, "", _ERROR, "No node is the leader, so the cluster accepts no writes.",
-            "Start a majority of the nodes, and open their internal ports. If they are lost: docs/guide/disaster.md",
+            "Start a majority of the nodes, and open their internal ports. If they are lost: "
+            "docs/runbooks/majority-lost.md",
         )  # fmt: skip
 
 
@@ -94,7 +95,7 @@ def _build_wrong_cluster_condition(error: WrongCluster) -> Condition:
     return Condition(
         Kind.WRONG_CLUSTER, "", _ERROR, "Another cluster answers at the addresses, so a coordinator makes no backups.",
         "If the new cluster is intended, restart the coordinators. Otherwise correct their setting `cluster`, or "
-        "restore the old cluster: docs/guide/disaster.md",
+        "restore the old cluster: docs/guide/restore.md",
         detail=f"The nodes have the id {error.fields['actual']}; the coordinator expects {error.fields['expected']}",
     )  # fmt: skip
 
@@ -111,7 +112,7 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
         if isinstance(status, QuiesceError):
             yield Condition(
                 Kind.NODE_DOWN, str(node), _ERROR, f"Node {node} at {member.address} does not answer.",
-                "Start it, or open its port. If its machine is lost, replace it: docs/guide/membership.md",
+                "Start it, or open its port. If its machine is lost, replace it: docs/runbooks/node-lost.md",
                 detail=_get_error_detail(status),
             )  # fmt: skip
         elif node in silent_members and node != leader.node_id:
@@ -126,7 +127,7 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
         if node in diverged and not (isinstance(status, NodeStatus) and status.scrub.damage):
             yield Condition(
                 Kind.NODE_DIVERGED, str(node), _ERROR, f"Node {node} has other records than the majority.",
-                "Replace it: docs/guide/verification.md",
+                "Replace it: docs/runbooks/node-lost.md",
             )  # fmt: skip
 
 
@@ -174,7 +175,7 @@ def _check_scrubs(state: HealthState) -> Iterator[Condition]:
             )
             yield Condition(
                 Kind.NODE_DAMAGED, str(node), _ERROR, f"The store of node {node} is damaged.",
-                "Replace it: docs/guide/verification.md", detail=f"The scrub has found that {scrub.damage}. {service}",
+                "Replace it: docs/runbooks/node-lost.md", detail=f"The scrub has found that {scrub.damage}. {service}",
             )  # fmt: skip
         elif 0 < scrub.deadline_ms < status.clock_ms:
             period = format_duration(scrub.period_ms / 1000)
@@ -245,7 +246,7 @@ def _check_disks(state: HealthState) -> Iterator[Condition]:
             dropped = f", about {format_size(disk.dropped_bytes)} of dropped data to free" if disk.dropped_bytes else ""
             yield Condition(
                 Kind.DISK_LOW, str(node), _ERROR if disk.full else _WARNING, f"The disk of node {node} is {problem}.",
-                "Free some space: remove other files, drop a database, or use a larger disk. See docs/guide/disks.md.",
+                "Free some space: remove other files, drop a database, or use a larger disk: docs/runbooks/disk-full.md",
                 detail=f"{format_size(disk.free_bytes)} free, {format_size(disk.reserve_bytes)} reserved{dropped}",
             )  # fmt: skip
         if disk.holders:

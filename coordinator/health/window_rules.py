@@ -33,7 +33,7 @@ def check_windows(state: HealthState) -> Iterator[Condition]:
         repository = next((name for name, entry in state.inventories.items() if entry.location == location), "")
         yield Condition(
             Kind.ARCHIVE_DIVERGED, "", _ERROR, "The cluster was set back, so its backups have stopped.",
-            f"To get the lost writes back, restore with `--at end --repository {repository}`: docs/guide/disaster.md. "
+            f"To get the lost writes back, restore with `--at end --repository {repository}`: docs/guide/restore.md. "
             "To continue with the present data, confirm a new lineage. Both lineages stay restorable.",
             _format_accept_command(repository),
             f"The archive in {location} has changes that the cluster lacks",
@@ -64,7 +64,7 @@ def _check_window(policy: BackupPolicy, repository: str, subject: str, state: He
         if window.gap:
             kind, summary = Kind.ARCHIVE_GAP, f"The archive of {place} has a gap {times}."
         severity, command = _WARNING, _format_accept_command(repository)
-        remedy = "Correct the cause. For lost objects, see `quiesce repository repair --help`. Or accept the loss."
+        remedy = "Correct the cause. Repair lost objects, or accept the loss: docs/runbooks/repository-damaged.md"
         if window.needs_snapshot:
             severity, command = _ERROR, format_run_command(policy)
             remedy = "Later changes cannot be restored without a new snapshot. Its backup starts by itself."
@@ -92,7 +92,7 @@ def check_inventories(state: HealthState) -> Iterator[Condition]:
                 Kind.SNAPSHOT_MISSING, name, _ERROR,
                 f"{format_amount(len(inventory.missing), 'snapshots')} disappeared from repository {name}.",
                 "Find out what has deleted them. The list names them, and says how to copy them back or to accept "
-                "the loss.",
+                "the loss: docs/runbooks/repository-damaged.md",
                 shlex.join(["quiesce", "snapshots", "--repository", name]),
             )  # fmt: skip
         if inventory.damaged:
@@ -100,7 +100,7 @@ def check_inventories(state: HealthState) -> Iterator[Condition]:
                 Kind.SNAPSHOT_DAMAGED, name, _ERROR,
                 f"Repository {name} has {format_amount(inventory.damaged, 'damaged snapshots')}.",
                 "Repair it, with --from if it has a copy. Delete the snapshots that stay damaged. While a manifest is "
-                "damaged, retention frees no space.",
+                "damaged, retention frees no space: docs/runbooks/repository-damaged.md",
                 shlex.join(["quiesce", "repository", "repair", inventory.location]),
             )  # fmt: skip
         if inventory.strangers:

@@ -12,14 +12,14 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.kind }}{{ with $labels.subject }} of {{ . }}{{ end }}: see quiesce status"
-          runbook_url: "{{ $externalLabels.quiesce_docs }}docs/guide/production.md#quiesceerror"
+          runbook_url: "{{ $externalLabels.quiesce_docs }}docs/reference/conditions.md#{{ $labels.kind }}"
       - alert: QuiesceWarning
         expr: max by (kind, subject) (quiesce_condition{severity="warning"})
         for: 15m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.kind }}{{ with $labels.subject }} of {{ . }}{{ end }}: see quiesce status"
-          runbook_url: "{{ $externalLabels.quiesce_docs }}docs/guide/production.md#quiescewarning"
+          runbook_url: "{{ $externalLabels.quiesce_docs }}docs/reference/conditions.md#{{ $labels.kind }}"
 
       # A daemon that does not answer has no metrics at all.
       - alert: QuiesceCoordinatorGone
@@ -28,11 +28,11 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "No coordinator is at work: there are no backups"
-          runbook_url: "{{ $externalLabels.quiesce_docs }}docs/guide/production.md#quiescecoordinatorgone"
+          runbook_url: "{{ $externalLabels.quiesce_docs }}docs/reference/conditions.md#no-coordinator"
       - alert: QuiesceNoLeader
         expr: absent(quiesce_raft_leads == 1)
         for: 1m
         labels: {severity: page}
         annotations:
           summary: "No node leads: the cluster accepts no writes"
-          runbook_url: "{{ $externalLabels.quiesce_docs }}docs/guide/production.md#quiescenoleader"
+          runbook_url: "{{ $externalLabels.quiesce_docs }}docs/runbooks/majority-lost.md"

@@ -27,14 +27,14 @@ tests:
           - exp_labels: {severity: page}
             exp_annotations:
               summary: "No coordinator is at work: there are no backups"
-              runbook_url: docs/guide/production.md#quiescecoordinatorgone
+              runbook_url: docs/reference/conditions.md#no-coordinator
       - alertname: QuiesceNoLeader
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: page}
             exp_annotations:
               summary: "No node leads: the cluster accepts no writes"
-              runbook_url: docs/guide/production.md#quiescenoleader
+              runbook_url: docs/runbooks/majority-lost.md
 
   - name: two coordinators report an error, and one reports a warning
     interval: 1m
@@ -49,7 +49,7 @@ tests:
           - exp_labels: {severity: page, kind: no-policy}
             exp_annotations:
               summary: "no-policy: see quiesce status"
-              runbook_url: docs/guide/production.md#quiesceerror
+              runbook_url: docs/reference/conditions.md#no-policy
       - {alertname: QuiesceError, eval_time: 32m, exp_alerts: []}
       - alertname: QuiesceWarning
         eval_time: 20m
@@ -57,4 +57,4 @@ tests:
           - exp_labels: {severity: ticket, kind: disk-low, subject: "2"}
             exp_annotations:
               summary: "disk-low of 2: see quiesce status"
-              runbook_url: docs/guide/production.md#quiescewarning
+              runbook_url: docs/reference/conditions.md#disk-low

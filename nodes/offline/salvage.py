@@ -1,4 +1,6 @@
-"""Turns a surviving node of a lost majority into the first node of a new cluster. See docs/guide/disaster.md.
+"""Turns a surviving node of a lost majority into the first node of a new cluster.
+
+See docs/runbooks/majority-lost.md.
 
 The survivor's directory is only read. The other members are asked first whether the cluster has really lost its
 majority.

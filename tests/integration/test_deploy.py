@@ -288,14 +288,6 @@ def test_the_alerts_fire_when_they_should(project_root: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_each_alert_links_to_runbook(project_root: Path) -> None:
-    page = "docs/guide/production.md"
-    paragraphs = re.findall(r"^### (Quiesce\w+)\n\n\w", (project_root / page).read_text(), re.MULTILINE)
-    (group,) = YAML(typ="safe").load(project_root / "deploy/prometheus/rules.yml")["groups"]
-    links = {rule["alert"]: rule["annotations"]["runbook_url"] for rule in group["rules"]}
-    assert links == {alert: "{{ $externalLabels.quiesce_docs }}" + f"{page}#{alert.lower()}" for alert in paragraphs}
-
-
 def test_prometheus_accepts_dashboard_queries(project_root: Path, tmp_path: Path) -> None:
     promtool = program("promtool", "Debian's package prometheus")
     queries = dashboard_queries(project_root / "deploy" / "grafana" / "dashboard.json")

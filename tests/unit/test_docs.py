@@ -8,6 +8,8 @@ import pytest
 from coordinator.policies.policies import format_suggested_policy
 from scripts.generate_docs import render_limits, render_stale_pages
 from scripts.harness.paths import EXAMPLES, ROOT
+from tests.support.pages.output import ALL_LINES, DRAFT_GAP
+from tests.support.pages.steps import steps
 
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
 _LINK = re.compile(r"\]\(([^)\s]+)[^)]*\)")
@@ -33,7 +35,7 @@ def test_links_resolve(page: Path) -> None:
 
 def test_readme_is_short() -> None:
     readme = (ROOT / "README.md").read_text()
-    assert len(readme.split()) <= 800
+    assert len(readme.split()) <= 700
     assert readme.count("![") == 1
 
 
@@ -45,9 +47,18 @@ def test_page_suggests_the_policy_of_init_and_status(page: str) -> None:
     assert command.removesuffix(" --copy-to offsite") == format_suggested_policy()
 
 
-def test_disaster_guide_shows_no_command_that_causes_damage() -> None:
-    page = (ROOT / "docs/guide/disaster.md").read_text()
-    assert re.findall(r"(?im)^\$ .*\b(?:drop|drain|delete|kill|rm)\b.*", page) == []
+@pytest.mark.parametrize("page", sorted(ROOT.glob("docs/runbooks/*.md")), ids=lambda page: page.stem)
+def test_runbook_is_short_complete_and_safe_to_paste(page: Path) -> None:
+    text = page.read_text()
+    assert len(text.split()) <= 450
+    assert re.findall(r"(?m)^## (.*)", text) == ["Symptom", "Check", "Commands", "Proof", "What is lost"]
+    assert re.findall(r"(?im)^\$ .*\b(?:drop|drain|delete|kill|rm)\b(?! UNNEEDED).*", text) == []
+
+
+def test_shown_output_is_recorded() -> None:
+    commands = [(page.name, step) for page in PAGES for step in steps(page.read_text()) if step.language == "console"]
+    drafts = {name for name, step in commands if ALL_LINES in step.expected or DRAFT_GAP in "".join(step.expected)}
+    assert not drafts, "run their tests in tests/e2e/pages with RECORD=1"
 
 
 def test_no_decision_is_listed_twice() -> None:

@@ -139,7 +139,7 @@ def format_kit(kit: RecoveryKit) -> str:
     lines = [
         "# Quiesce recovery kit. SECRET.",
         *textwrap.wrap(KIT_SECRECY, 100, initial_indent="# ", subsequent_indent="# "),
-        "# To use it, set QUIESCE_KEY_FILE to this file. The guide: docs/guide/disaster.md",
+        "# To use it, set QUIESCE_KEY_FILE to this file. The guide: docs/runbooks/site-lost.md",
         *_format_table("", {"format": _FORMAT_NAME, "version": _VERSION, **document}),
     ]
     for repository in repositories:

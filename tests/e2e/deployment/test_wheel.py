@@ -126,22 +126,22 @@ def test_client_brings_at_most_10_packages_and_35_mb(client_environment: Path) -
     assert sum(path.stat().st_size for path in library.rglob("*") if path.is_file()) <= 35_000_000
 
 
-def test_readme_program_runs_with_the_client_alone(cluster: Installation, client_environment: Path) -> None:
+def test_tutorial_program_runs_with_the_client_alone(cluster: Installation, client_environment: Path) -> None:
     def run_program(text: str) -> str:
         return cluster.run(client_environment / "bin" / "python", "-c", with_ports(text, {"71": cluster.first_port}))
 
     assert (cluster.directory / "cluster" / "certs").is_dir()
-    example = program((ROOT / "README.md").read_text())
+    example = program((ROOT / "docs/tutorial.md").read_text())
     assert example.expected
     assert not example.missing(run_program(example.text))
     assert "quiesce-server" in run_program(_MATCHES_PROGRAM)
 
 
 def test_mypy_sees_the_types_of_the_client(client_environment: Path, tmp_path: Path) -> None:
-    (tmp_path / "readme.py").write_text(program((ROOT / "README.md").read_text()).text)
+    (tmp_path / "tutorial.py").write_text(program((ROOT / "docs/tutorial.md").read_text()).text)
     (tmp_path / "wrong.py").write_text("from quiesce import Client\n\nClient('a').create_database(1)\n")
     python = client_environment / "bin" / "python"
-    command = [sys.executable, "-m", "mypy", "--strict", "--python-executable", str(python), "readme.py", "wrong.py"]
+    command = [sys.executable, "-m", "mypy", "--strict", "--python-executable", str(python), "tutorial.py", "wrong.py"]
     output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False).stdout
     [error] = [line for line in output.splitlines() if ": error: " in line]
     assert error.startswith("wrong.py:3:")

@@ -399,7 +399,7 @@ def _format_unusable_repository(entry: KitRepository, error: QuiesceError, direc
         f"There is nothing at {entry.address}." if isinstance(error, RepositoryMissing) else error.message()
     )
     if isinstance(error, RepositoryMissing) and entry.lock_days:
-        sentences.append("Deleted snapshots are hidden until their locks end: docs/guide/disaster.md brings them back.")
+        sentences.append("Deleted snapshots are hidden until their locks end: see docs/runbooks/ransomware.md.")
     if entry.encrypted:
         option = "--repository " if entry.name == DEFAULT_REPOSITORY else f"--repositories {entry.name}="
         sentences.append(

@@ -282,7 +282,7 @@ def test_site_recovers_from_a_bucket_whose_objects_were_deleted(
     assert "--bucket-time" in capsys.readouterr().err
     assert run(["init", "--from-kit", kit]) != 0
     assert "hidden until their locks end" in capsys.readouterr().err
-    # The steps of docs/guide/disaster.md.
+    # The cluster keeps its keys if the hidden snapshots are copied to a new repository.
     init = ["init", "--from-kit", kit, "--repository", new_address]
     assert run(init) != 0
     assert run(["repository", "copy", build_past_address(address, before), new_address]) == 0

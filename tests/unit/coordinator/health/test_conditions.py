@@ -1,9 +1,6 @@
-"""Each kind of condition has a case that provokes it for real, and a row in the guide."""
+"""Each kind of condition has a case that provokes it for real."""
 
 from __future__ import annotations
-
-import re
-from pathlib import Path
 
 from coordinator.health.conditions import ConditionKind
 from coordinator.health.standby_rules import check_standby
@@ -26,8 +23,3 @@ def test_standby_is_behind_only_after_the_pauses_of_an_idle_primary() -> None:
     assert not list(check_standby(HealthState(now_ms=idle_ms, replication=replication)))
     [condition] = check_standby(HealthState(now_ms=301_000, replication=replication))
     assert condition.kind is ConditionKind.STANDBY_BEHIND
-
-
-def test_every_kind_is_in_the_guide(project_root: Path) -> None:
-    section = (project_root / "docs/guide/monitoring.md").read_text().split("\n## Conditions\n")[1].split("\n## ")[0]
-    assert sorted(re.findall(r"^\| `([a-z-]+)` \|", section, re.MULTILINE)) == sorted(ConditionKind)
