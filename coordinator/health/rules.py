@@ -246,7 +246,7 @@ def _check_disks(state: HealthState) -> Iterator[Condition]:
             dropped = f", about {format_size(disk.dropped_bytes)} of dropped data to free" if disk.dropped_bytes else ""
             yield Condition(
                 Kind.DISK_LOW, str(node), _ERROR if disk.full else _WARNING, f"The disk of node {node} is {problem}.",
-                "Free some space: remove other files, drop a database, or use a larger disk: docs/runbooks/disk-full.md",
+                "Free some space. Remove other files, drop a database, or enlarge the disk: docs/runbooks/disk-full.md",
                 detail=f"{format_size(disk.free_bytes)} free, {format_size(disk.reserve_bytes)} reserved{dropped}",
             )  # fmt: skip
         if disk.holders:
