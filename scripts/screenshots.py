@@ -1,72 +1,87 @@
-"""Takes the pictures of the status page for docs/guide/web.md.
+"""Takes the pictures in docs/images from a real cluster, in about four minutes: `python -m scripts.screenshots`.
 
-$ quiesce up
-$ quiesce policies create nightly --every 1d --continuous 1d    # then change some records
-$ quiesce web
-$ python scripts/screenshots.py http://127.0.0.1:2480 USER PASSWORD DATABASE "SELECT FROM V"
-
-A new cluster has an empty calendar. So the picture of the first view shows an example of a month.
+The same views at the width of a phone go to build/screenshots.
 """
 
-import json
-import re
+import os
+import random
+import shlex
 import shutil
-import sys
-from datetime import date, timedelta
+import tempfile
+import time
+from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
-from urllib.parse import quote
 
-from playwright.sync_api import Page, Route, sync_playwright
+from playwright.sync_api import Page, sync_playwright
 
-IMAGES = Path(__file__).resolve().parent.parent / "docs" / "images"
-MONTH = ["verified"] * 12 + ["failed", "made"] + ["verified"] * 7 + ["missed"] + ["verified"] * 7 + ["made"]
+from scripts.harness.cli import quiesce
+from scripts.harness.daemon import Daemon
+from scripts.harness.paths import EXAMPLES, ROOT
 
-
-def with_month(route: Route) -> None:
-    """Replace the days of the first policy by an example."""
-    answer = route.fetch()
-    content: dict[str, Any] = answer.json()
-    today = date.today()  # noqa: DTZ011 - the page shows local days, too
-    days = [today - timedelta(ago) for ago in reversed(range(len(MONTH)))]
-    first = content["policies"][0]
-    first["days"] = [
-        {"date": day.isoformat(), "state": state, "runs": []} for day, state in zip(days, MONTH, strict=True)
-    ]
-    content["policies"] = [first]
-    newest = content["newest"]
-    content["restore_commands"][newest] = f"quiesce restore {newest} --repository /backups --data restored"
-    route.fulfill(response=answer, body=json.dumps(content))
+_FOLDERS_BY_WIDTH = {1100: ROOT / "docs" / "images", 390: ROOT / "build" / "screenshots"}
 
 
-def take(page: Page, name: str, place: str, ready: str, height: int) -> None:
-    page.set_viewport_size({"width": 1280, "height": height})
-    page.evaluate("place => { location.hash = place }", f"#/{place}")
-    page.locator(ready).first.wait_for()
-    page.locator(".headline .first").filter(has_not_text="Asking the cluster").wait_for()
-    page.wait_for_timeout(1_000)
-    page.screenshot(path=IMAGES / f"status-{name}.png")
+def run(command: str) -> None:
+    answer = quiesce(*shlex.split(command), timeout_s=120)
+    assert answer.code == 0, answer.error
 
 
-def main(address: str, user: str, password: str, database: str, statement: str) -> None:
-    IMAGES.mkdir(exist_ok=True)
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"])
-        page = browser.new_page()
-        page.route(re.compile(r"/status/backups\?"), with_month)
-        page.goto(address)
-        page.get_by_label("User").fill(user)
-        page.get_by_label("Password").fill(password)
+def write_for(duration_s: float) -> None:
+    end_s = time.monotonic() + duration_s
+    while time.monotonic() < end_s:
+        run(f"console --database world --yes -c 'UPDATE Airport SET seen = sysdate() LIMIT {random.randint(1, 200)}'")
+        time.sleep(random.uniform(1, 5))
+
+
+def take_picture(page: Page, name: str, last_element: str) -> None:
+    """Take the page down to the end of an element, so that no row is cut."""
+    for width, folder in _FOLDERS_BY_WIDTH.items():
+        page.set_viewport_size({"width": width, "height": 900})
+        page.wait_for_timeout(1_000)
+        box = page.locator(last_element).first.bounding_box()
+        assert box
+        # The menu needs this height.
+        page.set_viewport_size({"width": width, "height": max(430, int(box["y"] + box["height"]) + 16)})
+        page.screenshot(path=folder / f"status-{name}.png")
+
+
+def main() -> None:
+    with (
+        tempfile.TemporaryDirectory(prefix="quiesce-") as directory,
+        sync_playwright() as playwright,
+        ExitStack() as stack,
+    ):
+        os.environ["XDG_CONFIG_HOME"] = directory
+
+        def start(*arguments: str) -> Daemon:
+            daemon = Daemon(arguments, Path(directory, f"{arguments[0]}.log"), directory=Path(directory))
+            daemon.start()
+            stack.callback(daemon.stop)
+            return daemon
+
+        access = start("up", "--output", "json").wait_for_result()
+        start("web")
+        run(f"import {shlex.quote(str(EXAMPLES / 'world-3.2.49.json.gz'))} --database world")
+        run("policies create nightly --every 1d --continuous 7d")
+        write_for(90)
+        run("policies run nightly --wait")
+        run("drills run --policy nightly")
+        write_for(50)
+
+        page = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"]).new_page()
+        page.goto("http://127.0.0.1:2480")
+        page.get_by_label("User").fill(access["user"])
+        page.get_by_label("Password").fill(access["password"])
         page.get_by_role("button", name="Log in").click()
-        take(page, "restore", "restore", ".days", 400)
-        take(page, "history", f"history/{quote(database)}", ".history", 520)
-        take(page, "nodes", "nodes", "tbody tr", 440)
-        take(page, "cost", "cost", "canvas", 600)
-        take(page, "snapshots", "snapshots", "tbody tr", 440)
-        take(page, "data", f"data/{quote(database)}", "tbody tr", 440)
-        take(page, "query", f"query/{quote(database)}/graph/{quote(statement)}", ".viewport canvas", 700)
-        browser.close()
+        page.locator(".timeline .line").wait_for()
+        take_picture(page, "timeline", ".timeline")
+
+        # The rate limit keeps the node drained for long enough.
+        start("backup", "--full", "--rate-limit", "100k")
+        page.get_by_role("link", name="Nodes").click()
+        page.locator("tbody").get_by_text("drained").first.wait_for()
+        take_picture(page, "nodes", "main > :last-child")
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()
