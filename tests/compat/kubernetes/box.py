@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
+import time
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -31,10 +32,11 @@ class Box:
         """Call box.sh, and return its standard output. Raises CommandFailed."""
         sudo = ["sudo", "--non-interactive"] if os.geteuid() else []
         command = [*sudo, str(_SCRIPT), str(self.directory), self.name, *arguments]
+        print(time.strftime("%X"), "$", arguments[-1], flush=True)
         process = subprocess.run(
             command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False, timeout=_TIMEOUT_S
         )
-        print("$", arguments[-1], process.stdout[-2000:], process.stderr[-2000:], sep="\n")
+        print(process.stdout[-2000:] + process.stderr[-2000:], flush=True)
         if process.returncode:
             raise CommandFailed(process.stdout + process.stderr)
         return process.stdout

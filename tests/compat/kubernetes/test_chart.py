@@ -9,7 +9,9 @@ import contextlib
 import json
 import re
 import time
+from collections import Counter
 from collections.abc import Iterator
+from itertools import pairwise
 
 import pytest
 
@@ -111,8 +113,12 @@ def check_writes(box: Box, *, is_disaster: bool = False) -> Iterator[None]:
     outcomes = {int(sent_ns): outcome for outcome, sent_ns in lines if int(sent_ns) >= started_ns}
     expected_times |= {sent_ns for sent_ns, outcome in outcomes.items() if outcome == "ok"}
     lost_times = expected_times - read_stored_times(box)
+    lost_ns = max(lost_times, default=0) - min(lost_times, default=0)
+    pause_ns = max(later - earlier for earlier, later in pairwise([started_ns, *outcomes]))
+    print(f"Writes: {dict(Counter(outcomes.values()))}; the slowest took at most {pause_ns / 1e9:.1f} s.", end=" ")
+    print(f"Lost: {len(lost_times)} of {len(expected_times)}, sent within {lost_ns / 1e9:.1f} s.")
     if is_disaster:
-        assert max(lost_times, default=0) - min(lost_times, default=0) < RPO_NS
+        assert lost_ns < RPO_NS
     else:
         assert (lost_times, set(outcomes.values())) == (set(), {"ok"})
 
