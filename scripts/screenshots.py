@@ -4,7 +4,6 @@ The same views at the width of a phone go to build/screenshots.
 """
 
 import os
-import random
 import shlex
 import shutil
 import tempfile
@@ -23,14 +22,15 @@ _FOLDERS_BY_WIDTH = {1100: ROOT / "docs" / "images", 390: ROOT / "build" / "scre
 
 def run(command: str) -> None:
     answer = quiesce(*shlex.split(command), timeout_s=120)
-    assert answer.code == 0, answer.error
+    if answer.code:
+        raise SystemExit(answer.error)
 
 
 def write_for(duration_s: float) -> None:
     end_s = time.monotonic() + duration_s
     while time.monotonic() < end_s:
-        run(f"console --database world --yes -c 'UPDATE Airport SET seen = sysdate() LIMIT {random.randint(1, 200)}'")
-        time.sleep(random.uniform(1, 5))
+        run("console --database world --yes -c 'UPDATE Airport SET seen = sysdate() LIMIT 100'")
+        time.sleep(3)
 
 
 def take_picture(page: Page, name: str, last_element: str) -> None:
@@ -38,10 +38,9 @@ def take_picture(page: Page, name: str, last_element: str) -> None:
     for width, folder in _FOLDERS_BY_WIDTH.items():
         page.set_viewport_size({"width": width, "height": 900})
         page.wait_for_timeout(1_000)
-        box = page.locator(last_element).first.bounding_box()
-        assert box
+        bottom = page.locator(last_element).first.evaluate("element => element.getBoundingClientRect().bottom")
         # The menu needs this height.
-        page.set_viewport_size({"width": width, "height": max(430, int(box["y"] + box["height"]) + 16)})
+        page.set_viewport_size({"width": width, "height": max(430, int(bottom) + 16)})
         page.screenshot(path=folder / f"status-{name}.png")
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 
 import pytest
@@ -14,20 +15,27 @@ pytestmark = pytest.mark.timeout(1800)
 UNITS = "quiesce-node quiesce-coordinator quiesce-web"
 
 
-def test_wheels_pass_the_quick_start(host: Box) -> None:
+def test_wheels_pass_the_tutorial(host: Box) -> None:
     assert not host.succeeds("command -v cargo rustc cc")
     install = read_commands("deployment.md", "Install the wheels")[0]
     host.control("online", "bash", "-ec", f"cd /project\n{install}")
     host.run("ln -s /project/examples .")
-    for number, step in enumerate(steps((ROOT / "docs" / "guide" / "quickstart.md").read_text())):
-        if step.language == "python":
+    output = statement = ""
+    for number, step in enumerate(steps((ROOT / "docs" / "tutorial.md").read_text())):
+        if step.language == "directive":
+            # The first cluster need not stop, because the restored one has other ports.
+            if step.text.startswith("let: STATEMENT "):
+                statement = re.findall(step.text.split(" ", 2)[2], output, re.MULTILINE)[-1]
+        elif step.language == "python":
             output = host.run(f"python3 -c {shlex.quote(step.text)}")
         elif step.text.startswith("quiesce up"):
             host.run(f"setsid --fork {step.text} >up-{number}.log 2>&1")
             host.wait_for(f"grep 'is ready' up-{number}.log")
             output = host.run(f"cat up-{number}.log")
         else:
-            output = host.run(f"bash -c {shlex.quote(step.text)} 2>&1")
+            if step.text == "quiesce status":
+                host.wait_for("quiesce status | grep 'Recovery window: .* to '")
+            output = host.run(f"bash -c {shlex.quote(step.text.replace('STATEMENT', statement))} 2>&1")
         assert not step.missing(output), output
 
 
