@@ -1,6 +1,7 @@
 """Ratios with confidence intervals of 95 %, and what they say about a goal. All functions are pure.
 
-docs/decisions/0146-benchmarks-that-can-fail.md gives the reasons for the methods.
+A sample must be independent of the others. So rates use Student's interval over whole rounds, and a p99 uses a
+bootstrap of whole cycles, because one pause delays many requests. A bootstrap of single requests would be too narrow.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The hash chain of the audit log. Nodes build it, and clients check it. See docs/decisions/0064."""
+"""The hash chain of the audit log. Nodes build it, and clients check it.
+
+The nodes compute each hash when they apply the entry, so two daemons never compete for the next number.
+"""
 
 from __future__ import annotations
 

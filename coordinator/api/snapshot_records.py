@@ -1,7 +1,8 @@
 """Serves the records of snapshots to users who may read them, and have no credentials for the repository.
 
 Each call is complete in itself, and reads a bounded part. So there are no sessions, and any coordinator can answer.
-The coordinator runs no SQL. See docs/decisions/0113-the-coordinator-serves-snapshot-records.md.
+The coordinator runs no SQL, because a query can compute without end.
+Readers do not pin, because the role `reader` could then block retention.
 """
 
 # gRPC determines the names and arguments of the handlers.

@@ -1,4 +1,4 @@
-"""Decides which conditions a coordinator must report to the webhook now. Pure. See docs/decisions/0104."""
+"""Decides which conditions a coordinator must report to the webhook now. Pure. See docs/decisions/0103."""
 
 from __future__ import annotations
 

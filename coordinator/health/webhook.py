@@ -1,4 +1,4 @@
-"""Reports the conditions of the cluster to a webhook. See docs/decisions/0104.
+"""Reports the conditions of the cluster to a webhook. See docs/decisions/0103.
 
 Every coordinator does this, from its own memory, whether or not it leads or reaches the cluster. The cluster only helps
 to avoid duplicates: each coordinator stores there what it has reported.

@@ -1,7 +1,7 @@
 """Keeps a cluster from adding snapshots to the lineage of another one, until an operator has decided.
 
 An empty cluster that was installed in the place of a lost one looks healthy, and so does one that was set back to an
-old copy of its disks. Their snapshots must not take the place of those with the data. See docs/decisions/0087.
+old copy of its disks. Their snapshots must not take the place of those with the data. See docs/decisions/0086.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The gRPC service `Standby`: demotion, its cancellation, and promotion.
 
 No call keeps state in this process. Each one reads the role, writes at most a marker, and changes the role last. So it
-can be repeated after a crash at any step. See docs/decisions/0181-promotion-and-fencing.md.
+can be repeated after a crash at any step. See docs/decisions/0180.
 """
 
 # ruff: noqa: ARG002, N802

@@ -1,4 +1,5 @@
-//! Limits the memory that Python allocates for one piece of work. See docs/decisions/0132.
+//! Limits the memory that Python allocates for one piece of work. Estimates of sizes would miss
+//! some cases, and in `quiesce web` one such statement would harm all users.
 //!
 //! Python takes all its memory from two allocators: arenas for small objects, and the raw allocator for
 //! all others. The first `MemoryLimit` wraps both, as `tracemalloc` does. Small objects cost nothing,

@@ -1,4 +1,7 @@
-"""Calls that carry several independent requests (docs/decisions/0053-small-requests-travel-together.md).
+"""Calls that carry several independent requests.
+
+A gRPC call costs about 400 microseconds at each end. A stream in both directions would cost less, but gRPC buffers a
+whole message for each open stream before any limit applies.
 
 Small writes of one call share a log entry, and small reads share a read barrier and a view. So each of them costs
 little more than its own data. All other requests are executed like calls of their own.

@@ -1,7 +1,8 @@
 """Under load, small calls wait for those behind them in gRPC's queue, and then run in one turn of the event loop.
 
 So they share a log entry or a read barrier. grpcio accepts calls one by one, and does not show its queue. A pause
-between two calls is the only sign that it is empty. See docs/decisions/0079-small-calls-run-in-groups.md.
+between two calls is the only sign that it is empty. Calls wait only under load: with four writes at a time, a wait for
+every write cost a third of the throughput.
 """
 
 from __future__ import annotations

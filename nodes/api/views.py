@@ -1,6 +1,6 @@
 """What each read gets: a view, and a fair turn on the event loop or in a thread.
 
-Clients keep views open, so that several reads see one state. See docs/decisions/0045-queries-read-one-view.md.
+Clients keep views open, so that several reads see one state. See docs/decisions/0110.
 A view exists as long as the call `OpenView`. So it needs no lease, and a client that dies leaves no view behind.
 """
 

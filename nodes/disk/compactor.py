@@ -1,7 +1,8 @@
 """Frees the space of dropped data, and keeps RocksDB's compactions within the free space.
 
 A drop only writes a range deletion. Its space becomes free after a compaction of that range, and after the views and
-checkpoints that use the old tables have ended. See docs/decisions/0105-a-full-disk-is-no-dead-end.md.
+checkpoints that use the old tables have ended. A full node refuses writes, so RocksDB would never start that compaction
+by itself.
 """
 
 from __future__ import annotations

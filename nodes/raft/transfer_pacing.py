@@ -1,4 +1,6 @@
-"""Finds the rate of writes at which a state transfer ends, or why it does not end. Pure. See docs/decisions/0143.
+"""Finds the rate of writes at which a state transfer ends, or why it does not end. Pure.
+
+This is the auto-converge of QEMU's live migration. An unbounded log would instead fill the leader's memory and disk.
 
 A round is the transfer of one checkpoint. It ends early if the log no longer reaches back to this checkpoint. The next
 round sends what is still missing, and the tables that the store has rewritten meanwhile. If these tables are nearly as

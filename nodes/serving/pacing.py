@@ -1,11 +1,12 @@
-"""Counts the time of the apply against its user, and delays that user's next proposals. See docs/decisions/0128.
+"""Counts the time of the apply against its user, and delays that user's next proposals. See docs/decisions/0127.
 
 One thread applies the commands of all users. A user who keeps it busy gets into debt, but only while that harms others:
 another user proposes too, or the apply is behind. The debt is paid by waiting. Commands that control the cluster never
 come here.
 
 While a state transfer limits the writes of the cluster, the bytes of a proposal are a debt, too. All users with such a
-debt get equal parts of the limit. See docs/decisions/0154.
+debt get equal parts of the limit. With one queue for all, a flood from one user would get the writes of the others
+refused.
 """
 
 from __future__ import annotations

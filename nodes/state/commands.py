@@ -2,7 +2,7 @@
 
 During a rolling upgrade the log may contain commands that an older node does not know. If a node ignored a part of a
 command, its state would silently differ from the other replicas. So it stops before the entry, and continues after its
-upgrade. For the same reason, no request with an unknown field gets into the log. See docs/decisions/0034.
+upgrade. For the same reason, no request with an unknown field gets into the log. See docs/decisions/0068.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from quiesce_core.schema.write_budget import WriteBudget, price_repeated_outcome
 _MAX_LOG_TIME_MS = (1 << 63) - 1
 # Longer fields of an error are cut: requests may contain names of any length, and sessions store the outcomes.
 _MAX_ERROR_FIELD_LENGTH = 2_000
-# Exceptions that a bug in this program raises for some input, on every replica alike (docs/decisions/0011).
+# Exceptions that a bug in this program raises for some input, on every replica alike (docs/decisions/0005).
 # MemoryError, OSError and the errors of RocksDB are missing on purpose. They affect a single node. If it continued, its
 # state would differ from the other replicas.
 _DETERMINISTIC_EXCEPTIONS = (

@@ -1,4 +1,4 @@
-"""Which replicas differ from the majority. Pure. See docs/decisions/0085-a-diverged-replica-stops-serving.md."""
+"""Which replicas differ from the majority. Pure. See docs/decisions/0084."""
 
 from __future__ import annotations
 

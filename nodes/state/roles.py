@@ -1,7 +1,7 @@
 """The role of a cluster: which commands a standby and a demoted cluster refuse, and how the role changes.
 
 The state machine checks the role, and not the leader's handlers. So no write follows a demotion in the log, even if it
-was proposed before. A cluster becomes a standby only by a restore. See docs/decisions/0181-promotion-and-fencing.md.
+was proposed before. A cluster becomes a standby only by a restore. See docs/decisions/0180.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Bounds the work of one user's writes that are in the log, but not applied yet. See docs/decisions/0128.
+"""Bounds the work of one user's writes that are in the log, but not applied yet. See docs/decisions/0127.
 
 Only the apply shows what a write costs: twenty bytes may delete a record with 100,000 keys. So a leader that only
 delays proposals would learn too late, with hours of work in the log. Instead the state counts the work of each user,

@@ -1,7 +1,7 @@
 """Estimates the space that RocksDB's compactions need, and finds dropped data in its tables. Pure.
 
 A compaction writes its output before it deletes its input, and rocksdict cannot limit the space that it takes. So the
-node computes the worst case from the tables: docs/decisions/0105-a-full-disk-is-no-dead-end.md.
+node computes the worst case from the tables. A fixed reserve is not enough, because one compaction can exceed it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Entries of indexes: the keys of lookups, and the changes that a new schema requires.
 
 A small new index is filled directly in the store, in bounded batches, before the schema change is written. Its entries
-are not visible until then. After a crash the fill is repeated, with the same result. A large index is built in steps:
-see docs/decisions/0059.
+are not visible until then. After a crash the fill is repeated, with the same result. A large index is built in steps.
+Meanwhile, a write that removes a key leaves a tombstone, so that no step adds the key again from its older checkpoint.
 
 Changes of an existing index are written in one batch with the schema change. Otherwise a failed change could damage a
 DICTIONARY index: if another record had already taken over a key, the first record would lose it.

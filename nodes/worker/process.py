@@ -1,4 +1,6 @@
-"""Runs a worker at idle priority, and replaces it if it starves. See docs/decisions/0054-workers-at-idle-priority.md.
+"""Runs a worker at idle priority, and replaces it if it starves.
+
+The daemon lowers the priority as soon as the process exists, because clients noticed even the imports of a worker.
 
 This is the side of the daemon, and `orders.py` is that of the worker.
 """

@@ -2,7 +2,8 @@
 
 A reader is a fork of the worker, so it has the modules, the open checkpoint and the priority at no cost. It lacks the
 other threads of the worker, so it must not use what they lock: the repository, the throttle, and the daemon's pipes.
-It writes nothing, so it may be killed at any time. See docs/decisions/0175-a-drained-node-uses-all-cores.md.
+It writes nothing, so it may be killed at any time. The worker takes the results in the order of the page table, so
+packs do not depend on the number of readers.
 """
 
 from __future__ import annotations

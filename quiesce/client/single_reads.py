@@ -1,7 +1,7 @@
 """Queries that need only one read of an index. They open no view, which would cost more than the read.
 
 Such a query is planned with the definition that an earlier view has brought. The node answers its read only if this
-definition is still the current one. See docs/decisions/0149-a-single-read-needs-no-view.md.
+definition is still the current one. So definition and records belong to one state, as in a view.
 """
 
 from __future__ import annotations

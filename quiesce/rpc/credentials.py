@@ -1,6 +1,7 @@
-"""Credentials: what a client trusts, and how it proves who calls. See docs/decisions/0095.
+"""Credentials: what a client trusts, and how it proves who calls.
 
-They are a value, which each client keeps for itself. The environment and the user's contexts only supply defaults.
+They are a value, which each client keeps for itself, so one program can use several clusters. The environment and the
+user's contexts only supply defaults.
 """
 
 from __future__ import annotations

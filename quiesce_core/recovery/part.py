@@ -7,7 +7,8 @@
 4. Dropped classes are created. Then `writer.py` writes the changes, in one write if they fit. If a conflict arises
    meanwhile, the rest begins again at 3.
 
-A repeated run recognises the records of an unfinished one, and does the rest. See docs/decisions/0117.
+A repeated run recognises the records of an unfinished one, and does the rest. It knows them by a version floor, because
+a list of their ids would have no bound.
 """
 
 from __future__ import annotations

@@ -2,10 +2,10 @@
 
 A pattern must match the whole text, as in Java's `String.matches`. The time is linear in the length of the text for
 every pattern. Look-around, back references, possessive quantifiers, and repetitions that need too large an automaton
-are refused. See docs/decisions/0040-patterns.md.
+are refused. With backtracking, one log entry could stop every replica for hours.
 
 The work of compiling is counted in steps, which depend on the text alone. All patterns of a database share one limit.
-See docs/decisions/0133-patterns-share-a-limit-of-work.md.
+A deadline would not do, because replicas would decide differently.
 """
 
 from __future__ import annotations

@@ -122,7 +122,7 @@ _COMBINE_METHOD = "/quiesce.v1.Records/Combine"
 # The rights of strangers and applications. Their calls must not push the calls of administrators out of the audit log.
 _UNPRIVILEGED_RIGHTS = {RIGHT_PUBLIC, RIGHT_CONNECT, RIGHT_READ, RIGHT_WRITE}
 # An operator needs these to examine and repair a cluster without a majority. For all other calls, a majority must have
-# confirmed the token recently. See docs/decisions/0134-a-majority-confirms-tokens.md.
+# confirmed the token recently. See docs/decisions/0061.
 _REPAIR_RIGHTS = {RIGHT_CONNECT, RIGHT_MONITOR, RIGHT_MEMBERS}
 _TOKEN_CACHE_SIZE = 1_000
 # A signed token works for up to this time after its authority was removed. That of `quiesce init` lasts for a year.

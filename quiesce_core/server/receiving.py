@@ -2,7 +2,8 @@
 
 The size of a request is unknown until it has arrived. But a small request arrives together with its call. A request
 that takes longer than LATE_AFTER_S is called late: it is large, the network is slow, or it never comes.
-See docs/decisions/0039-requests-are-read-in-places.md.
+Once a handler reads, gRPC buffers the whole message, and Python cannot set its memory quota. So only a few calls may
+read at a time.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Fair shares of everything that a server has little of: connections, calls, views, log-ins, uploads and memory.
 
 Each such resource is a `Pool`. A `Principal` takes a `Slot` from it, and keeps the slot until its work has ended.
-All pools have the same rules (docs/decisions/0129-one-admission-controller.md):
+All pools have the same rules, because a fixed quota either wastes most of a pool, or does not protect the fifth user:
 
 1. Daemons have a reserve, and so have administrators. Strangers together get a small part.
 2. A principal leaves an eighth of what it could take. So the next principal finds free capacity.

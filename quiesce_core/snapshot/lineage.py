@@ -1,4 +1,4 @@
-"""Which snapshots belong to one lineage, and which of them is `latest`. See docs/decisions/0086 and 0087.
+"""Which snapshots belong to one lineage, and which of them is `latest`. See docs/decisions/0086.
 
 An operator chooses the name of a cluster, and may use it again. The id is random, and stands for one life of a cluster.
 A lineage is such a life, together with the lives from which it was restored or salvaged.

@@ -1,7 +1,7 @@
 """The jobs of recoveries and undos.
 
-The number of the attempt in the job's document also fences the child process, which reads it before each change. See
-docs/decisions/0116.
+The number of the attempt in the job's document also fences the child process, which reads it before each change. One
+late write of a part may still arrive, but it expects the versions that it has read. See docs/decisions/0170.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The nodes check only the JSON of a value, and an index has only that JSON. So another client can store a link in a
 STRING property, or a number in a list of texts. Read by its own type, such a value would compare differently than its
-key. See docs/decisions/0148-an-index-only-narrows-a-scan.md.
+key. An index would then change the rows of a query.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Turns a condition into ranges of the keys of one index field.
 
 The ranges contain the key of every record that can match, and may contain more: the condition is always tested on the
-records. So each rule here only has to err on the wide side. See docs/decisions/0148-an-index-only-narrows-a-scan.md.
+records. So each rule here only has to err on the wide side. Unlike in OrientDB, an index then never changes the rows of
+a query.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """The LET of a query: decides which variables are computed once, and which for each row. This module does no I/O.
 
-A subquery with `$parent.$current` becomes a variable of the row too. See docs/decisions/0151-let-in-queries.md.
+A subquery with `$parent.$current` becomes a variable of the row too. It is planned again with the values of each row,
+so it can use indexes, although the planner knows no variables.
 """
 
 from __future__ import annotations

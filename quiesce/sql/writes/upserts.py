@@ -1,6 +1,7 @@
 """The rules of UPDATE ... UPSERT. A unique index decides between two callers that both find no record.
 
-See docs/decisions/0150-upsert.md.
+Without such an index the statement is refused, even if a record matches. Otherwise it would pass in a test, and create
+duplicates under load.
 """
 
 from __future__ import annotations

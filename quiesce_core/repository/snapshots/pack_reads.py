@@ -2,7 +2,7 @@
 
 After many backups, successive pages lie in many packs. One request for each page would be slow, and whole packs would
 not fit into memory. So the frames are cut into windows. In a window, neighbouring ranges of a pack are one request. The
-requests of two windows run in parallel: docs/decisions/0111-one-reader-plans-its-reads.md.
+requests of two windows run in parallel. So the memory depends on neither the size nor the age of a snapshot.
 
 A delta has two frames: its base, and the difference. `PackFetcher` returns the segment, however it is stored.
 """

@@ -4,7 +4,7 @@
 Each segment is compared with its digest and its checksum before anything of it is returned.
 
 A point after its snapshot looks like a snapshot, too. Its changed pages are merged into a temporary file when a caller
-first needs them: docs/decisions/0124-changes-are-merged-into-pages.md.
+first needs them. They are not applied by the state machine, because a query would then need a whole store.
 """
 
 from __future__ import annotations

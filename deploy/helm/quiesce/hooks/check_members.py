@@ -1,4 +1,8 @@
-"""Fails if the cluster has a member that has no pod in the new revision. See docs/decisions/0178."""
+"""Fails if the cluster has a member that has no pod in the new revision.
+
+An upgrade that forgets `replicas` would otherwise stop voters. The check takes no lock, so it misses a pod that joins
+in the seconds after it.
+"""
 
 import asyncio
 import os

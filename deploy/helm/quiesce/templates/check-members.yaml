@@ -1,5 +1,5 @@
 {{- /*
-Refuses a revision that would stop members of the cluster: see docs/decisions/0178. A rollback renders no templates, and
+Refuses a revision that would stop members of the cluster. A rollback renders no templates, and
 runs the hooks of its target. So each revision has this hook, and the hook reads no ConfigMap of another revision.
 */ -}}
 {{- define "quiesce.memberCheck" }}

@@ -1,4 +1,6 @@
-"""The command `quiesce init`: writes all that the hosts of a new or a recovered cluster need. See docs/decisions/0098.
+"""The command `quiesce init`: writes all that the hosts of a new or a recovered cluster need.
+
+One command serves both cases, so that an operator repeats known steps after the loss of a site.
 
 Repositories come first, because they fail most often and cannot be removed again. Until the end, a marker file has
 their keys. So the command can be repeated after any error or crash.
