@@ -83,7 +83,7 @@ def compute_signature_id(digest: bytes) -> bytes:
 
 def compress(raw: bytes, compression: Compression = DEFAULT_COMPRESSION) -> bytes:
     """Return `raw` as one frame."""
-    # Level 1 stores 30 % less than LZ4: docs/decisions/0137. There is a digest of each segment, so the
+    # Level 1 stores 30 % less than LZ4: docs/decisions/0137-deltas.md. There is a digest of each segment, so the
     # frames need no checksums.
     frame: bytes = lz4.frame.compress(raw) if compression == "lz4" else zstd.compress(raw, 1)
     return frame

@@ -1,7 +1,6 @@
 """Who sends an HTTP request: its log-in, and its slot among the open requests.
 
-Each request begins as that of a stranger, with a short deadline. The header `x-forwarded-for` of a request is ignored,
-because any client can forge it.
+Each request begins as that of a stranger, with a short deadline.
 """
 
 from __future__ import annotations

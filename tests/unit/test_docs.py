@@ -50,9 +50,24 @@ def test_disaster_guide_shows_no_command_that_causes_damage() -> None:
     assert re.findall(r"(?im)^\$ .*\b(?:drop|drain|delete|kill|rm)\b.*", page) == []
 
 
-def test_no_decision_is_listed_twice() -> None:
-    links = _LINK.findall((ROOT / "docs/decisions/README.md").read_text())
-    assert [link for link in set(links) if links.count(link) > 1] == []
+def test_each_decision_is_listed_once_under_its_own_number() -> None:
+    listed = re.findall(r"\[(\d{4})\]\((.+?)\)", (ROOT / "docs/decisions/README.md").read_text())
+    assert sorted(listed) == sorted((page.name[:4], page.name) for page in ROOT.glob("docs/decisions/0*"))
+    assert len(dict(listed)) == len(listed)
+
+
+def test_code_cites_only_existing_decisions() -> None:
+    names = {name for page in ROOT.glob("docs/decisions/0*") for name in (page.name[:4], page.stem)}
+    folders = ("benchmarks", "coordinator", "deploy", "native/src", "nodes", "proto", "quiesce*", "scripts", "tests")
+    dangling = [
+        f"{path}: {name}"
+        for folder in folders
+        for path in ROOT.glob(f"{folder}/**/*")
+        if path.suffix in {".py", ".rs", ".proto", ".yaml"}
+        for name in re.findall(r"docs/decisions/(\d{4}[\w-]*)", path.read_text())
+        if name not in names
+    ]
+    assert dangling == []
 
 
 @pytest.mark.parametrize("language", ["go", "java"])

@@ -1,10 +1,6 @@
-"""Records a small encrypted repository of one version. All later versions must restore it.
+"""The data of the recorded repositories, which all later versions must restore. record_continuous.py records one.
 
-Each version runs this file with its own code, in its own directory:
-
-    cd build/0.2.0 && PYTHONPATH=. .venv/bin/python ../../tests/compat/upgrade/record.py
-
-The archive has the repository, its keys, and `expected.json`: what the running cluster answered at each snapshot.
+Each archive has an encrypted repository, its keys, and `expected.json`: what the running cluster answered.
 """
 
 from __future__ import annotations
@@ -17,7 +13,6 @@ import tarfile
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from importlib.metadata import version
 from pathlib import Path
 
 from quiesce import Client, create
@@ -99,17 +94,3 @@ def record_cluster(name: str, expected: Mapping[str, object]) -> Iterator[tuple[
         with tarfile.open(ARCHIVES / f"{name}.tar.xz", "w:xz") as archive:
             for member in (cluster.repository.name, key.name, recovery_key.name, "expected.json"):
                 archive.add(directory / member, member)
-
-
-def main() -> None:
-    """Fill a cluster, back it up twice, and write the archive."""
-    expected: dict[str, object] = {}
-    with record_cluster(version("quiesce"), expected) as (cluster, client):
-        expected[back_up(cluster)] = read_content(client)
-        for statement in CHANGES:
-            client.command("shop", statement)
-        expected[back_up(cluster)] = read_content(client)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,4 @@
-"""Records a repository as record.py does, but with users, deltas, and changes between and after its two snapshots.
+"""Records a repository with users, deltas, and changes between and after its two snapshots.
 
     .venv/bin/python -m tests.compat.upgrade.record_continuous VERSION_OR_COMMIT
 

@@ -1,4 +1,4 @@
-"""Snapshots of every recorded version restore for ever. tests/compat/upgrade/record.py has made the repositories."""
+"""Snapshots of every recorded version restore for ever. See docs/contributing.md, "Record a version"."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from tests.compat.upgrade.record import ARCHIVES, back_up, read_content
 from tests.compat.upgrade.record_continuous import PASSWORD
 from tests.support.nodes import entries, restored
 
+# The versions before continuous backup. Their `expected.json` has the content by snapshot id.
 VERSIONS = sorted(path.name.removesuffix(".tar.xz") for path in ARCHIVES.glob("[0-9]*"))
 
 
