@@ -1,4 +1,4 @@
-"""`python -m benchmarks NAME…`: measure, and with `--publish` write docs/benchmarks.md."""
+"""`python -m benchmarks NAME…`: measure, and with `--publish` write docs/benchmarks/results.md."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ OTHERS: dict[str, Callable[[Path], None]] = {
     help="Directory for data and results, on the disk to be measured.",
 )
 @click.option("--profile", is_flag=True, help="Sample a server with py-spy in the cases requests and sql; slow.")
-@click.option("--publish", is_flag=True, help="Keep the results in docs/benchmarks/, and write docs/benchmarks.md.")
+@click.option("--publish", is_flag=True, help="Keep the results and their page in docs/benchmarks/.")
 def main(
     names: Sequence[str],
     rounds: int | None,
@@ -97,7 +97,7 @@ def main(
 ) -> None:
     """Measure NAMES and print their rows. Without NAMES, measure the main cases, in about 40 minutes.
 
-    Each result is saved when its case ends. Without --publish, the page is written beside the directory.
+    Each result is saved when its case ends. Without --publish, the page is written into the directory.
     """
     if publish and (trial or profile):
         raise click.UsageError("The figures of --trial and --profile must not be published.")
@@ -111,7 +111,7 @@ def main(
     plan = replace(plan, rounds=rounds or plan.rounds, long_rounds=rounds or plan.long_rounds)
     plan = replace(plan, cycles=cycles or plan.cycles)
     directory.mkdir(parents=True, exist_ok=True)
-    page_path = page.PAGE if publish else directory.with_name(f"{directory.name}.md")
+    page_path = (page.FOLDER if publish else directory) / page.PAGE_NAME
     failed = []
     for name in names:
         try:
@@ -120,14 +120,14 @@ def main(
                 continue
             result = _measure(name, plan, versions, directory)
             if publish:
-                shutil.copy(result, page.PAGE.with_suffix(""))
-            page.write_page(page_path)
+                shutil.copy(result, page.FOLDER)
+            page.write_page(page_path.parent)
         # The other cases take minutes, and do not depend on this one. The helpers of the tests raise pytest's errors.
         except (Exception, pytest.fail.Exception, pytest.skip.Exception):  # noqa: BLE001
             traceback.print_exc()
             failed.append(name)
     if cases:
-        stored = page.read_results(page_path.with_suffix(""))
+        stored = page.read_results(page_path.parent)
         # The file of a failed case is from an earlier run.
         results = {name: result for name, result in stored.items() if name in names and name not in failed}
         click.echo(f"\n{render_summary(cases, results)}\n\n{page.render_conditions(results)}\n\nThe page: {page_path}")

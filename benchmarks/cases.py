@@ -1,4 +1,4 @@
-"""The cases of the table in docs/benchmarks.md, with their rows and goals.
+"""The cases of the table in docs/benchmarks/results.md, with their rows and goals.
 
 A case measures samples, and a row names the two samples that it compares. Above 1 is always better, so the goal
 "at most 2.5 times as long" is written `1 / 2.5`.

@@ -1,4 +1,7 @@
-"""The table of docs/benchmarks.md: each ratio with its interval, its goal and its verdict. `cases.py` has the rows."""
+"""The table of docs/benchmarks/results.md: each ratio with its interval, its goal and its verdict.
+
+`cases.py` has the rows.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Limits that both ends of a connection must know; documented in docs/limits.md."""
+"""Limits that both ends of a connection must know. Their comments appear in docs/reference/internal-limits.md."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ MEBIBYTE = 1 << 20
 RECORD_BYTES = 8 * MEBIBYTE
 # All bodies of one batch together.
 BATCH_BYTES = 16 * MEBIBYTE
+# The operations of one batch. Each record of a fill counts as one.
 BATCH_OPERATIONS = 10_000
 # The budget of a write with several operations, in units of work. The next two limit the index keys of one record,
 # which is all that a single operation must obey. Its old keys may need more than new ones, because indexes can be
@@ -33,6 +34,7 @@ STREAM_GRACE_S = 600
 WINDOW_BYTES = 4 * MEBIBYTE
 # One gRPC message: a full batch with its overhead.
 MESSAGE_BYTES = 24 * MEBIBYTE
+# The record ids of one get, and the keys of one lookup.
 GET_IDS = 10_000
 # One call of `ReadRanges`: its ranges, and the entries of its answer.
 INDEX_RANGES = 1_000

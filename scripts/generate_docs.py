@@ -2,7 +2,6 @@
 
 import importlib
 import pkgutil
-import re
 import sys
 from pathlib import Path
 
@@ -11,11 +10,11 @@ sys.path.insert(0, str(ROOT))
 
 import quiesce.rpc  # noqa: E402 - first, because it and `access` import each other
 import quiesce.v1  # noqa: E402
-from quiesce import limits  # noqa: E402
 from quiesce.errors import ErrorKind, ExitCode, NotApplied  # noqa: E402
 from quiesce.reasons import list_error_kinds  # noqa: E402
 from quiesce.v1.access_pb2 import RIGHT_CONNECT, RIGHT_PUBLIC, RIGHT_WRITE, Right, Role  # noqa: E402
 from quiesce_core.server.access import ROLE_RIGHTS, format_right, get_required_right  # noqa: E402
+from scripts.limit_pages import render_internal_limits, render_limits  # noqa: E402
 
 DOCS = ROOT / "docs"
 
@@ -94,13 +93,6 @@ limited to databases cannot use them.
 # The handlers of these methods check a second right in every call.
 FURTHER_RIGHTS = {"/quiesce.v1.Recoveries/Upload": [RIGHT_WRITE]}
 
-# A row of docs/limits.md whose third cell names a constant. Its second cell is generated.
-LIMIT_ROW = re.compile(r"^(\|[^|\n]*\|)[^|\n]*(\| `([A-Z][A-Z0-9_]*)` \|)", re.MULTILINE)
-METHOD_LIMIT_TABLE = re.compile(r"^(\| method \| limit \|\n\|---\|---\|\n)(?:\|.*\n)*", re.MULTILINE)
-LIMITS = {name: value for name, value in vars(limits).items() if isinstance(value, int) and name != "MEBIBYTE"}
-# Smaller sizes are shown in bytes.
-MIN_SCALED_BYTES = 10_000
-
 
 def format_error_row(error: ErrorKind) -> str:
     message = error.template.replace(":duration}", "}").replace(":shell}", "}").replace("|", "\\|")
@@ -148,34 +140,13 @@ def render_rights() -> str:
     )
 
 
-def format_limit(name: str, value: int) -> str:
-    if ("BYTES" not in name and "MEMORY" not in name) or value < MIN_SCALED_BYTES:
-        return f"{value:,}"
-    return f"{value // limits.MEBIBYTE} MiB" if value % limits.MEBIBYTE == 0 else f"{value // 1024} KiB"
-
-
-def render_limits(page: str) -> str:
-    """Return the page with the values of quiesce/limits.py. Exit unless each constant has exactly one row."""
-    names = [row[3] for row in LIMIT_ROW.finditer(page)]
-    if wrong_names := sorted(name for name in {*LIMITS, *names} if names.count(name) != (name in LIMITS)):
-        sys.exit(
-            "docs/limits.md needs one row `| what | | `NAME` | above it |` for each number in quiesce/limits.py, "
-            f"and no others. Add or remove: {', '.join(wrong_names)}"
-        )
-    page = LIMIT_ROW.sub(lambda row: f"{row[1]} {format_limit(row[3], LIMITS[row[3]])} {row[2]}", page)
-    method_rows = "".join(
-        f"| `{method.removeprefix('/quiesce.v1.')}` | {format_limit('BYTES', limit)} |\n"
-        for method, limit in limits.REQUEST_BYTES_BY_METHOD.items()
-    )
-    return METHOD_LIMIT_TABLE.sub(lambda table: table[1] + method_rows, page)
-
-
 def render_stale_pages() -> dict[Path, str]:
     """Return the new text of each page that is not up to date."""
     pages = {
         DOCS / "errors.md": render_errors(),
         DOCS / "rights.md": render_rights(),
         DOCS / "limits.md": render_limits((DOCS / "limits.md").read_text()),
+        DOCS / "reference" / "internal-limits.md": render_internal_limits(),
     }
     return {path: text for path, text in pages.items() if not path.exists() or path.read_text() != text}
 

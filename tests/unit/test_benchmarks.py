@@ -26,7 +26,7 @@ from benchmarks.plot import draw_goals
 from benchmarks.records import RECORD_BYTES, body, choose_changes
 from benchmarks.summary import Row, render_summary
 
-FOLDER = page.PAGE.with_suffix("")
+FOLDER = page.FOLDER
 
 
 def render_rows(rows, samples, ratios=None, busy=0.0, steal=0.0) -> str:
@@ -161,7 +161,7 @@ def test_results_of_older_benchmarks_are_ignored(tmp_path: Path) -> None:
 
 
 def test_page_shows_the_stored_results() -> None:
-    results, text = page.read_results(FOLDER), page.PAGE.read_text()
-    assert page.render_page(text, results) == text, "run: .venv/bin/python -m benchmarks.page"
+    results, text = page.read_results(FOLDER), (FOLDER / page.PAGE_NAME).read_text()
+    assert page.render_page(results) == text, "run: .venv/bin/python -m benchmarks.page"
     assert (FOLDER / page.PLOT_NAME).read_text() == draw_goals(CASES, results)
-    assert page.render_page(text, {}) != text
+    assert page.render_page({}) != text

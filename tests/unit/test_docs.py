@@ -6,8 +6,10 @@ from pathlib import Path
 import pytest
 
 from coordinator.policies.policies import format_suggested_policy
-from scripts.generate_docs import render_limits, render_stale_pages
+from quiesce import limits
+from scripts.generate_docs import render_stale_pages
 from scripts.harness.paths import EXAMPLES, ROOT
+from scripts.limit_pages import list_numbers, render_internal_limits, render_limits
 
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
 _LINK = re.compile(r"\]\(([^)\s]+)[^)]*\)")
@@ -68,8 +70,12 @@ def test_generated_pages_are_up_to_date() -> None:
     assert list(render_stale_pages()) == [], "run `make generate`"
 
 
-def test_limits_page_gets_values_and_needs_every_row() -> None:
-    page = (ROOT / "docs/limits.md").read_text()
-    assert render_limits(page.replace("| 8 MiB | `RECORD_BYTES`", "| | `RECORD_BYTES`")) == page
-    with pytest.raises(SystemExit, match="RECORD_BYTES, RECORD_SIZE"):
-        render_limits(page.replace("`RECORD_BYTES`", "`RECORD_SIZE`"))
+def test_limits_page_gets_its_values_from_the_code() -> None:
+    assert render_limits("up to 1,000<!--RECORD_BYTES-->.") == "up to 8 MiB<!--RECORD_BYTES-->."
+    with pytest.raises(SystemExit, match="RECORD_SIZE"):
+        render_limits("8 MiB<!--RECORD_SIZE-->")
+
+
+def test_reference_lists_every_limit() -> None:
+    page = render_internal_limits()
+    assert [name for name in list_numbers(limits) if f"`{name}`: " not in page] == []

@@ -562,11 +562,5 @@ def test_checkpoint_behind_compacted_log_is_obsolete():
 def test_log_limits_match_documentation():
     options = ConsensusOptions()
     text = (ROOT / "docs" / "limits.md").read_text()
-    for size in (
-        options.compact_bytes,
-        options.checkpoint_hold_bytes,
-        options.hold_bytes,
-        options.memory_bytes,
-        options.memory_bytes + 2 * options.peer_inbox_bytes,
-    ):
+    for size in (options.hold_bytes, options.memory_bytes, options.memory_bytes + 2 * options.peer_inbox_bytes):
         assert f"{size >> 20} MiB" in text
