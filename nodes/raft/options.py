@@ -26,6 +26,7 @@ def generate_salt() -> int:
 class ConsensusOptions:
     """Intervals, limits and callbacks. The defaults are those of the daemon."""
 
+    # The unit of time of Raft, and the interval of heartbeats in that unit.
     tick_ms: int = 50
     heartbeat_ticks: int = 2
     # A follower that hears no leader starts an election after one to two times this many ticks.
@@ -49,9 +50,11 @@ class ConsensusOptions:
     # Maximum size of the log, on disk and in memory. Above it a follower accepts no appends and a leader no proposals.
     # Messages that were received earlier may add twice `peer_inbox_bytes`, or `waiting_bytes`.
     memory_bytes: int = 384 * MEBIBYTE
+    # Maximum size of the queued messages from all peers, and to one peer.
     peer_inbox_bytes: int = 64 * MEBIBYTE
     peer_outbox_bytes: int = 64 * MEBIBYTE
 
+    # The size of one file of the log.
     segment_bytes: int = SEGMENT_BYTES
     # Above `compact_bytes` the log is compacted. At least `keep_bytes` remain for slow followers.
     compact_bytes: int = 64 * MEBIBYTE
@@ -67,6 +70,7 @@ class ConsensusOptions:
     get_reserve_bytes: Callable[[], int] = lambda: 0
     # A checkpoint is deleted if no follower has used it for this long.
     checkpoint_keep_s: float = 600.0
+    # A checkpoint is sent in messages of this size.
     checkpoint_chunk_bytes: int = MEBIBYTE // 4
     # Timeouts for sending one chunk, and for the installation on the follower.
     checkpoint_stall_s: float = 30.0
