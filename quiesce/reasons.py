@@ -542,7 +542,7 @@ def snapshot_deleted(*, snapshot_id: object, repository: object) -> None:
 def outside_recovery_window(*, repository: object, target: object, detail: object) -> None:
     """Repository {repository} cannot restore {target}: {detail}.
 
-    To find the recovery window, see docs/guide/continuous-backup.md.
+    To find the recovery window, see docs/guide/restore.md.
     """
 
 
@@ -1421,7 +1421,7 @@ def replica_diverged(*, node_id: object, detail: object) -> None:
     """Node {node_id} had different data from the other replicas at the same log position: {detail}. Its snapshot was
     rejected.
 
-    docs/guide/verification.md explains how to repair the node.
+    docs/how-backups-work.md explains how to repair the node.
     """
 
 
@@ -1430,7 +1430,7 @@ def checksum_mismatch(*, node_id: object, detail: object, path: object) -> None:
     """Node {node_id} has read all its records, and they do not match its checksums: {detail}. It gives no snapshot.
 
     To find the cause, stop the node and run `quiesce nodes check {path:shell}` on its machine. See
-    docs/guide/verification.md.
+    docs/how-backups-work.md.
     """
 
 
@@ -1439,7 +1439,7 @@ def nodes_diverged(*, snapshot_id: object, nodes: object) -> None:
     """Snapshot {snapshot_id} is complete and published, but node {nodes} had different data from the majority at its
     log position.
 
-    Replace the node: add a new one, then remove this one. See docs/guide/verification.md.
+    Replace the node: add a new one, then remove this one. See docs/runbooks/node-lost.md.
     """
 
 
@@ -1450,7 +1450,7 @@ def nodes_diverged(*, snapshot_id: object, nodes: object) -> None:
 def drill_failed(*, drill_id: object, snapshot_id: object, repository: object, step: object, detail: object) -> None:
     """Restore drill {drill_id} of snapshot {snapshot_id} in {repository} failed at the step {step}: {detail}.
 
-    See docs/guide/drills.md.
+    See docs/guide/backups.md.
     """
 
 

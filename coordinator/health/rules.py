@@ -181,7 +181,7 @@ def _check_scrubs(state: HealthState) -> Iterator[Condition]:
             period = format_duration(scrub.period_ms / 1000)
             yield Condition(
                 Kind.SCRUB_OVERDUE, str(node), _WARNING, f"Node {node} has not checked its store within {period}.",
-                "Remove the obstacle. Without one, wait, or raise `scrub_period`: docs/guide/verification.md",
+                "Remove the obstacle. Without one, wait, or raise `scrub_period`: docs/how-backups-work.md",
                 detail=scrub.obstacle and f"Obstacle: {scrub.obstacle}",
             )  # fmt: skip
 
@@ -313,7 +313,7 @@ def _check_coordinators(state: HealthState) -> Iterator[Condition]:
         yield Condition(
             Kind.NO_COORDINATOR, "", _ERROR, "No coordinator runs the backups.",
             "Read the log of the coordinator. It must be able to write to the cluster." if state.observer
-            else "Start a coordinator (docs/guide/coordinator.md), or give its address with --coordinator.",
+            else "Start a coordinator (docs/guide/production.md), or give its address with --coordinator.",
             detail=_get_error_detail(state.leadership_error),
         )  # fmt: skip
     cluster_ids = {status.cluster_id for status in state.statuses.values()}

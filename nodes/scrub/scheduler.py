@@ -144,7 +144,7 @@ class Scrubber:
         self._failure = ""
         self._progress = self._progress.apply_report(report, clock_ms())
         if report.damage:
-            _log.error("scrub found damage", damage=report.damage, remedy="see docs/guide/verification.md")
+            _log.error("scrub found damage", damage=report.damage, remedy="see docs/how-backups-work.md")
         elif report.position is None:
             _log.info("scrub found no damage")
 

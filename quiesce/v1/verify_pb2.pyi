@@ -20,7 +20,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class ComputeContentIdRequest(_message.Message):
-    """Verification of replicas at the log position of a backup: docs/guide/verification.md."""
+    """Verification of replicas at the log position of a backup: docs/how-backups-work.md."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

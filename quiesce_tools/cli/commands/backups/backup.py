@@ -152,7 +152,7 @@ def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgr
     if job.backup.reread_reason:
         output.print_message(
             f"Warning: the base or a page stamp was wrong, so all records were read again: {job.backup.reread_reason}. "
-            "This snapshot is right. See docs/guide/verification.md."
+            "This snapshot is right. See docs/how-backups-work.md."
         )
     details = connect_coordinator(coordinator).snapshots.get(job.snapshot_id, repository=job.repository)
     properties = build_snapshot_properties(details.summary)

@@ -469,7 +469,7 @@ def rotate_master_key(output: Output, repository: str, recovery_key_file: Path) 
         f"Repository {repository} has a new master key.",
         f"Keys that stay valid: the cluster's key in {cluster_key_file}, the recovery key in {recovery_key_file}.",
         f"Keys that were removed: {removed_keys}.",
-        "If a key that stays has leaked, its holder can read new snapshots. To replace it: docs/guide/repositories.md",
+        "If a key that stays has leaked, its holder can read new snapshots. To replace it: docs/runbooks/key-leaked.md",
         f"Now write the recovery kit again: `{write_command}`",
     ]
     json_form = {

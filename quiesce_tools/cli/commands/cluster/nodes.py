@@ -90,9 +90,9 @@ def _iter_notes(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) ->
         if isinstance(status, QuiesceError):
             yield f"Node {member.node_id} at {member.address} does not answer: {status}"
         elif status.scrub.damage:
-            yield f"Node {member.node_id} is damaged. Replace it: docs/guide/verification.md"
+            yield f"Node {member.node_id} is damaged. Replace it: docs/runbooks/node-lost.md"
         elif member.node_id in status.diverged_nodes:
-            yield f"Node {member.node_id} has diverged. Replace it: docs/guide/verification.md"
+            yield f"Node {member.node_id} has diverged. Replace it: docs/runbooks/node-lost.md"
         elif status.disk.full:
             free, reserved = format_size(status.disk.free_bytes), format_size(status.disk.reserve_bytes)
             yield f"Node {member.node_id} has a full disk: {free} free, {reserved} reserved."

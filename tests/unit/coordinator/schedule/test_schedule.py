@@ -472,7 +472,7 @@ def make_scenario(zone: str, longest_ms: int, seed: int) -> Scenario:
 def simulate_reference(
     due: list[int], life: Scenario, overlap: policy_pb2.Overlap.ValueType, missed: policy_pb2.Missed.ValueType
 ) -> list[tuple[int, int]]:
-    """Return (when, of which moment) each run begins, by what docs/guide/schedules.md says and nothing else."""
+    """Return (when, of which moment) each run begins, by what docs/guide/backups.md says and nothing else."""
     runs, end, waiting, cancelled = list[tuple[int, int]](), 0, 0, False
 
     def begin(at: int, moment: int) -> None:
