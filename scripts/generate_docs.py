@@ -16,6 +16,7 @@ from quiesce.errors import ErrorKind, ExitCode, NotApplied  # noqa: E402
 from quiesce.reasons import list_error_kinds  # noqa: E402
 from quiesce.v1.access_pb2 import RIGHT_CONNECT, RIGHT_PUBLIC, RIGHT_WRITE, Right, Role  # noqa: E402
 from quiesce_core.server.access import ROLE_RIGHTS, format_right, get_required_right  # noqa: E402
+from scripts.references import render_references  # noqa: E402
 
 DOCS = ROOT / "docs"
 
@@ -173,6 +174,7 @@ def render_limits(page: str) -> str:
 def render_stale_pages() -> dict[Path, str]:
     """Return the new text of each page that is not up to date."""
     pages = {
+        **render_references(DOCS / "reference"),
         DOCS / "errors.md": render_errors(),
         DOCS / "rights.md": render_rights(),
         DOCS / "limits.md": render_limits((DOCS / "limits.md").read_text()),

@@ -35,7 +35,7 @@ _GAUGES: Mapping[tuple[str, ...], Mapping[str, str]] = {
         "policy_drill_overdue_seconds": "Time since a drill was due. 0 if a drill has succeeded since.",
         "policy_drill_failures": "Drills that failed since the last successful one.",
         "policy_failures": "Runs that failed since the last successful one.",
-        "policy_alarm": "1 if all attempts of a run or a drill have failed.",
+        "policy_alarm": "1 if all attempts of a run, a drill or a copy have failed.",
         "policy_running": "1 if a run has started, or waits to start.",
         "policy_paused": "1 if the policy is paused.",
         "backup_duration_seconds": "Duration of the last successful backup.",
@@ -48,14 +48,14 @@ _GAUGES: Mapping[tuple[str, ...], Mapping[str, str]] = {
     ("policy", "repository"): {
         "policy_copy_behind": "1 if the newest snapshot is not copied to the repository yet.",
         "policy_copy_failures": "Copies that failed since the last successful one.",
-        "archive_lag_seconds": "Time since the archive last had all changes.",
+        "archive_lag_seconds": "Time since the archive last had all changes: the current RPO.",
         "archive_gaps": "Number of gaps in the recovery window.",
         "recovery_window_start_timestamp_seconds": "The start of the newest unbroken part of the recovery window.",
         "recovery_window_end_timestamp_seconds": "The latest time that can be restored.",
     },
     ("repository",): {
-        "repository_free_bytes": "Free space on the file system of the repository.",
-        "repository_size_bytes": "Size of the file system of the repository.",
+        "repository_free_bytes": "Free space on the file system of the repository. Missing for a bucket.",
+        "repository_size_bytes": "Size of the file system of the repository. Missing for a bucket.",
         "snapshots_missing": "Snapshots that have disappeared from the repository without being deleted.",
     },
 }

@@ -35,7 +35,7 @@ _KEYS_RELATIVE_TO_FILE = ("certificates", "key_file")
 class ConfigKey:
     """One key: how to parse it, its default, and its help text. If `default` is None, a value is required.
 
-    docs/guide/node.md and coordinator.md explain the keys.
+    docs/reference/settings.md is generated from the keys.
     """
 
     name: str

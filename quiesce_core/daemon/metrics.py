@@ -52,6 +52,12 @@ def build_unlabeled_gauge(name: str, help_text: str, value: float) -> GaugeMetri
     return build_gauge(name, help_text, [((), value)])
 
 
+def build_certificate_metric(expires_ms: int) -> Metric:
+    """Return the metric of a daemon that has a certificate."""
+    help_text = "When the certificate of this daemon expires, or its authority if that is earlier."
+    return build_unlabeled_gauge(CERTIFICATE_EXPIRES, help_text, expires_ms / 1000)
+
+
 def build_request_metrics(requests: RequestCounts) -> list[Metric]:
     """Return the metrics of the requests to a daemon."""
     total = CounterMetricFamily("quiesce_requests", "Requests by method and gRPC status.", labels=["method", "code"])
@@ -110,8 +116,7 @@ class _EventLoopCollector(Collector):
             collection = self._collection
         metrics = [*collection.result(COLLECT_TIMEOUT_S + 1)]
         if expires_ms := read_certificate_expiry().chain_expires_ms:
-            help_text = "When the certificate of this daemon expires, or its authority if that is earlier."
-            metrics.append(build_unlabeled_gauge(CERTIFICATE_EXPIRES, help_text, expires_ms / 1000))
+            metrics.append(build_certificate_metric(expires_ms))
         return metrics
 
     def describe(self) -> Iterable[Metric]:

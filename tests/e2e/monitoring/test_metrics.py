@@ -63,7 +63,9 @@ def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path
         ]
         unknown = {expression: unknown_names(expression, known, legend) for expression, legend in used}
         assert {expression: names for expression, names in unknown.items() if names} == {}
-        guide = (project_root / "docs" / "guide" / "monitoring.md").read_text()
+        reference = (project_root / "docs/reference/metrics.md").read_text()
+        assert [name for name in known if f"`{re.sub('_(bucket|count|sum)$', '', name)}`" not in reference] == []
+        guide = reference + (project_root / "docs/guide/monitoring.md").read_text()
         # A histogram's own name is no sample, and `quiesce_docs` is a label. No caller was refused here.
         other_names = {"quiesce_request_duration_seconds", "quiesce_admission_refused_total", "quiesce_docs"}
         assert set(re.findall(r"\bquiesce_[a-z0-9_]+", guide)) <= known.keys() | other_names

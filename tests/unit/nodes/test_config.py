@@ -36,7 +36,7 @@ def test_defaults():
 
 def test_every_key_is_a_field_and_is_documented():
     assert [key.name for key in KEYS] == [field.name for field in fields(NodeConfig)]
-    guide = (ROOT / "docs" / "guide" / "node.md").read_text()
+    guide = (ROOT / "docs" / "reference" / "settings.md").read_text()
     for key in KEYS:
         assert f"| `{key.name}` |" in guide
 
