@@ -1,4 +1,4 @@
-# Three nodes, two coordinators and a nightly backup on one machine: see docs/guide/deployment.md.
+# Three nodes, two coordinators and a nightly backup on one machine: see docs/guide/install.md.
 #   docker compose -f deploy/compose.yaml up --build --detach
 #   docker compose -f deploy/compose.yaml exec node-1 quiesce nodes
 # The nodes use port 17101 among themselves. No port is published. The commands above use the certificate of the node, so

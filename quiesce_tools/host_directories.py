@@ -149,7 +149,7 @@ def _format_node_config(plan: ClusterPlan, host: Host) -> str:
     first_start |= {"staging": True} if plan.staging else {}
     return "\n".join(
         (
-            f"# Node {host.node_id} of cluster {plan.name}, from `quiesce init`. All keys: docs/guide/node.md",
+            f"# Node {host.node_id} of cluster {plan.name}, from `quiesce init`. All keys: docs/reference/settings.md",
             *_format_toml_pairs({"node_id": host.node_id, "data": _DATA_DIRECTORY}),
             *_format_daemon_settings(plan, f"node-{host.node_id}", host.node_address),
             "",
@@ -168,7 +168,7 @@ def _format_coordinator_config(plan: ClusterPlan, host: Host) -> str:
     alarms |= {f"heartbeats.{policy}": url for policy, url in plan.alarms.heartbeats.items()}
     return "\n".join(
         (
-            f"# A coordinator of cluster {plan.name}, from `quiesce init`. All keys: docs/guide/coordinator.md",
+            f"# A coordinator of cluster {plan.name}, from `quiesce init`. All keys: docs/reference/settings.md",
             *_format_daemon_settings(plan, f"coordinator-{host.node_id}", host.coordinator_address),
             *_format_toml_pairs({"cluster": plan.node_addresses, "repository": default_repository}),
             # Not a table: a key that is added at the end of the file would belong to it.

@@ -154,13 +154,13 @@ def _check_state_transfer(leader: NodeStatus, node: int) -> Iterator[Condition]:
             yield Condition(
                 Kind.STATE_TRANSFER_SLOW, str(node), _ERROR, f"The state transfer to node {node} does not end.",
                 "Repair its disk or its network, or lower `checkpoint_rate` to its speed. Then transfer the "
-                "leadership, to begin again: docs/guide/sizing.md",
+                "leadership, to begin again: docs/guide/membership.md",
                 detail=f"Obstacle: {transfer.obstacle}",
             )  # fmt: skip
         elif transfer.node_id == node and transfer.write_limit:
             yield Condition(
                 Kind.STATE_TRANSFER_SLOW, str(node), _WARNING, f"Writes are slowed until node {node} has the store.",
-                "Wait, and keep the leader. Or raise `checkpoint_rate` or `log_retention`: docs/guide/sizing.md",
+                "Wait, and keep the leader. Or raise `checkpoint_rate` or `log_retention`: docs/guide/membership.md",
                 detail=f"The leader accepts {format_size(transfer.write_limit)} of writes per second",
             )  # fmt: skip
 

@@ -32,7 +32,7 @@ serviceAccount:
   # For example, eks.amazonaws.com/role-arn.
   annotations: {}
 # More variables for nodes and coordinators, such as QUIESCE_COORDINATOR_LEASE or HTTPS_PROXY. They are no secrets.
-# For a large store, set QUIESCE_NODE_CACHE_SIZE and QUIESCE_NODE_CHECKPOINT_RATE: see docs/guide/sizing.md.
+# For a large store, set QUIESCE_NODE_CACHE_SIZE and QUIESCE_NODE_CHECKPOINT_RATE: see docs/guide/production.md.
 settings: {}
 
 bootstrap:
@@ -96,7 +96,7 @@ jobs:
     requests: {cpu: 100m, memory: 128Mi}
     limits: {memory: 1Gi}
 
-# The status page and OrientDB's HTTP interface: see docs/guide/web.md.
+# The status page and OrientDB's HTTP interface: see docs/guide/monitoring.md.
 web:
   enabled: false
   # A Secret with `tls.crt` and `tls.key`, for HTTPS at the Service quiesce-web. Empty: only `kubectl port-forward` works.

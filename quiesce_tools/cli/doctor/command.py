@@ -83,7 +83,7 @@ def run_all_checks(config_files: Sequence[Path], cluster: str, coordinator: str)
         try:
             daemons.append(read_daemon_config(file))
         except InvalidConfiguration as error:
-            problem, remedy = error.fields["detail"], "Correct the file: docs/guide/node.md"
+            problem, remedy = error.fields["detail"], "Correct the file: docs/reference/settings.md"
             findings.append(Diagnosis("configuration", Severity.ERROR, problem, remedy))
     if config_files and not findings:
         findings.append(

@@ -275,7 +275,7 @@ def _check_free_space(daemon: HostedDaemon, directory: Path) -> Iterator[Problem
     if free < 2 * reserve:
         yield (make_error if free < reserve else make_warning)(
             f"The disk of {daemon.data} has {format_size(free)} free, and the node reserves {format_size(reserve)}",
-            "Free some space, or use a larger disk: docs/guide/disks.md",
+            "Free some space, or use a larger disk: docs/runbooks/disk-full.md",
         )
 
 

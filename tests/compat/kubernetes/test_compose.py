@@ -30,7 +30,7 @@ def test_compose_survives_lost_volumes(cluster_box: Box) -> None:
         box.wait_for(f"{QUIESCE} policies show nightly")
         box.run(f"{QUIESCE} console -c 'CREATE DATABASE shop; CREATE CLASS Item; INSERT INTO Item SET n = 4711'")
 
-        [replace_volume] = read_commands("deployment.md", "A volume is lost")
+        [replace_volume] = read_commands("install.md", "A volume is lost")
         box.run(PRELUDE + replace_volume)
         box.wait_for(f"{QUIESCE} nodes | grep -E '^4 +node-2:7101 +(follower|leader) +serving'")
 

@@ -16,7 +16,7 @@ UNITS = "quiesce-node quiesce-coordinator quiesce-web"
 
 def test_wheels_pass_the_quick_start(host: Box) -> None:
     assert not host.succeeds("command -v cargo rustc cc")
-    install = read_commands("deployment.md", "Install the wheels")[0]
+    install = read_commands("install.md", "Install the wheels")[0]
     host.control("online", "bash", "-ec", f"cd /project\n{install}")
     host.run("ln -s /project/examples .")
     for number, step in enumerate(steps((ROOT / "docs" / "guide" / "quickstart.md").read_text())):

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page, Route
 
 pytestmark = [pytest.mark.timeout(600)]
-GUIDE = ROOT / "docs" / "guide" / "web.md"
+GUIDE = ROOT / "docs" / "guide" / "orientdb.md"
 FETCH_S = 240
 # Studio is a script of 13 MB. With many other processes, its start has taken more than half a minute.
 PAGE_MS = 120_000

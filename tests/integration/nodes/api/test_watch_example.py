@@ -134,8 +134,8 @@ def draw_commands(rng: random.Random, replica: LoggingReplica, records: dict[RID
 
 
 def test_example_of_the_guide_keeps_a_right_copy(tmp_path: Path, project_root: Path) -> None:
-    guide = (project_root / "docs/guide/continuous-backup.md").read_text()
-    [example] = re.findall(r"```python\n([^`]*def follow[^`]*)\nwith Client", guide)
+    guide = (project_root / "docs/guide/client.md").read_text()
+    [example] = re.findall(r"```python\n([^`]*def follow[^`]*)```", guide)
     program: dict[str, Any] = {}
     exec(example, program)  # noqa: S102
     program["time"] = SimpleNamespace(sleep=lambda _: None)
