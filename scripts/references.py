@@ -3,11 +3,10 @@
 import inspect
 import math
 import re
-import subprocess
-import sys
 import tempfile
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence
+from importlib import resources
 from pathlib import Path
 
 import click
@@ -19,6 +18,7 @@ from google.protobuf.descriptor_pb2 import (
     FileDescriptorSet,
     ServiceDescriptorProto,
 )
+from grpc_tools import protoc
 from prometheus_client import Metric
 
 from coordinator.config import KEYS as COORDINATOR_KEYS
@@ -166,12 +166,16 @@ def compile_protos() -> FileDescriptorSet:
     """Return the descriptors with their comments, which the generated modules lack."""
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "descriptors.binpb"
-        options = [f"-I{ROOT / 'proto'}", "--include_source_info", f"--descriptor_set_out={path}"]
-        subprocess.run([sys.executable, "-m", "grpc_tools.protoc", *options, *PROTOS], check=True)
+        includes = [f"-I{ROOT / 'proto'}", f"-I{resources.files('grpc_tools') / '_proto'}"]
+        options = ["--include_source_info", f"--descriptor_set_out={path}"]
+        if exit_code := protoc.main(["protoc", *includes, *options, *map(str, PROTOS)]):
+            raise SystemExit(exit_code)
         return FileDescriptorSet.FromString(path.read_bytes())
 
 
 def link_type(full_name: str) -> str:
+    if not full_name.startswith(PACKAGE_PREFIX):
+        return full_name.removeprefix(".")
     name = full_name.removeprefix(PACKAGE_PREFIX)
     return f"[{name}](#{name.replace('.', '').lower()})"
 

@@ -55,8 +55,8 @@ class Reader:
     """Types in an empty directory. A command that runs until it is stopped gets a terminal of its own."""
 
     def __init__(self, directory: Path) -> None:
-        first = free_port_range(9)
-        self.ports = {"71": first, "72": first + 4, "24": first + 8 - 80}
+        first = free_port_range(10)
+        self.ports = {"71": first, "72": first + 5, "24": first + 9 - 80}
         self.placeholders: dict[str, str] = {}
         self.latest_output = ""
         self.transcript: list[str] = []
@@ -201,7 +201,7 @@ class Reader:
 
     def _list_shown_values(self) -> dict[str, str]:
         """Return what pages show for the paths and addresses of this run."""
-        ports = [*range(7100, 7104), *range(7200, 7204), 2480, 9000]
+        ports = [*range(7100, 7105), *range(7200, 7204), 2480, 9000]
         return {str(self._directory): _HOME} | {f":{with_ports(str(port), self.ports)}": f":{port}" for port in ports}
 
     def _to_page(self, output: str) -> str:
