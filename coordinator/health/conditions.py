@@ -50,20 +50,20 @@ class ConditionKind(StrEnum):
     # docs/runbooks/node-lost.md.
     NODE_DOWN = "node-down", Topic.MEMBERS
     # An operator has drained the node, a backup has drained it for 6 hours, or it has been catching up for a minute.
-    # Severity: warning. Subject: node. See docs/guide/membership.md.
+    # Severity: warning. Subject: node. See docs/guide/membership.md#maintenance.
     NODE_NOT_SERVING = "node-not-serving", Topic.MEMBERS
     # The node has other records than the majority. Severity: error. Subject: node. See docs/runbooks/node-lost.md.
     NODE_DIVERGED = "node-diverged", Topic.MEMBERS
     # The scrub has found damage in the node's store. Severity: error. Subject: node. See docs/runbooks/node-lost.md.
     NODE_DAMAGED = "node-damaged", Topic.MEMBERS
     # The leader slows writes until this node has the store. Severity: warning; error if it does not end. Subject: node.
-    # See docs/guide/membership.md.
+    # See docs/guide/membership.md#slow-state-transfers.
     STATE_TRANSFER_SLOW = "state-transfer-slow", Topic.MEMBERS
     # A clock differs from the others by more than a second. Synchronize it with NTP. Severity: warning; error above 5
-    # minutes. Subject: node, or address of a coordinator. See docs/guide/production.md.
+    # minutes. Subject: node, or address of a coordinator. See docs/guide/production.md#clocks.
     CLOCK_SKEW = "clock-skew", Topic.CLOCKS
     # Most clocks were ahead, so changes get a time that is more than 10 s ahead. Until the clocks catch up, restore by
-    # log position or with `--before`. Severity: warning. See docs/guide/production.md.
+    # log position or with `--before`. Severity: warning. See docs/guide/production.md#clocks.
     CHANGE_TIME_AHEAD = "change-time-ahead", Topic.CLOCKS
     # Daemons have different versions, or the level is held. Severity: warning. See docs/guide/upgrades.md.
     UPGRADE_UNFINISHED = "upgrade-unfinished", Topic.VERSIONS
@@ -74,18 +74,18 @@ class ConditionKind(StrEnum):
     # node. See docs/runbooks/disk-full.md.
     SPACE_HELD = "space-held", Topic.DISKS
     # The node has not checked its whole store within `scrub_period`. Remove the obstacle that the status names, or
-    # raise that setting. Severity: warning. Subject: node. See docs/how-backups-work.md.
+    # raise that setting. Severity: warning. Subject: node. See docs/guide/production.md#the-scrub.
     SCRUB_OVERDUE = "scrub-overdue", Topic.DISKS
     # A certificate expires within 30 days. Severity: warning; error after the end. Subject: node, or address of a
-    # coordinator. See docs/guide/security.md.
+    # coordinator. See docs/guide/security.md#renew-the-certificates.
     CERTIFICATE_EXPIRES = "certificate-expires", Topic.CERTIFICATES
     # An authority in the chain of a daemon's certificate expires within 30 days. Severity: warning; error after the
-    # end. See docs/guide/security.md.
+    # end. See docs/guide/security.md#replace-the-certificate-authority.
     AUTHORITY_EXPIRES = "authority-expires", Topic.CERTIFICATES
-    # No coordinator answers, or none can become the leader. Severity: error. See docs/guide/membership.md.
+    # No coordinator answers, or none can become the leader. Severity: error. See docs/guide/production.md#coordinators.
     NO_COORDINATOR = "no-coordinator", Topic.COORDINATOR
     # A coordinator has been silent for 20 s, and only one is left. If you removed it on purpose, this ends after 7
-    # days. Severity: warning. Subject: address. See docs/guide/membership.md.
+    # days. Severity: warning. Subject: address. See docs/guide/production.md#coordinators.
     COORDINATOR_DOWN = "coordinator-down", Topic.COORDINATOR
     # Another cluster answers at the addresses of a coordinator, and was not restored or salvaged from its own. A
     # restart of the coordinator accepts it. Severity: error. See docs/guide/restore.md.
