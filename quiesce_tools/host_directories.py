@@ -149,7 +149,7 @@ def _format_node_config(plan: ClusterPlan, host: Host) -> str:
     first_start |= {"staging": True} if plan.staging else {}
     return "\n".join(
         (
-            f"# Node {host.node_id} of cluster {plan.name}, from `quiesce init`. All keys: docs/guide/node.md",
+            f"# Node {host.node_id} of cluster {plan.name}, from `quiesce init`. All keys: docs/reference/settings.md",
             *_format_toml_pairs({"node_id": host.node_id, "data": _DATA_DIRECTORY}),
             *_format_daemon_settings(plan, f"node-{host.node_id}", host.node_address),
             "",

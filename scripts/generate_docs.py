@@ -16,6 +16,7 @@ from quiesce.v1.access_pb2 import RIGHT_CONNECT, RIGHT_PUBLIC, RIGHT_WRITE, Righ
 from quiesce_core.server.access import ROLE_RIGHTS, format_right, get_required_right  # noqa: E402
 from scripts.conditions_page import render_conditions  # noqa: E402
 from scripts.limit_pages import render_internal_limits, render_limits  # noqa: E402
+from scripts.references import render_references  # noqa: E402
 
 DOCS = ROOT / "docs"
 
@@ -144,6 +145,7 @@ def render_rights() -> str:
 def render_stale_pages() -> dict[Path, str]:
     """Return the new text of each page that is not up to date."""
     pages = {
+        **render_references(DOCS / "reference"),
         DOCS / "reference" / "conditions.md": render_conditions(),
         DOCS / "errors.md": render_errors(),
         DOCS / "rights.md": render_rights(),

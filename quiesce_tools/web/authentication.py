@@ -1,6 +1,6 @@
 """Who sends an HTTP request: its log-in, and its slot among the open requests.
 
-Each request begins as that of a stranger, with a short deadline. See docs/decisions/0131.
+Each request begins as that of a stranger, with a short deadline.
 """
 
 from __future__ import annotations
