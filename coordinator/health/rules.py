@@ -155,13 +155,13 @@ def _check_state_transfer(leader: NodeStatus, node: int) -> Iterator[Condition]:
             yield Condition(
                 Kind.STATE_TRANSFER_SLOW, str(node), _ERROR, f"The state transfer to node {node} does not end.",
                 "Repair its disk or its network, or lower `checkpoint_rate` to its speed. Then transfer the "
-                "leadership, to begin again: docs/guide/sizing.md",
+                "leadership, to begin again: docs/guide/membership.md",
                 detail=f"Obstacle: {transfer.obstacle}",
             )  # fmt: skip
         elif transfer.node_id == node and transfer.write_limit:
             yield Condition(
                 Kind.STATE_TRANSFER_SLOW, str(node), _WARNING, f"Writes are slowed until node {node} has the store.",
-                "Wait, and keep the leader. Or raise `checkpoint_rate` or `log_retention`: docs/guide/sizing.md",
+                "Wait, and keep the leader. Or raise `checkpoint_rate` or `log_retention`: docs/guide/membership.md",
                 detail=f"The leader accepts {format_size(transfer.write_limit)} of writes per second",
             )  # fmt: skip
 
@@ -181,7 +181,7 @@ def _check_scrubs(state: HealthState) -> Iterator[Condition]:
             period = format_duration(scrub.period_ms / 1000)
             yield Condition(
                 Kind.SCRUB_OVERDUE, str(node), _WARNING, f"Node {node} has not checked its store within {period}.",
-                "Remove the obstacle. Without one, wait, or raise `scrub_period`: docs/guide/verification.md",
+                "Remove the obstacle. Without one, wait, or raise `scrub_period`: docs/how-backups-work.md",
                 detail=scrub.obstacle and f"Obstacle: {scrub.obstacle}",
             )  # fmt: skip
 
@@ -313,7 +313,7 @@ def _check_coordinators(state: HealthState) -> Iterator[Condition]:
         yield Condition(
             Kind.NO_COORDINATOR, "", _ERROR, "No coordinator runs the backups.",
             "Read the log of the coordinator. It must be able to write to the cluster." if state.observer
-            else "Start a coordinator (docs/guide/coordinator.md), or give its address with --coordinator.",
+            else "Start a coordinator (docs/guide/production.md), or give its address with --coordinator.",
             detail=_get_error_detail(state.leadership_error),
         )  # fmt: skip
     cluster_ids = {status.cluster_id for status in state.statuses.values()}

@@ -6,8 +6,10 @@ from pathlib import Path
 import pytest
 
 from coordinator.policies.policies import format_suggested_policy
-from scripts.generate_docs import render_limits, render_stale_pages
+from quiesce import limits
+from scripts.generate_docs import render_stale_pages
 from scripts.harness.paths import EXAMPLES, ROOT
+from scripts.limit_pages import list_numbers, render_internal_limits, render_limits
 from tests.support.pages.output import ALL_LINES, DRAFT_GAP
 from tests.support.pages.steps import steps
 
@@ -61,9 +63,24 @@ def test_shown_output_is_recorded() -> None:
     assert not drafts, "run their tests in tests/e2e/pages with RECORD=1"
 
 
-def test_no_decision_is_listed_twice() -> None:
-    links = _LINK.findall((ROOT / "docs/decisions/README.md").read_text())
-    assert [link for link in set(links) if links.count(link) > 1] == []
+def test_each_decision_is_listed_once_under_its_own_number() -> None:
+    listed = re.findall(r"\[(\d{4})\]\((.+?)\)", (ROOT / "docs/decisions/README.md").read_text())
+    assert sorted(listed) == sorted((page.name[:4], page.name) for page in ROOT.glob("docs/decisions/0*"))
+    assert len(dict(listed)) == len(listed)
+
+
+def test_code_cites_only_existing_decisions() -> None:
+    names = {name for page in ROOT.glob("docs/decisions/0*") for name in (page.name[:4], page.stem)}
+    folders = ("benchmarks", "coordinator", "deploy", "native/src", "nodes", "proto", "quiesce*", "scripts", "tests")
+    dangling = [
+        f"{path}: {name}"
+        for folder in folders
+        for path in ROOT.glob(f"{folder}/**/*")
+        if path.suffix in {".py", ".rs", ".proto", ".yaml"}
+        for name in re.findall(r"docs/decisions/(\d{4}[\w-]*)", path.read_text())
+        if name not in names
+    ]
+    assert dangling == []
 
 
 @pytest.mark.parametrize("language", ["go", "java"])
@@ -79,8 +96,12 @@ def test_generated_pages_are_up_to_date() -> None:
     assert list(render_stale_pages()) == [], "run `make generate`"
 
 
-def test_limits_page_gets_values_and_needs_every_row() -> None:
-    page = (ROOT / "docs/limits.md").read_text()
-    assert render_limits(page.replace("| 8 MiB | `RECORD_BYTES`", "| | `RECORD_BYTES`")) == page
-    with pytest.raises(SystemExit, match="RECORD_BYTES, RECORD_SIZE"):
-        render_limits(page.replace("`RECORD_BYTES`", "`RECORD_SIZE`"))
+def test_limits_page_gets_its_values_from_the_code() -> None:
+    assert render_limits("up to 1,000<!--RECORD_BYTES-->.") == "up to 8 MiB<!--RECORD_BYTES-->."
+    with pytest.raises(SystemExit, match="RECORD_SIZE"):
+        render_limits("8 MiB<!--RECORD_SIZE-->")
+
+
+def test_reference_lists_every_limit() -> None:
+    page = render_internal_limits()
+    assert [name for name in list_numbers(limits) if f"`{name}`: " not in page] == []
