@@ -71,7 +71,8 @@ def repository_damaged(reader: ProductionReader) -> None:
 def node_lost(reader: ProductionReader) -> None:
     page, host = "docs/runbooks/node-lost.md", get_host(reader, 3)
     reader.direct("lost", "10.0.0.3")
-    reader.wait_for("quiesce status", "Node 3 .* does not answer")
+    # The leader counts a node as dead only after a second of silence.
+    time.sleep(2)
     with reader.open(page) as follow_up_to:
         follow_up_to("nodes add")
         shutil.copytree(reader.site.operator / "shop/certs/node-4", host.config / "certs/node-4")
@@ -103,6 +104,8 @@ def majority_lost(reader: ProductionReader) -> None:
         reader.direct("on", "10.0.0.1")
         follow_up_to("context add")
         reader.direct("on", "operator")
+        follow_up_to("status")
+        reader.wait_for("quiesce status", "Cluster shop: 1 node, ")
         follow_up_to("nodes add")
         for number in (2, 3):
             start_joining_node(reader, get_host(reader, number), page)
