@@ -27,7 +27,7 @@ def run_sql(reader: Reader, script: str, *expected: str) -> None:
     reader.run(f"quiesce console --yes -c {shlex.quote(' '.join(script.split()))}", *expected)
 
 
-def test_backups_and_retention(tmp_path: Path) -> None:
+def test_backups_retention_and_keys(tmp_path: Path) -> None:
     with open_local_reader(tmp_path, up=True) as reader:
         run_sql(reader, f"CREATE DATABASE shop; {SHOP}")
         reader.run("quiesce users update admin --role admin --role purger")
@@ -37,6 +37,15 @@ def test_backups_and_retention(tmp_path: Path) -> None:
         with reader.open("docs/guide/retention.md") as follow_up_to:
             follow_up_to("unpin")
             reader.direct("let", f"SNAPSHOT {SNAPSHOT_ID}")
+        with reader.open("docs/guide/keys.md") as follow_up_to:
+            follow_up_to("keys list")
+            reader.direct("let", r"KEY_ID Key (\w+)")
+            # An empty repository has nothing to repair.
+            plain = "quiesce-data/repository"
+            reader.run(
+                f"QUIESCE_PLAIN_REPOSITORIES={plain} quiesce repository copy {plain} encrypted --snapshot latest"
+            )
+        reader.run("quiesce repository keys test ./encrypted shop.key")
 
 
 def test_recover(tmp_path: Path) -> None:
@@ -51,14 +60,6 @@ def test_recover(tmp_path: Path) -> None:
         run_sql(reader, "CONNECT shop; SELECT name, price, stock FROM Item", "|0|Tea|4|12|")
         reader.run('quiesce console --database shop --before STATEMENT -c "SELECT name, price FROM Item"', "|0|Tea|4|")
         run_sql(reader, "CONNECT shop; DELETE VERTEX #7:0; DROP CLASS Item")
-
-
-def test_keys(tmp_path: Path) -> None:
-    with open_local_reader(tmp_path) as reader:
-        with reader.open("docs/guide/keys.md") as follow_up_to:
-            follow_up_to("keys list")
-            reader.direct("let", r"KEY_ID Key (\w+)")
-        reader.run("quiesce repository keys test ./encrypted shop.key")
 
 
 def test_repositories_and_parquet(tmp_path: Path) -> None:
