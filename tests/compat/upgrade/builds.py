@@ -64,7 +64,7 @@ def last_version() -> Build:
     Raises:
         NoLastVersion: it is too old for a rolling upgrade, or the clone lacks its commit.
     """
-    version, (commit, level) = next(iter(recorded_versions().items()))
+    version, (commit, level) = next(iter(recorded_versions().items()), ("", ("", 0)))
     if level < FIRST_LEVEL:
         raise NoLastVersion("no recorded version can run in a cluster with this one")
     if _git("cat-file", "-e", f"{commit}^{{commit}}") != 0:
