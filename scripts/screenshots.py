@@ -1,11 +1,13 @@
-"""Takes the pictures in docs/images from a real cluster, in about four minutes: `python -m scripts.screenshots`.
+"""Takes the pictures in docs/images from a real cluster: `python -m scripts.screenshots MINUTES`.
 
+It writes for so many minutes, each of which is one bar of the time line.
 The same views at the width of a phone go to build/screenshots.
 """
 
 import os
 import shlex
 import shutil
+import sys
 import tempfile
 import time
 from contextlib import ExitStack
@@ -44,7 +46,7 @@ def take_picture(page: Page, name: str, last_element: str) -> None:
         page.screenshot(path=folder / f"status-{name}.png")
 
 
-def main() -> None:
+def main(minutes: float) -> None:
     with (
         tempfile.TemporaryDirectory(prefix="quiesce-") as directory,
         sync_playwright() as playwright,
@@ -62,10 +64,10 @@ def main() -> None:
         start("web")
         run(f"import {shlex.quote(str(EXAMPLES / 'world-3.2.49.json.gz'))} --database world")
         run("policies create nightly --every 1d --continuous 7d")
-        write_for(90)
+        write_for(40 * minutes)
         run("policies run nightly --wait")
         run("drills run --policy nightly")
-        write_for(50)
+        write_for(20 * minutes)
 
         page = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"]).new_page()
         page.goto("http://127.0.0.1:2480")
@@ -78,9 +80,9 @@ def main() -> None:
         # The rate limit keeps the node drained for long enough.
         start("backup", "--full", "--rate-limit", "100k")
         page.get_by_role("link", name="Nodes").click()
-        page.locator("tbody").get_by_text("drained").first.wait_for()
-        take_picture(page, "nodes", "main > :last-child")
+        page.locator("tbody").first.get_by_text("drained").first.wait_for()
+        take_picture(page, "nodes", "table >> nth=1")
 
 
 if __name__ == "__main__":
-    main()
+    main(float(sys.argv[1]))

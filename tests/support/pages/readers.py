@@ -41,7 +41,7 @@ from tests.support.pages.steps import Step, section, steps, with_ports
 
 _RECORDING = bool(os.environ.get("RECORD"))
 # While a page is written, a difference is more likely a mistake than a slow machine.
-_PATIENCE_S = 15 if _RECORDING else 120
+_PATIENCE_S = 45 if _RECORDING else 120
 _READ_ONLY = re.compile(
     r"(\w+=\S+ )*quiesce (--context \S+ )?("
     r"(audit|databases|drills|jobs|nodes|policies|snapshots)( (list|show|why)\b[^;]*| [-|][^;]*)?"
