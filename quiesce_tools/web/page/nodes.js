@@ -39,7 +39,7 @@ export function NodesView({ nodes, health }) {
             ${node.error && listOutages(node).map(({ at_ms }) =>
               html`<small class="reason">since <${Time} unixMs=${at_ms} /></small>`)}</td>
           <td>${node.role}</td>
-          <td class="number">${node.error ? "–" : `${formatNumber(node.lag)} entries`}</td>
+          <td class="number">${node.error ? "–" : `${formatNumber(node.lag)} ${node.lag === 1 ? "entry" : "entries"}`}</td>
           <td class="number">${node.status?.disk ? formatSize(node.status.disk.free_bytes) : "–"}
             ${node.status?.disk?.full && " – full"}</td>
           <td>${node.status?.version ?? "–"}</td>
