@@ -43,7 +43,7 @@ from coordinator.policies.store import PolicyStore
 from coordinator.repositories.access import Repositories
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.repositories.statements import StatementSearch
-from coordinator.state.cluster_watch import watch_cluster_members
+from coordinator.state.cluster_watch import translate_wrong_cluster, watch_cluster_members
 from coordinator.state.jobs import JobStore
 from coordinator.state.leadership import Leadership, run_while_leading
 from coordinator.state.scratch import ScratchDirectory
@@ -130,7 +130,8 @@ class RunningCoordinator:
         self._config = config
         self._client = client
         self._stall_s = config.timeouts.stall_ms / 1000
-        self._server = RpcServer(config.listen)
+        translate_error = partial(translate_wrong_cluster, client, config.cluster, config.own_address)
+        self._server = RpcServer(config.listen, translate_error=translate_error)
         if (authorizer := self._server.authorizer) is not None:
             callers = CallerCache(client.users)
             authorizer.authenticate_user, authorizer.find_cached_user = callers.find_caller, callers.find_cached_caller

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 import structlog
 
 from quiesce.client import AsyncClient
-from quiesce.errors import QuiesceError, WrongCluster
+from quiesce.errors import CoordinatorNotLeader, QuiesceError, WrongCluster
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.snapshot.lineage import Lineage
 
@@ -52,6 +52,20 @@ async def watch_cluster_members(
         await asyncio.sleep(_STATUS_TIMEOUT_S)
 
 
+async def translate_wrong_cluster(
+    client: AsyncClient, addresses: Sequence[str], own_address: str, error: QuiesceError
+) -> QuiesceError:
+    """Return an error that clients retry if the coordinator is about to follow a restored cluster; otherwise `error`.
+
+    `watch_cluster_members` needs some seconds to notice a restore, but the next command of a script comes at once.
+    """
+    if isinstance(error, WrongCluster) and (old_id := client.cluster_id) and error.fields.get("expected") == old_id:
+        lineage = await _fetch_lineage(client, addresses)
+        if lineage is not None and lineage.cluster_id != old_id and lineage.descends_from(old_id):
+            return CoordinatorNotLeader(address=own_address, leader_address=None)
+    return error
+
+
 def find_replacement_cluster(old_id: str, statuses: Sequence[NodeStatus], member_statuses: Sequence[NodeStatus]) -> str:
     """Return the id of the only cluster in `statuses`, if it has a leader and the old one is gone; otherwise "".
 
@@ -69,12 +83,16 @@ async def _fetch_replacement_lineage(
     statuses, member_statuses = await asyncio.gather(
         _fetch_statuses(client, set(addresses)), _fetch_statuses(client, member_addresses.difference(addresses))
     )
-    if new_id := find_replacement_cluster(old_id, statuses, member_statuses):
-        # The new cluster refuses the old client.
-        with contextlib.suppress(QuiesceError):
-            async with AsyncClient(addresses, timeout_s=_STATUS_TIMEOUT_S, **client.credentials) as new_client:
-                lineage = Lineage.from_member_list(await new_client.admin.members())
-            return lineage if lineage.cluster_id == new_id else None
+    new_id = find_replacement_cluster(old_id, statuses, member_statuses)
+    lineage = await _fetch_lineage(client, addresses) if new_id else None
+    return lineage if lineage is not None and lineage.cluster_id == new_id else None
+
+
+async def _fetch_lineage(client: AsyncClient, addresses: Sequence[str]) -> Lineage | None:
+    # The new cluster refuses the old client.
+    with contextlib.suppress(QuiesceError):
+        async with AsyncClient(addresses, timeout_s=_STATUS_TIMEOUT_S, **client.credentials) as new_client:
+            return Lineage.from_member_list(await new_client.admin.members())
     return None
 
 

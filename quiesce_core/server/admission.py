@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import time
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping
 from contextlib import aclosing, contextmanager, nullcontext
 from typing import Any, Protocol, TypeVar, cast
 
@@ -90,6 +90,9 @@ class ServerPools:
         self.response_bytes = admission.create_pool("response_bytes", IN_FLIGHT_RESPONSES_BYTES)
 
 
+ErrorTranslator = Callable[[QuiesceError], Awaitable[QuiesceError]]
+
+
 class Intake:
     """Add servicers to an intake instead of the server, so that their calls are admitted.
 
@@ -104,6 +107,7 @@ class Intake:
         latencies: by the full name of a method, where the time is recorded that callers have waited. It counts
             from the arrival of the call until its first answer, or until the caller gave up or the deadline passed.
         requests: counts the calls for the metrics.
+        translate_error: returns the error that the caller gets instead of the one that was raised.
     """
 
     def __init__(
@@ -117,6 +121,7 @@ class Intake:
         packed: Container[str] = (),
         latencies: Mapping[str, RecentLatencies] | None = None,
         requests: RequestCounts | None = None,
+        translate_error: ErrorTranslator | None = None,
     ) -> None:
         self._server = server
         self._pools = pools
@@ -126,6 +131,7 @@ class Intake:
         self._packed_methods = packed
         self._latencies = dict(latencies or {})
         self._requests = requests or RequestCounts()
+        self._translate_error = translate_error
 
     @property
     def as_server(self) -> grpc.aio.Server:
@@ -188,7 +194,7 @@ class Intake:
                 response = await handler(request, context)
                 _hold_message(self._pools.response_bytes, context, _check_response_size(response, limit))
             except QuiesceError as error:
-                status = to_grpc_status(error)
+                status = to_grpc_status(await self._translate(error))
             else:
                 return response
             finally:
@@ -216,7 +222,7 @@ class Intake:
                     await _send_responses(context, responses, limit)
                 return
             except QuiesceError as error:
-                status = to_grpc_status(error)
+                status = to_grpc_status(await self._translate(error))
             finally:
                 _release_if_stranger(slot)
             del responses
@@ -238,10 +244,13 @@ class Intake:
                         return await _send_responses(context, response, RESPONSE_BYTES)
                     return await response
             except QuiesceError as error:
-                status = to_grpc_status(error)
+                status = to_grpc_status(await self._translate(error))
             return await abort_call(context, status)
 
         return handle_client_stream
+
+    async def _translate(self, error: QuiesceError) -> QuiesceError:
+        return await self._translate_error(error) if self._translate_error else error
 
     async def _admit_call(self, context: Context, access: MethodAccess, pool: Pool) -> Slot:
         """Find the principal of a call, and return its slot. The slot is released when the call has ended.

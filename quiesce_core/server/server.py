@@ -19,7 +19,7 @@ from quiesce.addresses import split_address
 from quiesce.limits import CONNECTIONS, OPEN_CALLS, RESERVED_FILES, SERVER_OPTIONS
 from quiesce_core.server import tls
 from quiesce_core.server.access import Authorizer
-from quiesce_core.server.admission import Intake, ServerPools
+from quiesce_core.server.admission import ErrorTranslator, Intake, ServerPools
 from quiesce_core.server.measurements import RequestCounts
 from quiesce_core.server.shares import AdmissionController, Pool
 
@@ -63,6 +63,7 @@ class RpcServer:
         address: `host:port` to listen on. Port 0 selects a free port.
         credentials: returns the certificate of the port; None: plain text.
         make_authorizer: returns what checks the callers; None: everybody may call everything.
+        translate_error: for the services of `grpc`, as in `Intake`.
     """
 
     def __init__(
@@ -70,6 +71,7 @@ class RpcServer:
         address: str,
         credentials: Callable[[], grpc.ServerCredentials | None] = tls.create_server_credentials,
         make_authorizer: Callable[[], Authorizer | None] = tls.create_authorizer,
+        translate_error: ErrorTranslator | None = None,
     ) -> None:
         self.address = address
         self._credentials = credentials
@@ -79,7 +81,8 @@ class RpcServer:
         self.requests = RequestCounts()
         self.admission = AdmissionController(address)
         self.pools = ServerPools(self.admission)
-        self.grpc = self.create_intake(self.admission.create_pool("calls", OPEN_CALLS)).as_server
+        calls = self.admission.create_pool("calls", OPEN_CALLS)
+        self.grpc = self.create_intake(calls, translate_error=translate_error).as_server
         self._port: int | None = None
         self._reauthorize_task: asyncio.Task[None] | None = None
         self._health = HealthServicer()

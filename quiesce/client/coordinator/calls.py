@@ -50,7 +50,7 @@ class CoordinatorDispatcher:
     async def send(self, call: RpcCall[ResponseT], timeout_s: float) -> AsyncGenerator[ResponseT, None]:
         """Yield the responses to a call, each within `timeout_s`. Retry only before the first response."""
         deadline_s = time.monotonic() + FAILOVER_S
-        maybe_applied = has_response = False
+        maybe_applied = has_response = awaits_leader = False
         while True:
             address = self._address
             try:
@@ -65,7 +65,8 @@ class CoordinatorDispatcher:
                     self._switch_from(address, error)
                 if has_response:
                     raise
-                if time.monotonic() >= deadline_s or not self._can_retry(address, call, error):
+                awaits_leader |= isinstance(error, CoordinatorNotLeader)
+                if time.monotonic() >= deadline_s or not self._can_retry(address, call, error, awaits_leader):
                     with wrap_errors_after_change(LOST_ATTEMPT, has_changed=maybe_applied):
                         raise
                 maybe_applied |= call.idempotency is not Idempotency.READ_ONLY and is_outcome_ambiguous(error)
@@ -85,7 +86,7 @@ class CoordinatorDispatcher:
             if isinstance(call.request, FileUpload):
                 call.request.end_call()
 
-    def _can_retry(self, address: str, call: RpcCall[Any], error: QuiesceError) -> bool:
+    def _can_retry(self, address: str, call: RpcCall[Any], error: QuiesceError, awaits_leader: bool) -> bool:
         if isinstance(error, ServerOverloaded):
             # Streams hold their share of a server for long, so a short wait would not help.
             return not call.method.is_stream
@@ -95,7 +96,8 @@ class CoordinatorDispatcher:
         is_safe = never_sent or call.idempotency is not Idempotency.NOT_IDEMPOTENT
         # Another coordinator has named this address. If all have restarted with new addresses, that leader is gone.
         was_redirected = address not in self.addresses
-        return is_safe and (was_redirected or len(self.addresses) > 1)
+        # A coordinator closes its port for a moment before it leads a restored cluster.
+        return is_safe and (awaits_leader or was_redirected or len(self.addresses) > 1)
 
     def _switch_from(self, address: str, error: QuiesceError) -> None:
         """Send the next call to the leader that `error` names, or else to the coordinator after `address`.

@@ -96,6 +96,21 @@ def test_an_empty_cluster_with_the_same_name_backs_up_only_after_a_confirmation(
         find_snapshot(repository, "latest")
 
 
+@pytest.mark.parametrize("coordinators", [1, 2])
+def test_call_directly_after_a_restore_waits_for_running_coordinators(tmp_path: Path, coordinators: int) -> None:
+    with Cluster(tmp_path, size=1, coordinators=coordinators) as cluster:
+        write(cluster, "shop")
+        run(cluster, "policies", "create", "nightly", *DAILY)
+        snapshot_id = back_up(cluster)
+        wipe(cluster)
+        cluster.nodes[1].arguments.append("--await-restore")
+        cluster.nodes[1].start()
+        cluster.wait_until_awaiting_restore()
+        with Coordinator(cluster.coordinator_address) as coordinator:
+            list(coordinator.snapshots.restore(snapshot_id, cluster.members))
+            assert not coordinator.policies.resume("nightly").paused
+
+
 @pytest.mark.long
 @pytest.mark.timeout(400)
 def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Path) -> None:
