@@ -57,22 +57,23 @@ x-node: &node
     start_period: 60s
     start_interval: 2s
 
+x-coordinator-environment: &coordinator-environment
+  QUIESCE_CLUSTER: *cluster-addresses
+  QUIESCE_COORDINATOR: *coordinator-addresses
+  QUIESCE_COORDINATOR_LISTEN: 0.0.0.0:7100
+  QUIESCE_COORDINATOR_CLUSTER: *cluster-addresses
+  QUIESCE_COORDINATOR_REPOSITORY: /var/lib/quiesce-repository
+  # /tmp is too small for these.
+  QUIESCE_COORDINATOR_DRILL_DIRECTORY: /var/lib/quiesce/drills
+  QUIESCE_COORDINATOR_SPOOL_DIRECTORY: /var/lib/quiesce/spool
+  QUIESCE_COORDINATOR_LOG_FORMAT: json
+  QUIESCE_COORDINATOR_CERTIFICATES: *certificates
+  QUIESCE_CERTIFICATES: *certificates
+
 x-coordinator: &coordinator
   <<: *quiesce
   command: [coordinator]
   stop_grace_period: 10s
-  environment: &coordinator-environment
-    QUIESCE_CLUSTER: *cluster-addresses
-    QUIESCE_COORDINATOR: *coordinator-addresses
-    QUIESCE_COORDINATOR_LISTEN: 0.0.0.0:7100
-    QUIESCE_COORDINATOR_CLUSTER: *cluster-addresses
-    QUIESCE_COORDINATOR_REPOSITORY: /var/lib/quiesce-repository
-    # /tmp is too small for these.
-    QUIESCE_COORDINATOR_DRILL_DIRECTORY: /var/lib/quiesce/drills
-    QUIESCE_COORDINATOR_SPOOL_DIRECTORY: /var/lib/quiesce/spool
-    QUIESCE_COORDINATOR_LOG_FORMAT: json
-    QUIESCE_COORDINATOR_CERTIFICATES: *certificates
-    QUIESCE_CERTIFICATES: *certificates
   depends_on: *certified
   healthcheck:
     <<: *health
@@ -116,11 +117,13 @@ services:
   coordinator-1:
     <<: *coordinator
     build: *build
+    environment: {<<: *coordinator-environment, QUIESCE_COORDINATOR_ADVERTISE: "coordinator-1:7100"}
     volumes: ["coordinator-1:/var/lib/quiesce", "repository:/var/lib/quiesce-repository", "certificates:/var/lib/quiesce-certs:ro"]
 
   coordinator-2:
     <<: *coordinator
     build: *build
+    environment: {<<: *coordinator-environment, QUIESCE_COORDINATOR_ADVERTISE: "coordinator-2:7100"}
     volumes: ["coordinator-2:/var/lib/quiesce", "repository:/var/lib/quiesce-repository", "certificates:/var/lib/quiesce-certs:ro"]
 
   # Creates the policy and ends. An existing policy is not changed.

@@ -10,6 +10,7 @@ import shlex
 import subprocess
 import sys
 import tomllib
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -173,7 +174,9 @@ def test_compose_has_three_nodes_and_two_coordinators(compose: dict[str, Any]) -
         # The name of a service is its host name.
         assert config.advertise == config.members[config.node_id] == f"{name}:{config.listen.rpartition(':')[2]}"
     both = [coordinator_of(compose, name) for name in COORDINATORS]
-    assert both[0] == both[1]
+    # The other coordinator sends clients to this address of the leader.
+    assert [config.own_address for config in both] == [f"{name}:7100" for name in COORDINATORS]
+    assert replace(both[0], advertise="") == replace(both[1], advertise="")
     assert sorted(both[0].cluster) == sorted(configs[0].members.values())
     assert both[0].repositories == {"default": REPOSITORY}
     assert {config.repository for config in configs} == {REPOSITORY}
