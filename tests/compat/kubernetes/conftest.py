@@ -54,6 +54,6 @@ def host(lab_directory: Path) -> Iterator[Box]:
             box.control(action)
         box.wait_for("systemctl is-active multi-user.target")
         yield box
-        box.run("journalctl --unit 'quiesce*' --no-pager")
+        box.run("journalctl --no-pager")
     finally:
         box.control("remove")

@@ -24,6 +24,7 @@ REGISTRY, S3_ENDPOINT = "10.77.0.1:5000", "endpoint=http://10.77.0.1:9000"
 QUIESCE = "kubectl exec deployment/quiesce-coordinator -- quiesce"
 UPGRADE = "helm upgrade quiesce deploy/helm/quiesce --reset-then-reuse-values"
 INSTALLATION = "From nothing to a backup"
+WRITER_MACHINE = "machine-1"
 RPO_NS = 5 * 10**9
 # Patterns for the placeholders of the guide.
 LAB_VALUES = {
@@ -78,6 +79,8 @@ def box(cluster_box: Box) -> Iterator[Box]:
     box = cluster_box
     box.run("/lab/kubernetes.sh 5")
     if not box.succeeds("kubectl -n app get pod writer"):
+        # Only the fifth node shares the machine of the writer, so that the machine of any leader can fail.
+        box.run(f"kubectl taint node {WRITER_MACHINE} writer:PreferNoSchedule")
         box.run("ln -s /project/deploy .; cp /lab/values.yaml my-values.yaml")
         follow_guide(box, INSTALLATION, 0)
         box.run("mkdir safe; mv shop/recovery-kit.toml safe/")
@@ -129,16 +132,42 @@ def list_machines(box: Box, app: str) -> dict[str, str]:
     return {pod["metadata"]["name"]: pod["spec"]["nodeName"] for pod in pods}
 
 
+def find_leader(box: Box, app: str) -> str:
+    """Return the pod of the leading node or coordinator."""
+    if app == "quiesce-node":
+        return box.run(f"{QUIESCE} nodes | grep -w leader | grep -o 'quiesce-[0-9]'").strip()
+    status = json.loads(box.run(f"{QUIESCE} status --output json || [ $? = {ExitCode.ATTENTION:d} ]"))
+    [host] = [coordinator["address"].split(":")[0] for coordinator in status["coordinators"] if coordinator["leads"]]
+    return box.run(f"kubectl get pods --field-selector status.podIP={host} --output name").strip().removeprefix("pod/")
+
+
 def cut_power(box: Box, app: str) -> tuple[str, str]:
-    """Cut the power of a machine with a pod of `app`, but without the application. Return the pod and the machine."""
-    pod, machine = next(item for item in list_machines(box, app).items() if item[1] != "machine-1")
+    """Cut the power of the machine with the leader of `app`. Return the pod and the machine."""
+    pod = find_leader(box, app)
+    machine = list_machines(box, app)[pod]
+    assert machine != WRITER_MACHINE
     box.run(f"/lab/kubernetes.sh cut {machine.removeprefix('machine-')}")
     return pod, machine
+
+
+def destroy_volumes(box: Box, *pods: str) -> None:
+    # An orderly stop would replicate and archive the last writes.
+    box.run(f"""
+        kill -STOP $(grep -lszxE 'HOSTNAME=({"|".join(pods)})' /proc/[0-9]*/environ | cut -d/ -f3)
+        kubectl delete pvc data-{{{",".join(pods)}}} --wait=false
+        kubectl delete pod {" ".join(pods)} --now
+    """)
 
 
 def back_up(box: Box) -> None:
     # The policy may be taking its first snapshot.
     box.wait_for(f"{QUIESCE} policies run nightly --wait")
+
+
+def wait_for_archived_writes(box: Box) -> None:
+    """Write for longer than the RPO after a snapshot, so that a restore without the archive would lose too much."""
+    back_up(box)
+    box.wait_for(f"kubectl -n app logs writer --tail 5 | awk '$2 > {time.time_ns() + 4 * RPO_NS}' | grep ^ok")
 
 
 def test_installation_backs_up_and_needs_the_registry_password(box: Box) -> None:
@@ -175,11 +204,16 @@ def test_five_nodes_shrink_only_on_purpose(box: Box) -> None:
     with check_writes(box):
         follow_guide(box, "From 3 to 5 nodes")
         wait_until_healthy(box, 5)
+        list_pod_ids = "kubectl get pods --selector app=quiesce-node --output jsonpath={.items[*].metadata.uid}"
+        pod_ids = box.run(list_pod_ids)
         for mistake in (f"{UPGRADE} --set replicas=3", f"helm rollback quiesce {small_revision}"):
-            assert not box.succeeds(mistake)
+            with pytest.raises(CommandFailed, match="would stop members"):
+                box.run(mistake)
             assert "would stop members" in box.run("kubectl logs job/quiesce-check-members")
             assert len(list_machines(box, "quiesce-node")) == 5
         follow_guide(box, "If Helm refuses", replacements={"REVISION": str(small_revision + 1)})
+        wait_until_healthy(box, 5)
+        assert box.run(list_pod_ids) == pod_ids
         nodes = re.findall(r"(?m)^(\d+) +quiesce-(\d)\.", box.run(f"{QUIESCE} nodes"))
         follow_guide(box, "From 3 to 5 nodes", 1, {f"ID_OF_POD_{ordinal}": node_id for node_id, ordinal in nodes})
 
@@ -190,9 +224,23 @@ def test_power_cut_fails_no_write_and_no_command(box: Box, app: str) -> None:
         _, dead_machine = cut_power(box, app)
         pod = next(pod for pod, machine in list_machines(box, "quiesce-node").items() if machine != dead_machine)
         # Kubernetes has not noticed the loss yet, so its Services still lead to the dead pods.
-        for _ in range(8):
+        for _ in range(3):
             box.run(f"kubectl exec {pod} -- quiesce policies")
+            box.run(f"kubectl exec {pod} -- quiesce policies run nightly --wait")
         box.run("/lab/kubernetes.sh 5")
+
+
+def test_disruption_budget_keeps_a_coordinator(box: Box) -> None:
+    machines = " ".join(set(list_machines(box, "quiesce-coordinator").values()))
+    drain = f"kubectl drain {machines} --pod-selector app=quiesce-coordinator --delete-emptydir-data"
+    # No replacement can start, so the second eviction must wait.
+    box.run("kubectl cordon machine-{1..5}")
+    try:
+        with pytest.raises(CommandFailed, match="disruption budget"):
+            box.run(f"{drain} --timeout 10s")
+        box.run("kubectl exec quiesce-0 -- quiesce policies")
+    finally:
+        box.run("kubectl uncordon machine-{5..1}")
 
 
 def test_lost_volume_is_replaced(box: Box) -> None:
@@ -207,22 +255,35 @@ def test_lost_machine_is_replaced(box: Box) -> None:
 
 
 def test_lost_majority_is_salvaged(box: Box) -> None:
+    # A follower survives, because the leader has every acknowledged write.
+    leader = find_leader(box, "quiesce-node")
+    survivor, follower = sorted(list_machines(box, "quiesce-node").keys() - {leader})
     with check_writes(box, is_disaster=True):
-        box.run("kubectl delete pvc data-quiesce-{1,2} --wait=false; kubectl delete pod quiesce-{1,2} --now")
-        box.wait_for("kubectl logs quiesce-1 | grep the-volumes-of-a-majority-are-lost")
-        follow_guide(box, "The volumes of a majority are lost")
+        destroy_volumes(box, leader, follower)
+        box.wait_for(f"kubectl logs {leader} | grep the-volumes-of-a-majority-are-lost")
+        pods = {"quiesce-0": survivor, "quiesce-1 quiesce-2": f"{leader} {follower}"}
+        follow_guide(box, "The volumes of a majority are lost", replacements=pods)
+    back_up(box)
+
+
+def test_lost_volumes_are_restored(box: Box) -> None:
+    wait_for_archived_writes(box)
+    with check_writes(box, is_disaster=True):
+        destroy_volumes(box, *list_machines(box, "quiesce-node"))
+        box.wait_for("kubectl wait pod/quiesce-{0,1,2} --for jsonpath={.status.containerStatuses[0].started}=true")
+        follow_guide(box, "All volumes are lost")
     back_up(box)
 
 
 def test_lost_site_recovers_with_its_values(box: Box) -> None:
     box.run(f"{UPGRADE} --set web.podLabels.changed=later")
     follow_guide(box, "Keep the values in the recovery kit")
-    back_up(box)
-    # These writes are only in the archive, and take longer than the RPO.
-    box.wait_for(f"kubectl -n app logs writer --tail 5 | awk '$2 > {time.time_ns() + 4 * RPO_NS}' | grep ^ok")
+    wait_for_archived_writes(box)
     with check_writes(box, is_disaster=True):
         # An orderly stop could archive the last writes. The box sees only its own processes.
-        box.run("pkill -STOP --full 'bin/quiesce (node|coordinator) '; kubectl delete namespace quiesce")
+        box.run("pkill -STOP --full 'bin/quiesce (node|coordinator) '")
+        box.run("kubectl delete namespace quiesce --wait=false; kubectl delete pods --all --now")
+        box.run("kubectl delete namespace quiesce --ignore-not-found")
         box.run("rm -rf shop my-values.yaml .config/quiesce")
         prepare_namespace(box)
         with_early_upgrade = f"({UPGRADE} 2>&1 || true) | grep 'The restore has not finished'\nkubectl wait"

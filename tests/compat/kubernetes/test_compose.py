@@ -29,10 +29,18 @@ def test_compose_survives_lost_volumes(cluster_box: Box) -> None:
         box.run(f"{COMPOSE} up --detach --no-build")
         box.wait_for(f"{QUIESCE} policies show nightly")
         box.run(f"{QUIESCE} console -c 'CREATE DATABASE shop; CREATE CLASS Item; INSERT INTO Item SET n = 4711'")
+        # One of them does not lead, and must name an address of the leader that other containers can reach.
+        for coordinator in ("coordinator-1", "coordinator-2"):
+            box.run(f"{QUIESCE} backup --coordinator {coordinator}:7100")
 
-        [replace_volume] = read_commands("deployment.md", "A volume is lost")
+        replace_volume, salvage = read_commands("deployment.md", "A volume is lost")
         box.run(PRELUDE + replace_volume)
         box.wait_for(f"{QUIESCE} nodes | grep -E '^4 +node-2:7101 +(follower|leader) +serving'")
+
+        box.run(PRELUDE + replace_volume.replace("node-2", "node-{2,3}"))
+        box.wait_for(f"{COMPOSE} logs node-2 | grep the-volumes-of-a-majority-are-lost")
+        box.run(PRELUDE + salvage)
+        box.wait_for(f"{QUIESCE} nodes | grep -cE '(leader|follower) +serving' | grep -x 3")
 
         box.run(f"{QUIESCE} backup")
         box.run(f"{COMPOSE} down; docker volume rm quiesce_node-{{1,2,3}}")
