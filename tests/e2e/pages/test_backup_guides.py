@@ -78,10 +78,11 @@ def test_restore_and_standby(tmp_path: Path) -> None:
     with open_site_reader(tmp_path) as reader:
         (reader.site.operator / "secret.txt").write_text("a passphrase only for this file")
         with reader.open("docs/guide/restore.md") as follow_up_to:
+            follow_up_to("quiesce init")
+            reader.run("unset QUIESCE_KEY_FILE")
             follow_up_to("context use shop")
             reader.wait_for("quiesce doctor", r"warning +backups +Policy nightly is paused")
             reader.wait_for("quiesce doctor", "has no webhook and no heartbeat")
-        reader.run("unset QUIESCE_KEY_FILE")
         with reader.open("docs/guide/standby.md") as follow_up_to:
             follow_up_to("standby promote")
             reader.direct("let", r"TOKEN --after (\S+)")
