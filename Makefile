@@ -110,9 +110,9 @@ mutants: tools ## Plant each deliberate bug of tests/robustness/mutants in a cop
 # How long the nemesis and the search for costs run, at least.
 MINUTES ?= 2
 .PHONY: nemesis
-nemesis: tools ## Kill, stop, partition and slow down five nodes, and judge what clients saw; MINUTES=30, SEED=7, RECOVERY_POINTS=0
+nemesis: tools ## Kill, stop, partition and slow down five nodes, and judge what clients saw; MINUTES=30, SEED=7, RECOVERY_POINTS=0, STANDBY=1
 	$(call say,nemesis: $(MINUTES) minutes of faults)
-	@$(BIN)/python -m tests.robustness.nemesis --minutes $(MINUTES) $(if $(RECOVERY_POINTS),--points $(RECOVERY_POINTS)) $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m tests.robustness.nemesis --minutes $(MINUTES) $(if $(STANDBY),--standby --nodes 3) $(if $(RECOVERY_POINTS),--points $(RECOVERY_POINTS)) $(if $(SEED),--seed $(SEED))
 
 .PHONY: deaths
 deaths: $(TEST_GROUP) ## Send SIGKILL, SIGTERM or SIGSTOP to a daemon at every named point of a backup or recovery; SAMPLE=4, POINTS="part of a name"

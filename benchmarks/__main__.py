@@ -29,7 +29,6 @@ from benchmarks import (
     repositories,
     repository_check,
     scale,
-    standby,
 )
 from benchmarks.cases import CASES
 from benchmarks.etcd.cluster import require_etcd
@@ -66,7 +65,6 @@ OTHERS: dict[str, Callable[[Path], None]] = {
     "repository-check": repository_check.run,
     "repositories": repositories.run,
     "scale": scale.run,
-    "standby": standby.run,
 }
 
 

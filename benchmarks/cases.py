@@ -15,6 +15,7 @@ from benchmarks import (
     request_rates,
     scattered_changes,
     sql_statements,
+    standby,
 )
 from benchmarks.summary import NAMES, Case, Row
 
@@ -218,6 +219,20 @@ _ORIENTDB = Case(
     ],
 )
 
+_STANDBY = Case(
+    "standby",
+    "A standby",
+    standby.measure,
+    minutes=12,
+    rows=[
+        Row("p99 of the lag", "direct lag_s", "direct goal_s", "limit", 1),
+        Row("p99 of the lag through a copy", "copy lag_s", "copy goal_s", "limit", 1),
+        Row("Records applied from a backlog", "backlog apply_rate", "backlog write_rate", "primary", 1, is_rate=True),
+        Row("Promotion with ten times {records} records", "large promotion_s", "large goal_s", "limit", 1),
+        Row("Promotion, against {small_records} records", "large promotion_s", "small promotion_s", "small", 1 / 1.5),
+    ],
+)
+
 # In the order of the table.
 CASES = [
     _BACKUP_SPEED,
@@ -226,6 +241,7 @@ CASES = [
     _SCATTERED_CHANGES,
     _REQUESTS,
     _STARTUP,
+    _STANDBY,
     _INDEX_BUILD,
     _AGED_RESTORE,
     _SQL,

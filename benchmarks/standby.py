@@ -1,12 +1,12 @@
 """A standby: its lag, how fast it catches up, and the time from `standby promote` to the first write.
 
-Each site has three nodes, and the repositories are directories. RECORDS and LOAD_S in the environment give a smaller
-trial.
+Each site has three nodes, and the repositories are directories. A standby can be promoted only once, so
+that time has no interval.
 """
 
 from __future__ import annotations
 
-import os
+import asyncio
 import time
 from collections import deque
 from collections.abc import Iterator
@@ -14,11 +14,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
-import click
-
-from benchmarks.measure import fresh_directory
+from benchmarks.measure import Findings, Plan, fresh_directory
 from benchmarks.records import CLASS, DATABASE, body
-from benchmarks.report import rows_table, write_json
 from quiesce import Client
 from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Create, Operation
 from scripts.harness.archiving import CONTINUOUS_POLICY, turn_on, wait_for_report, wait_until_restorable
@@ -27,9 +24,10 @@ from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.standby import open_standby, read_newest_status
 from scripts.harness.waiting import until
 
-RECORDS = int(os.environ.get("RECORDS", "10000000"))
-LOAD_S = float(os.environ.get("LOAD_S", "60"))
-_FEW_RECORDS, _BACKLOG_RECORDS = 100_000, min(RECORDS, 1_000_000)
+# The goals, which the table shows in the place of another system.
+_LAG_S, _COPY_LAG_S, _PROMOTION_S = 6, 20, 10
+# A round must span several copies of the archive.
+_LOADS_PER_ROUND = 12
 _BATCH_RECORDS, _WRITERS = 1_000, 8
 _POLL_S = 0.05
 
@@ -76,9 +74,9 @@ def read_followed_index(client: Client, address: str) -> int:
     return client.admin.status(address).replication.cursor.position.index
 
 
-def measure_lag_s(primary: Cluster, standby: Cluster) -> float:
-    """Return the p99 of the time from the answer to a write until the standby has it, at up to 2,000 records/s."""
-    deadline_s, batch, lags_s = time.monotonic() + LOAD_S, build_batch(100), []
+def measure_lag_s(primary: Cluster, standby: Cluster, load_s: float) -> float:
+    """Return the p99 of the time from the answer to a write until the standby has it, at up to 200 records/s."""
+    deadline_s, batch, lags_s = time.monotonic() + load_s, build_batch(10), []
     waiting: deque[tuple[int, float]] = deque()
     with primary.client() as writer, standby.client() as reader:
         while time.monotonic() < deadline_s + (120 if waiting else 0):
@@ -93,11 +91,11 @@ def measure_lag_s(primary: Cluster, standby: Cluster) -> float:
     return sorted(lags_s)[int(0.99 * len(lags_s))]
 
 
-def measure_catch_up(primary: Cluster, standby: Cluster) -> tuple[float, float]:
+def measure_catch_up(primary: Cluster, standby: Cluster, records: int) -> tuple[float, float]:
     """Return the seconds to write a backlog, and to apply it. The sites take turns, because they share processors."""
     standby.coordinator.stop()
     first = read_newest_status(primary).applied_index
-    write_s = write_batches(primary, _BACKLOG_RECORDS)
+    write_s = write_batches(primary, records)
     wait_until_restorable(primary)
     last, leader = read_newest_status(primary).change_log.last.index, standby.members[standby.leader()]
     standby.coordinator.start()
@@ -117,23 +115,22 @@ def measure_promotion_s(primary: Cluster, standby: Cluster) -> float:
     return time.monotonic() - began_s
 
 
-def run(directory: Path) -> None:
-    """Measure, and compare with the goals."""
-    with open_sites(directory, _FEW_RECORDS, through_copy=True) as sites:
-        copy_lag_s, small_s = measure_lag_s(*sites), measure_promotion_s(*sites)
-    with open_sites(directory, RECORDS - _BACKLOG_RECORDS, through_copy=False) as sites:
-        write_s, apply_s = measure_catch_up(*sites)
-        lag_s, large_s = measure_lag_s(*sites), measure_promotion_s(*sites)
-    results = (
-        ("p99 of the lag in s", lag_s, 6),
-        ("p99 of the lag in s, through a copy", copy_lag_s, 20),
-        (f"time to catch up / time to write, at {_BACKLOG_RECORDS / write_s:,.0f} records/s", apply_s / write_s, 1),
-        (f"promotion in s, at {RECORDS:,} records", large_s, 10),
-        (f"that time / the time at {_FEW_RECORDS:,} records", large_s / small_s, 1.5),
-    )
-    goals = [
-        {"goal": goal, "measured": value, "at most": limit, "met": "yes" if value <= limit else "NO"}
-        for goal, value, limit in results
-    ]
-    click.echo(f"\n{rows_table('A standby', goals)}\n")
-    write_json(directory / "standby.json", {"goals": goals})
+def _measure_sites(plan: Plan, directory: Path) -> Findings:
+    findings, load_s = Findings(), _LOADS_PER_ROUND * plan.load_s
+    with open_sites(directory, plan.small_records, through_copy=True) as sites:
+        for _ in range(plan.long_rounds):
+            findings.add("copy", lag_s=measure_lag_s(*sites, load_s), goal_s=_COPY_LAG_S)
+        findings.add("small", promotion_s=measure_promotion_s(*sites))
+    # The backlogs bring it to ten times the records.
+    with open_sites(directory, max(10 - plan.long_rounds, 0) * plan.records, through_copy=False) as sites:
+        for _ in range(plan.long_rounds):
+            write_s, apply_s = measure_catch_up(*sites, plan.records)
+            findings.add("backlog", write_rate=plan.records / write_s, apply_rate=plan.records / apply_s)
+            findings.add("direct", lag_s=measure_lag_s(*sites, load_s), goal_s=_LAG_S)
+        findings.add("large", promotion_s=measure_promotion_s(*sites), goal_s=_PROMOTION_S)
+    return findings
+
+
+async def measure(plan: Plan, directory: Path) -> Findings:
+    """Measure in a thread, because the helpers of the tests run event loops of their own."""
+    return await asyncio.to_thread(_measure_sites, plan, directory)

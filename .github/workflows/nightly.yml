@@ -31,6 +31,7 @@ jobs:
           - costs MINUTES=10
           - fuzz
           - nemesis MINUTES=30
+          - nemesis MINUTES=15 STANDBY=1
           - interop LARGE=1
           - package
     steps:

@@ -75,6 +75,7 @@ def _check_cluster(state: HealthState) -> Iterator[Condition]:
         if state.awaits_restore:
             summary = "The nodes have no data, and wait for a restore."
             remedy = "Restore the newest state with `quiesce restore --at end`: docs/guide/disaster.md"
+            remedy = f"{remedy}. For a standby, give --standby instead: two primaries would both accept writes."
         elif not isinstance(error, NotAuthenticated):
             summary = f"No node answers {observer}."
             remedy = "Start the nodes. If they run, check their addresses, their ports and the certificates."

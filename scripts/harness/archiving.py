@@ -75,10 +75,11 @@ def wait_until_restorable(cluster: Cluster) -> ArchiveStatus:
 
 
 def find_archiver(coordinator: Daemon) -> int | None:
-    """Return the process id of a coordinator's archiver."""
+    """Return the process id of a coordinator's archiver, or of the archive follower on a standby."""
     for children in Path(f"/proc/{coordinator.pid}/task").glob("*/children"):
         with contextlib.suppress(OSError):
             for pid in children.read_text().split():
-                if b"coordinator.upkeep" in Path(f"/proc/{pid}/cmdline").read_bytes():
+                command = Path(f"/proc/{pid}/cmdline").read_bytes()
+                if b"coordinator.upkeep" in command or b"coordinator.standby" in command:
                     return int(pid)
     return None

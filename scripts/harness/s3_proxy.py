@@ -34,6 +34,7 @@ class Fault(Enum):
     EXPIRED = auto()
     CLOCK = auto()
     ARCHIVED = auto()
+    DENIED = auto()
 
 
 _ANSWERS = {
@@ -44,6 +45,7 @@ _ANSWERS = {
     Fault.EXPIRED: (400, "ExpiredToken"),
     Fault.CLOCK: (403, "RequestTimeTooSkewed"),
     Fault.ARCHIVED: (403, "InvalidObjectState"),
+    Fault.DENIED: (403, "AccessDenied"),
 }
 
 
@@ -78,6 +80,7 @@ class Proxy(ThreadingHTTPServer):
         self._faults: deque[Fault] = deque()
         # The server has no space for packs. Small objects still fit.
         self.full = False
+        self.read_only = False
         # Set by `disturb`.
         self._random, self._share = Random(), 0.0
 
@@ -92,6 +95,8 @@ class Proxy(ThreadingHTTPServer):
     def next_fault(self, method: str, path: str) -> Fault | None:
         """Record a request, and return its fault."""
         self.requests.append((method, path.partition("?")[0]))
+        if self.read_only and method not in ("GET", "HEAD"):
+            return Fault.DENIED
         if self.full and method == "PUT" and "/packs/" in path:
             return Fault.FULL
         if method == "GET" and path.partition("?")[0].endswith(tuple(self.archived.keys() - self.thawed)):

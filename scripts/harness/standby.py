@@ -18,13 +18,28 @@ from scripts.harness.waiting import until
 def open_standby(directory: Path, repository: str, *restore_options: str, **options: Any) -> Iterator[Cluster]:
     """Run a standby that follows a repository during the block. `options` are those of `Cluster`."""
     with Cluster(directory, await_restore=True, coordinator_options={"repository": repository}, **options) as standby:
-        standby.wait_until_awaiting_restore()
-        members = (f"--member={node}={address}" for node, address in standby.members.items())
-        addresses = ("--cluster", standby.addresses, "--coordinator", standby.coordinator_address)
-        answer = quiesce("restore", "--standby", *members, *addresses, *restore_options, timeout_s=3_600)
-        assert not answer.code, answer
-        standby.wait_until_serving()
+        seed_standby(standby, *restore_options)
         yield standby
+
+
+def seed_standby(standby: Cluster, *restore_options: str) -> None:
+    """Make a standby of a cluster that was started for a restore."""
+    standby.wait_until_awaiting_restore()
+    members = (f"--member={node}={address}" for node, address in standby.members.items())
+    addresses = ("--cluster", standby.addresses, "--coordinator", standby.coordinator_address)
+    answer = quiesce("restore", "--standby", *members, *addresses, *restore_options, timeout_s=3_600)
+    assert not answer.code, answer
+    standby.wait_until_serving()
+
+
+def wait_for_indexes(standby: RunningCluster) -> None:
+    """Wait until a standby has built the indexes that it knows."""
+    with standby.client() as client:
+
+        def has_built_indexes() -> bool:
+            return not any(index.HasField("build") for entry in client.list_databases() for index in entry.indexes)
+
+        until(has_built_indexes, 60, "the standby has built its indexes")
 
 
 def read_newest_status(cluster: RunningCluster) -> NodeStatus:

@@ -10,6 +10,7 @@ from coordinator.health.state import HealthState
 from quiesce import __version__
 from quiesce.rpc.credentials import Credentials
 from quiesce.text import format_duration, format_protection, format_time
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY
 from quiesce.v1.health_pb2 import HealthReport
 from quiesce_core.server.expiry import EXPIRY_WARNING_MS
 from quiesce_core.server.signed_tokens import read_token_expiry_ms
@@ -62,6 +63,8 @@ def _list_healthy_texts(topic: Topic, conditions: Sequence[Condition], report: H
         ]
     if conditions:
         return []
+    if topic is Topic.BACKUPS and report.replication.role == CLUSTER_ROLE_STANDBY:
+        return ["The standby follows the archive. It makes no backups: check them on the primary."]
     if topic is Topic.KIT and not any(status.actual.encrypted for status in report.repositories):
         return ["No repository is known to be encrypted, so no recovery kit is required."]
     return [_HEALTHY_TEXTS[topic]]

@@ -18,8 +18,9 @@ from quiesce_core.server.certificates import create_authority, issue_certificate
 from scripts.harness.daemon import Daemon
 from scripts.harness.waiting import until
 from tests.support.e2e.helm_site import HelmSite, Pod
-from tests.support.e2e.production import NAME, POLICY, open_empty_site
+from tests.support.e2e.production import NAME, POLICY, has_window, open_empty_site, turn_on_in_production
 from tests.support.e2e.site_data import probe, read_databases, write_and_back_up, write_person
+from tests.support.errors import raises_error
 from tests.support.kubernetes import RESTORE_JOB
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
@@ -137,6 +138,23 @@ def test_empty_volumes_wait_for_restore_without_recovery_values(site: HelmSite) 
     site.run("restore", "latest")
     with site.connect_application() as client:
         assert read_databases(client) == expected
+
+
+def test_chart_creates_a_standby(site: HelmSite) -> None:
+    turn_on_in_production(site)
+    until(lambda: has_window(site.read_status()["archive"]["copies"][0]), 120, "the copy has changes", every_s=1)
+    site.lose_site()
+    site.run("init", "--from-kit", str(site.kit), "--kubernetes", "--standby")
+    site.deploy(f"{NAME}-standby")
+    wait_until_nodes_await_restore(site)
+    run_job(site)
+    site.wait_for_coordinator()
+    with site.connect_application() as client:
+        with raises_error(reasons.read_only_cluster):
+            write_person(client, 100)
+        site.run("standby", "promote", "--force", "--yes")
+        assert run_job(site).endswith("Nothing was changed.")
+        write_person(client, 100)
 
 
 def test_staging_gets_data_but_no_users(site: HelmSite) -> None:

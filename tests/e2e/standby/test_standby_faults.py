@@ -9,19 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from nodes.store import CheckpointReader
-from nodes.store.store import find_current_directory
-from nodes.worker.walk import compute_store_table
 from quiesce import Client
 from quiesce.records import create
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
-from quiesce_core.snapshot.pages import compute_table_content_id
 from scripts.harness.archiving import turn_on, wait_until_restorable
 from scripts.harness.cluster import Cluster
-from scripts.harness.standby import open_standby, wait_for_standby
-from scripts.harness.waiting import until
+from scripts.harness.standby import open_standby, wait_for_indexes, wait_for_standby
 from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, make_database
+from tests.support.e2e.second_site import compute_content_id
 from tests.support.e2e.shop import Shop
 from tests.support.sampling import EXHAUSTIVE
 
@@ -73,19 +69,11 @@ def disturb(clusters: tuple[Cluster, Cluster], source: random.Random) -> None:
 def compare_sites(primary: Cluster, standby: Cluster) -> None:
     Shop(primary).run("backup")
     wait_for_standby(primary, standby)
-    with standby.client() as client:
-
-        def has_built_indexes() -> bool:
-            return not any(index.HasField("build") for entry in client.list_databases() for index in entry.indexes)
-
-        until(has_built_indexes, 60, "the standby has built its indexes")
+    wait_for_indexes(standby)
     standby.stop()
     for node in standby.nodes:
         Shop(standby).run("nodes", "check", str(standby.data(node)))
-        directory = find_current_directory(standby.data(node) / "store")
-        assert directory is not None
-        with CheckpointReader(directory) as reader:
-            content_id = compute_table_content_id(compute_store_table(reader, lambda _: None))
+        content_id = compute_content_id(standby.data(node))
         assert content_id == find_snapshot(open_repository(primary.repository), "latest").content_id
     standby.start()
 

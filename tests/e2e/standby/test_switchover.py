@@ -22,12 +22,14 @@ from quiesce_core.base import failpoints
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
 from quiesce_core.server.signed_tokens import verify_token
-from scripts.harness.archiving import CONTINUOUS_POLICY, read_report, wait_for_report, wait_until_restorable
+from scripts.harness.archiving import CONTINUOUS_POLICY, read_report, turn_on, wait_for_report, wait_until_restorable
 from scripts.harness.cluster import Cluster
+from scripts.harness.s3_proxy import running_proxy
+from scripts.harness.s3_server import running_s3
 from scripts.harness.standby import open_standby, read_newest_status, wait_for_standby
 from scripts.harness.waiting import until
 from tests.support.e2e.metrics import scrape
-from tests.support.e2e.people import DATABASE, Writer, advanced, check_all, contents
+from tests.support.e2e.people import DATABASE, Writer, advanced, check_all, contents, make_database
 from tests.support.e2e.shop import Shop
 from tests.support.terminal import PseudoTerminal
 
@@ -180,6 +182,40 @@ def test_unreadable_repository_prevents_promotion(primary: Cluster, standby: Clu
         "snapshots", "diff", "--at", "end", "--source-cluster", old_id, "--database", DATABASE, "--records"
     )
     assert all(str(rid) in differences.output for rid in late_ids), differences
+
+    # The way back. The repository now has two histories.
+    Shop(standby).run("policies", "update", CONTINUOUS_POLICY, "--resume")
+    until(lambda: read_newest_status(standby).change_log.enabled, 60, "the change log is on")
+    wait_until_restorable(standby)
+    source = ("--source-cluster", read_newest_status(standby).cluster_id)
+    with open_standby(tmp_path / "back", str(primary.repository), *source, size=1) as back:
+        assert accepts_writes(standby)
+        wait_for_standby(standby, back)
+        with standby.client() as new, back.client() as follower:
+            assert contents(follower) == contents(new)
+
+
+def test_standby_needs_no_right_to_write_before_its_promotion(tmp_path: Path) -> None:
+    with (
+        running_s3(tmp_path / "s3") as s3,
+        running_proxy(s3.endpoint) as proxy,
+        Cluster(tmp_path / "primary", size=1, coordinator_options={"repository": s3.address("shop")}) as primary,
+    ):
+        Shop(primary).run("repository", "init", s3.address("shop"), "--no-encrypt")
+        with primary.client() as client:
+            make_database(client)
+        turn_on(primary)
+        proxy.read_only = True
+        with open_standby(tmp_path / "standby", s3.address("shop", proxy.endpoint), size=1) as standby:
+            proxy.requests.clear()
+            assert accepts_writes(primary)
+            wait_for_standby(primary, standby)
+            Shop(standby).wait_for_conditions()
+            assert "makes no backups" in Shop(standby).try_run("doctor").output
+            assert {method for method, _ in proxy.requests} <= {"GET", "HEAD"}
+            # Without its marker, the demotion could still be cancelled.
+            assert "AccessDenied" in read_refusal(standby, "standby", "promote", "--after", demote(primary))
+            assert not accepts_writes(standby)
 
 
 def test_promotion_is_refused_before_the_restore_has_ended(tmp_path: Path) -> None:

@@ -23,6 +23,7 @@ from tests.robustness.nemesis.namespaces import NO_NAMESPACES, NamespacesUnavail
 from tests.robustness.nemesis.network import Network
 from tests.robustness.nemesis.recovery_points import create_locked_repository
 from tests.robustness.nemesis.run import RunResult, run
+from tests.robustness.nemesis.standby_site import STANDBY_NODES
 
 WRONG, POOR = 1, 3
 _FAULTS_SHOWN, _VIOLATIONS_SHOWN = 60, 6
@@ -38,6 +39,7 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--keep", type=Path, help="keep data and logs there, also of a clean run")
     parser.add_argument("--faults", default="", help=f"only these, of: {', '.join(FAULTS)}")
     parser.add_argument("--points", type=int, default=200, help="recovery points to check; 0: no archive (200)")
+    parser.add_argument("--standby", action="store_true", help="also disturb a standby; add imports, recoveries, undos")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args(arguments)
 
@@ -48,7 +50,10 @@ def main(arguments: list[str]) -> int:
     possible = [name for name in FAULTS if options.points or name not in ARCHIVE_FAULTS]
     if unknown := [name for name in only if name not in possible]:
         sys.exit(f"no such fault in this run: {', '.join(unknown)}")
-    network = Network([f"place-{number}" for number in range(1, options.nodes + 2)])
+    if options.standby and not options.points:
+        sys.exit("a standby needs the archive: give --points above 0")
+    places = options.nodes + 1 + (STANDBY_NODES + 1 if options.standby else 0)
+    network = Network([f"place-{number}" for number in range(1, places + 1)])
     try:
         if not options.inside:
             reenter("tests.robustness.nemesis", ["--inside", *arguments])
@@ -66,7 +71,17 @@ def main(arguments: list[str]) -> int:
         if bucket is not None:
             create_locked_repository(bucket, directory)
         sizes = {"nodes": options.nodes, "minutes": options.minutes, "points": options.points}
-        outcome = asyncio.run(run(directory, network, seed=seed, names=only or possible, bucket=bucket, **sizes))
+        outcome = asyncio.run(
+            run(
+                directory,
+                network,
+                seed=seed,
+                names=only or possible,
+                bucket=bucket,
+                with_standby=options.standby,
+                **sizes,
+            )
+        )
     code = _tell(outcome, directory, seed, time.monotonic() - began)
     if code == 0 and options.keep is None:
         shutil.rmtree(directory, ignore_errors=True)

@@ -20,11 +20,20 @@ class NamespacedCluster(Cluster):
     can join before an old one leaves.
     """
 
-    def __init__(self, directory: Path, network: Network, size: int, coordinator_options: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        network: Network,
+        size: int,
+        coordinator_options: Mapping[str, str],
+        standby_places: Sequence[str] = (),
+    ) -> None:
         self.network = network
         self.places: dict[int, str] = {}
-        self.free_places = list(network.places[:-1])
-        super().__init__(directory, size=size, coordinator_options=coordinator_options)
+        self.free_places = list(standby_places or network.places[:-1])
+        super().__init__(
+            directory, size=size, coordinator_options=coordinator_options, await_restore=bool(standby_places)
+        )
 
     def assign_address(self, node: int) -> str:
         self.places[node] = self.free_places.pop(0)

@@ -10,6 +10,7 @@ from random import Random
 
 from quiesce import AsyncClient
 from quiesce.errors import QuiesceError
+from quiesce_core.repository import open_repository
 from tests.robustness.nemesis.backup_site import BackupSite, FailingBucket, build_coordinator_options
 from tests.robustness.nemesis.convergence import agreed_contents
 from tests.robustness.nemesis.fault_context import FaultContext
@@ -22,8 +23,10 @@ from tests.robustness.nemesis.nodes import NamespacedCluster, Nodes
 from tests.robustness.nemesis.recorder import Recorder
 from tests.robustness.nemesis.recovery_points import RecoveryPointCheck
 from tests.robustness.nemesis.report import report, too_little
+from tests.robustness.nemesis.standby_site import StandbySite
 from tests.robustness.nemesis.workload_context import Contents, Workload, WorkloadContext
 from tests.robustness.nemesis.workloads.key_pool import DATABASE
+from tests.robustness.nemesis.workloads.operations import OperatorWorkload
 from tests.robustness.nemesis.workloads.payments import PaymentWorkload
 from tests.robustness.nemesis.workloads.registers import RegisterWorkload
 from tests.robustness.nemesis.workloads.transfers import BankWorkload
@@ -54,6 +57,7 @@ async def run(
     names: list[str],
     points: int,
     bucket: FailingBucket | None,
+    with_standby: bool,
 ) -> RunResult:
     """Run for at least `minutes`. Each fault in `names` is used at least once, even if that takes longer.
 
@@ -66,6 +70,8 @@ async def run(
     world = WorkloadContext(seed, cluster, recorder, watch)
     site = BackupSite(daemons, recorder, bucket)
     archive = RecoveryPointCheck(world, bucket, directory, points) if bucket else None
+    standby = StandbySite(daemons, bucket, recorder, seed) if bucket and with_standby else None
+    operator = OperatorWorkload(world, directory)
     workloads: list[Workload] = [
         RegisterWorkload(world),
         UniqueKeyWorkload(world),
@@ -76,22 +82,29 @@ async def run(
     background: list[asyncio.Task[None]] = []
     try:
         await cluster.start(cluster.ids)
-        await _prepare(world, workloads)
+        await _prepare(world, [*workloads, operator] if standby else workloads)
         background.append(coordinating := asyncio.create_task(site.keep_running(), name="coordinator"))
         if archive:
             await archive.turn_on()
+        if standby:
+            background.append(asyncio.create_task(standby.keep_running(), name="standby"))
+            await standby.seed()
         watching = asyncio.create_task(watch.run(), name="watch")
         clients = [asyncio.create_task(one) for workload in workloads for one in workload.clients()]
         background += [watching, *clients]
         for task in background:
             task.add_done_callback(lambda done: _see_to(done, recorder))
-        await conductor.run(steps(Random(f"{seed} steps"), names), recorder.seconds() + 60 * minutes, names)
+        schedule = steps(Random(f"{seed} steps"), names)
+        faults = asyncio.create_task(conductor.run(schedule, recorder.seconds() + 60 * minutes, names))
+        await asyncio.gather(faults, *((standby.disturb(names, faults), operator.operate(faults)) if standby else ()))
         recorder.note("the end: everything is healed")
         await _wait_for_enough_operations(recorder, minutes)
         world.over.set()
         await asyncio.wait(clients, timeout=_LAST_CALLS_S)
         if archive:
             await archive.wait_until_archived()
+        if standby and not recorder.violated.is_set():
+            await standby.catch_up()
         # The writes of the coordinator would keep the log growing.
         coordinating.cancel()
         await asyncio.wait([coordinating])
@@ -103,17 +116,25 @@ async def run(
             watching.cancel()
             await cluster.end_all()
             await archive.judge(workloads, contents)
+            if standby:
+                standby.judge(daemons.data(cluster.ids[0]), open_repository(directory / "copy"))
     finally:
         for task in background:
             task.cancel()
         await asyncio.gather(*background, return_exceptions=True)
         await cluster.end_all()
+        if standby:
+            await standby.nodes.end_all()
         recorder.write_histories(directory / "history.txt", _histories(workloads))
     shortcomings = [*too_little(recorder, minutes), *_unproven(conductor, names)]
-    return RunResult(report(recorder, conductor), recorder.violations, shortcomings)
+    text = report(recorder, conductor)
+    if standby:
+        shortcomings += operator.list_shortcomings()
+        text += f"\n\nthe standby:\n{report(standby.recorder, standby.nemesis)}"
+    return RunResult(text, recorder.violations, shortcomings)
 
 
-async def _prepare(world: WorkloadContext, workloads: Sequence[Workload]) -> None:
+async def _prepare(world: WorkloadContext, workloads: Sequence[Workload | OperatorWorkload]) -> None:
     """Create the data of the workloads. The first call waits until the cluster answers."""
     async with AsyncClient(world.addresses, timeout_s=_STARTED_WITHIN_S) as client:
         for workload in workloads:

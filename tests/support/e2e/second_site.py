@@ -7,8 +7,20 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from nodes.store import CheckpointReader
+from nodes.store.store import find_current_directory
+from nodes.worker.walk import compute_store_table
+from quiesce_core.snapshot.pages import compute_table_content_id
 from scripts.harness.waiting import until
 from tests.support.e2e.production import Production, has_window, turn_on_in_production
+
+
+def compute_content_id(data: Path) -> str:
+    """Return the content id that a snapshot of a stopped node would have. A standby makes no snapshots."""
+    directory = find_current_directory(data / "store")
+    assert directory is not None
+    with CheckpointReader(directory) as reader:
+        return compute_table_content_id(compute_store_table(reader, lambda _: None))
 
 
 @contextmanager

@@ -52,7 +52,7 @@ class Bank:
 
 
 class BetweenReads(record_pb2_grpc.RecordsServicer):
-    """OrientDbFiles an amount before each read."""
+    """Transfers an amount before each read."""
 
     def __init__(self, bank: Bank) -> None:
         for name in ("OpenView", "Scan", "ScanIndex", "Get", "Lookup", "ReadRanges"):

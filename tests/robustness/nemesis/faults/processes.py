@@ -80,7 +80,7 @@ class Pause(Fault):
 
 
 class LeaderTransfer(Fault):
-    """OrientDbFiles leadership to another node, three times in a row."""
+    """Transfers leadership to another node, three times in a row."""
 
     def __init__(self) -> None:
         self._moved = False

@@ -18,10 +18,13 @@ from tests.robustness.nemesis.faults.partitions import (
 )
 from tests.robustness.nemesis.faults.processes import Kill, LeaderTransfer, Pause, Restart
 
-# These need a run with an archive.
-ARCHIVE_FAULTS: dict[str, Callable[[], Fault]] = {
+BUCKET_FAULTS: dict[str, Callable[[], Fault]] = {
     "bucket fails": lambda: BucketFault(kill=False),
     "kill the bucket": lambda: BucketFault(kill=True),
+}
+# These need a run with an archive.
+ARCHIVE_FAULTS: dict[str, Callable[[], Fault]] = {
+    **BUCKET_FAULTS,
     "kill the archiver": lambda: KillArchiver(coordinator=False),
     "kill the coordinator": lambda: KillArchiver(coordinator=True),
 }
