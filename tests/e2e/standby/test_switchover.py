@@ -201,7 +201,7 @@ def test_standby_needs_no_right_to_write_before_its_promotion(tmp_path: Path) ->
         running_proxy(s3.endpoint) as proxy,
         Cluster(tmp_path / "primary", size=1, coordinator_options={"repository": s3.address("shop")}) as primary,
     ):
-        Shop(primary).run("repository", "init", s3.address("shop"), "--no-encrypt")
+        open_repository(s3.address("shop"), create=True)
         with primary.client() as client:
             make_database(client)
         turn_on(primary)
@@ -214,8 +214,11 @@ def test_standby_needs_no_right_to_write_before_its_promotion(tmp_path: Path) ->
             assert "makes no backups" in Shop(standby).try_run("doctor").output
             assert {method for method, _ in proxy.requests} <= {"GET", "HEAD"}
             # Without its marker, the demotion could still be cancelled.
-            assert "AccessDenied" in read_refusal(standby, "standby", "promote", "--after", demote(primary))
+            assert "denies this" in read_refusal(standby, "standby", "promote", "--after", demote(primary))
             assert not accepts_writes(standby)
+            # This one cannot fence the old primary, so it must raise an alarm.
+            Shop(standby).run("standby", "promote", "--force", "--yes")
+            wait_for_condition(standby, Kind.REPOSITORY_UNUSABLE)
 
 
 def test_promotion_is_refused_before_the_restore_has_ended(tmp_path: Path) -> None:
