@@ -48,7 +48,7 @@ def check_standby(state: HealthState) -> Iterator[Condition]:
 
 
 def check_demotion(state: HealthState) -> Iterator[Condition]:
-    """Yield that the cluster refuses writes, or that it ignores a promotion marker."""
+    """Yield that the cluster refuses writes, ignores a promotion marker, or cannot store its own marker."""
     if successor_id := state.replication.successor_id:
         yield Condition(
             Kind.CLUSTER_DEMOTED, "", _ERROR, f"The cluster refuses writes: cluster {successor_id} has replaced it.",
@@ -59,8 +59,17 @@ def check_demotion(state: HealthState) -> Iterator[Condition]:
             Kind.CLUSTER_DEMOTED, "", _ERROR, "The cluster is demoted, so it refuses writes.",
             "Promote the standby, or cancel the demotion.", "quiesce standby demote --cancel",
         )  # fmt: skip
+    # Another rule reports a repository that cannot be read.
+    readable = {status.name for status in state.repositories if not status.error_reason}
     for key, result in state.upkeep.failed:
-        if key.kind is WorkKind.FENCE:
+        if key.kind is WorkKind.ANNOUNCE_PROMOTION and key.repository in readable:
+            yield Condition(
+                Kind.REPOSITORY_UNUSABLE, key.repository, _ERROR,
+                f"The promotion marker cannot be stored in repository {key.repository}.",
+                "Stop the old primary, which may still accept writes. Then let this cluster write to the repository.",
+                detail=result.error.rstrip("."),
+            )  # fmt: skip
+        elif key.kind is WorkKind.FENCE:
             yield Condition(
                 Kind.PROMOTION_UNTRUSTED, key.repository, _ERROR,
                 f"Repository {key.repository} says that a standby was promoted, without a valid signature.",

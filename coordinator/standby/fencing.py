@@ -18,6 +18,7 @@ from coordinator.state.change_log import fetch_change_log
 from coordinator.upkeep.queue import ARCHIVING_ROLES, UpkeepContext, WorkItem, postpone_on_error
 from coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce import reasons
+from quiesce.errors import RepositoryFull, RepositoryUnusable
 from quiesce.records.changes import ChangePosition
 from quiesce.rpc.tls import read_file
 from quiesce.v1.change_pb2 import ChangeRoleRequest
@@ -91,7 +92,7 @@ class Fencing:
                 marker = sign_marker(source.cluster_id, self._context.client.cluster_id or "")
                 PromotionMarkers(repository, source.cluster_id).put(marker)
 
-        with postpone_on_error():
+        with postpone_on_error(unless=(RepositoryUnusable, RepositoryFull)):
             source = (await self._admin.get_replication()).source
             if source.cluster_id and not source.staging:
                 await self._context.get_repository(name).run(put_marker)
