@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from quiesce import AsyncClient
+from quiesce.text import clock_ms, format_exact_time
 from quiesce_core.schema.system import SYSTEM
 from scripts.harness.cli import quiesce, user_environment
 from tests.robustness.nemesis.backup_site import ARCHIVE_REPOSITORY, COORDINATOR
@@ -69,19 +70,20 @@ class OperatorWorkload:
         return [f"no {kind} has succeeded during the faults" for kind in _KINDS if not counts[kind, "ok"]]
 
     def _list_commands(self, n: int) -> Iterator[tuple[str, str]]:
-        console, source = f"console --database {_DATABASE} -c", f"--repository {ARCHIVE_REPOSITORY}"
+        console, source = f"console --database {_DATABASE} --yes -c", f"--repository {ARCHIVE_REPOSITORY}"
+        recover, since = f"recover latest {source} --database {_DATABASE}", format_exact_time(clock_ms())
         index_kind = ("UNIQUE", "DICTIONARY", "NOTUNIQUE")[n % 3]
         yield "graph change", f'{console} "{_GRAPH.format(n=n)}"'
         yield "update", f"{console} 'UPDATE Item SET round = {n} WHERE number < 700'"
         yield "export", f"export {_DATABASE} export{n}.json.gz"
         yield "import", f"import export{n}.json.gz --database imported{n}"
-        yield "history", f"history --database {_DATABASE} {source} --min-records 700 --output json"
+        yield "history", f"history --database {_DATABASE} {source} --since '{since}' --min-records 700 --output json"
         if self._output and (statements := json.loads(self._output)["statements"]):
             yield "undo", f"undo {statements[-1]['id']} {source} --yes"
         yield "delete", f"{console} 'DELETE FROM Item WHERE number >= {_RECORDS - 50}'"
-        yield "recover class", f"recover latest {source} --database {_DATABASE} --class Item --yes"
+        yield "recover class", f"{recover} --class Item --on-conflict overwrite --yes"
         yield "schema change", f'{console} "{_SCHEMA.format(n=n, kind=index_kind, earlier=n - 3 if n > 2 else "")}"'
-        yield "recover database", f"recover latest {source} --database {_DATABASE} --as imported{n} --replace --yes"
+        yield "recover database", f"{recover} --as imported{n} --replace --yes"
         if n:
             yield "drop", f"databases drop imported{n - 1} --yes"
 
