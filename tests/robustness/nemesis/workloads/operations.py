@@ -29,7 +29,7 @@ CREATE EDGE E FROM (SELECT FROM V WHERE round = {n}) TO (SELECT FROM V WHERE rou
 DELETE VERTEX V WHERE round = {n} AND name = 'b'
 """
 _SCHEMA = """
-CREATE CLASS Draft{n}; INSERT INTO Draft{n} SET a = 1; ALTER CLASS Draft{n} NAME Final{n};
+CREATE CLASS Draft{n}; INSERT INTO Draft{n} SET a = 1; DROP CLASS Draft{n};
 CREATE INDEX numbers{n} ON Item (number) {kind}; DROP INDEX numbers{earlier} IF EXISTS
 """
 _KINDS = ("graph change", "schema change", "undo", "import", "recover class", "recover database")
@@ -78,7 +78,7 @@ class OperatorWorkload:
         yield "export", f"export {_DATABASE} export{n}.json.gz"
         yield "import", f"import export{n}.json.gz --database imported{n}"
         yield "history", f"history --database {_DATABASE} {source} --since '{since}' --min-records 700 --output json"
-        if self._output and (statements := json.loads(self._output)["statements"]):
+        if self._output and (statements := json.loads(self._output.splitlines()[-1])["statements"]):
             yield "undo", f"undo {statements[-1]['id']} {source} --yes"
         yield "delete", f"{console} 'DELETE FROM Item WHERE number >= {_RECORDS - 50}'"
         yield "recover class", f"{recover} --class Item --on-conflict overwrite --yes"
