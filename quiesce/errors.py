@@ -474,6 +474,7 @@ class DiskFailed(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
 class DamagedStore(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
     """The store in {path} is damaged: {detail}. Replace the node by one with a new id and an empty directory: see
     `quiesce nodes remove --help`, and docs/guide/membership.md.
+    In a container, see docs/guide/kubernetes.md#a-volume-is-lost instead.
     """
 
 
@@ -496,7 +497,7 @@ class JobTakenOver(QuiesceError, status=Status.ABORTED):
 
 class UnsupportedAddress(QuiesceError, status=Status.INVALID_ARGUMENT):
     """`{address}` is not a valid address: {detail}. Use a path or file:///path. A repository can also be in a bucket:
-    s3://bucket/prefix.
+    s3://bucket/prefix, gs://bucket/prefix or az://container/prefix?account=name.
     """
 
 
