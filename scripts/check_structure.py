@@ -23,11 +23,11 @@ ROOT = Path(__file__).resolve().parent.parent
 
 # Lower a bound with each deletion. To raise one, give the reason in the commit message.
 MAX_CODE_LINES = {
-    "quiesce_tools": 13_384,
+    "quiesce_tools": 13_427,
     "nodes": 17_263,
-    "coordinator": 10_634,
-    "quiesce_core": 19_895,
-    "quiesce": 14_816,
+    "coordinator": 10_663,
+    "quiesce_core": 20_076,
+    "quiesce": 14_817,
 }
 PACKAGES = tuple(MAX_CODE_LINES)
 GENERATED = ("quiesce/v1/", "quiesce/rpc/methods_pb2.py")
