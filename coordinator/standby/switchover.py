@@ -14,9 +14,6 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 
-from quiesce.v1.standby_pb2 import CancelDemotionRequest, DemoteRequest, PromoteRequest, PromoteResponse
-from quiesce.v1.standby_pb2_grpc import StandbyServicer
-
 from coordinator.policies.policies import find_continuous_policy
 from coordinator.standby.fencing import sign_marker
 from coordinator.standby.supervisor import read_source_end
@@ -30,6 +27,8 @@ from quiesce.text import format_age
 from quiesce.v1 import change_pb2, standby_pb2
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_STANDBY, ChangeRoleRequest, Replication
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING, Database
+from quiesce.v1.standby_pb2 import CancelDemotionRequest, DemoteRequest, PromoteRequest, PromoteResponse
+from quiesce.v1.standby_pb2_grpc import StandbyServicer
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import Archive

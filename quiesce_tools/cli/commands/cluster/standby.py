@@ -5,11 +5,11 @@ from __future__ import annotations
 import shlex
 
 import click
-from quiesce.v1.standby_pb2 import PromoteResponse
 
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_exact_time
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY
+from quiesce.v1.standby_pb2 import PromoteResponse
 from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.options import DURATION, MutatingCommand, add_yes_option, coordinator_option
 from quiesce_tools.cli.output import Output, pass_output
