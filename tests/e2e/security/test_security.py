@@ -37,6 +37,7 @@ OF_COORDINATOR = (
     "Recoveries",
     "OrientDbFiles",
     "Conditions",
+    "Standby",
 )
 
 
