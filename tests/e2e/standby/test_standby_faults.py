@@ -14,7 +14,7 @@ from quiesce.records import create
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from scripts.harness.archiving import turn_on, wait_until_restorable
-from scripts.harness.cluster import Cluster
+from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.standby import open_standby, wait_for_indexes, wait_for_standby
 from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, make_database
 from tests.support.e2e.second_site import compute_content_id
@@ -82,10 +82,11 @@ def compare_sites(primary: Cluster, standby: Cluster) -> None:
 @pytest.mark.promise("P21", fault="nodes and coordinators are killed and suspended on both sites")
 def test_standby_has_the_content_id_of_its_primary(tmp_path: Path) -> None:
     source = random.Random(57)
-    with Cluster(tmp_path / "primary") as primary, primary.client() as client:
+    # On a busy machine, the write of 10 MiB holds a leader up for longer than the default election timeout.
+    with Cluster(tmp_path / "primary", node_options=STABLE_LEADER) as primary, primary.client() as client:
         make_database(client)
         turn_on(primary)
-        with open_standby(tmp_path / "standby", str(primary.repository)) as standby:
+        with open_standby(tmp_path / "standby", str(primary.repository), node_options=STABLE_LEADER) as standby:
             for number in range(_ROUNDS):
                 client.command(DATABASE, "DELETE FROM Person")
                 writers = hammer(client, 1)
