@@ -32,7 +32,10 @@ def contradictions(sightings: Iterable[VersionObservation]) -> list[str]:
             found.append(f"{_tell(one)}, but before that {_tell(latest)}")
         elif latest is not None and one.change and one.version == latest.version:
             found.append(f"{_tell(one)} made a version that was there before: {_tell(latest)}")
-        elif latest is not None and one.index == latest.index and not one.change and one.version != latest.version:
+        # Only reads are compared. The entry of a write may have a later write, whose answer was lost.
+        elif (
+            latest and one.index == latest.index and one.version != latest.version and not (one.change or latest.change)
+        ):
             found.append(f"one index, two versions: {_tell(latest)}, {_tell(one)}")
         if latest is None or one.version >= latest.version:
             latest = one

@@ -91,6 +91,12 @@ def test_consistent_observations_have_no_contradictions():
     assert contradictions([*story, change(12, 5, "e"), seen(11, 4, "c")]) == []
 
 
+def test_write_without_an_answer_may_follow_in_the_same_entry():
+    story = [change(7, 2, "b"), seen(7, 3, "c")]
+    assert contradictions(story) == []
+    assert contradictions([*story, change(8, 3, "c")])
+
+
 def test_read_may_see_a_partly_applied_entry():
     assert contradictions([change(5, 1, "a"), seen(7, 1, "a"), change(7, 2, "b"), seen(7, 2, "b")]) == []
     assert contradictions([change(5, 1, "a"), change(6, 2, "b"), seen(7, 1, "a"), change(7, 3, "c")])
