@@ -55,8 +55,9 @@ class OperatorWorkload:
         recorder = self._world.recorder
         async for number in self._world.turns(self._world.random("operator"), _PAUSE_S):
             for kind, command in self._list_commands(number):
-                if not faults.done():
-                    await self._run(kind, command)
+                if faults.done():
+                    break
+                await self._run(kind, command)
             if faults.done():
                 break
         async with AsyncClient(self._world.addresses, timeout_s=60) as client:
