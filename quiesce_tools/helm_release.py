@@ -19,7 +19,8 @@ from quiesce_tools.host_directories import CERTIFICATE_DAYS, CERTIFICATES_DIRECT
 VALUES_FILE, SECRETS_FILE = "values.yaml", "secrets.yaml"
 # All pods share one certificate, because a pod gets a new node id if it loses its volume.
 _DAEMON_NAME = "daemon"
-# `quiesce init` decides these anew. An old `bootstrap` would restore an old state. `helm get values` prints the last.
+# A kit omits the values that `quiesce init` writes itself, because an old `bootstrap` would restore an old state.
+# USER-SUPPLIED VALUES is the heading that `helm get values` prints.
 _DROPPED_VALUES = ("clusterName", "repository", "repositories", "keySecret", "bootstrap", "USER-SUPPLIED VALUES")
 _STAGING_VARIABLE = "QUIESCE_NODE_STAGING"
 

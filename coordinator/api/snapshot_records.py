@@ -353,7 +353,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         if self._lineage is None:
             members = await self._fetch_members()
             if members.standby:
-                # Its lineage still grows.
+                # Not cached, because the lineage of a standby advances with each change.
                 return Lineage.from_member_list(members)
             self._lineage = Lineage.from_member_list(members)
         return self._lineage

@@ -233,7 +233,7 @@ def _decode_key_owners(schema: CompiledSchema, change: Change) -> Changes:
 
 def _apply_definition(working: WorkingState, change: Change, log_index: int) -> None:
     """Create, change, rename or drop a database."""
-    given = change.schema.definition
+    primary_definition = change.schema.definition
     if change.schema.dropped:
         databases.remove_database(working, _get_schema(working, change))
         return
@@ -244,17 +244,17 @@ def _apply_definition(working: WorkingState, change: Change, log_index: int) -> 
         if change.schema.former_name:
             used_ids.remember_used_ids(working, old)
         working.remove_database(old.name)
-    if given.id != old.id or given.name in working.state.databases:
+    if primary_definition.id != old.id or primary_definition.name in working.state.databases:
         raise _build_mismatch_error(change, "the standby has used its name or its id differently")
-    counters = {cluster: (position, 0) for cluster, position in given.allocation.dropped_clusters.items()}
-    counters |= {cluster.id: (cluster.next_position, cluster.records) for cluster in given.clusters}
+    counters = {cluster: (position, 0) for cluster, position in primary_definition.allocation.dropped_clusters.items()}
+    counters |= {cluster.id: (cluster.next_position, cluster.records) for cluster in primary_definition.clusters}
     for cluster in sorted(counters.keys() - change.schema.dropped_clusters):
         if working.pending.get_counter(old.id, cluster)[1] != counters[cluster][1]:
             raise _build_mismatch_error(change, f"record cluster {cluster} has another number of records")
     definition = _build_local_definition(working, old, change)
     definition.changed_at = log_index
     _migrate_data(working, old, working.set_database(definition), change.schema.dropped_clusters[:])
-    working.set_next_ids(old.id, given.allocation.next_cluster, given.allocation.next_index)
+    working.set_next_ids(old.id, primary_definition.allocation.next_cluster, primary_definition.allocation.next_index)
     for cluster, counter in sorted(counters.items()):
         if counter != working.pending.get_counter(old.id, cluster):
             working.pending.set_counter(old.id, cluster, counter)

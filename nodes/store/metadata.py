@@ -52,7 +52,7 @@ class StoreState(Struct, frozen=True):
     diverged: DivergedNodes = field(default_factory=DivergedNodes)
     # None: the change log is off.
     change_log: ChangeLogState | None = None
-    # The role of the cluster. Must not be changed.
+    # The role of the cluster. States share this message, so replace it instead of changing it.
     replication: Replication = field(default_factory=lambda: Replication(role=CLUSTER_ROLE_PRIMARY))
 
     @property

@@ -182,7 +182,7 @@ class StatusPage:
             with contextlib.suppress(QuiesceError):
                 members = await client.admin.members()
                 if members.standby:
-                    # Its lineage still grows.
+                    # Not cached, because the lineage of a standby advances with each change.
                     return Lineage.from_member_list(members)
                 self._lineage = Lineage.from_member_list(members)
         return self._lineage

@@ -19,7 +19,7 @@ from quiesce import AsyncClient
 from quiesce.client import Coordinator
 from quiesce.errors import CoordinatorNotLeader, Unavailable
 from quiesce.records import Record
-from quiesce.records.changes import END_OF_ENTRY, ChangePosition
+from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.backup_pb2 import DRAIN_NEVER
 from quiesce.v1.node_pb2 import NodeStatus
@@ -138,7 +138,7 @@ class RecoveryPointCheck:
                 number, span, rng.choice(positions), rng.randint(period.start_ms, period.end_ms)
             )
             position, contents = _read_point(archive.repository, target)
-            last_whole_entry = position.log_index - (position.number != END_OF_ENTRY)
+            last_whole_entry = position.last_whole_index
             cut = HistoryCut(f"the archive at {position}", last_whole_entry, position.log_index, target.time_ms)
             for workload in workloads:
                 workload.judge_cut(cut, contents, final)
