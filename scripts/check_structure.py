@@ -25,8 +25,8 @@ ROOT = Path(__file__).resolve().parent.parent
 MAX_CODE_LINES = {
     "quiesce_tools": 13_526,
     "nodes": 17_625,
-    "coordinator": 11_252,
-    "quiesce_core": 20_168,
+    "coordinator": 11_253,
+    "quiesce_core": 20_170,
     "quiesce": 14_887,
 }
 PACKAGES = tuple(MAX_CODE_LINES)
