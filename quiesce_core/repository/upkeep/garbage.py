@@ -19,7 +19,7 @@ from quiesce_core.repository import markers
 from quiesce_core.repository.markers import Claim, DeletionMarker, MarkerStore, Sweep
 from quiesce_core.repository.repository import NONCE_BYTES, Repository, list_snapshot_objects
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.storage.storage import ObjectStore
+from quiesce_core.repository.storage.storage import ObjectInfo, ObjectStore
 from quiesce_core.snapshot.containers import MalformedObject, PackBuilder, seal_json, unseal_json_as
 
 # Longer than the upload of one object, the difference between clocks, and a restore that could not write a pin.
@@ -51,17 +51,20 @@ def collect_garbage(
         DamagedObject: a manifest or a note cannot be read, so the needed objects are unknown. Nothing was removed.
     """
     objects = repository.objects
-    sizes = {
-        info.name: info.size
+    infos = {
+        info.name: info
         for prefix in (storage.PACKS, storage.TABLES)
         for info in objects.list_objects(prefix)
         if storage.parse_content_digest(info.name)
     }
     previous_list = read_newest_garbage_list(objects)
-    writers = [marker.value for marker in markers.open_writers(objects).read_all()]
-    unreferenced_names = find_unreferenced(sizes, _list_referenced_objects(repository))
-    new_list = build_next_garbage_list(previous_list, unreferenced_names, now_ms)
-    seen_list_numbers = [writer.seen for writer in writers if writer.until_ms > now_ms]
+    writers = [marker for marker in markers.open_writers(objects).read_all() if marker.value.until_ms > now_ms]
+    uploaded_names = _find_running_uploads(objects, infos.values(), {writer.name for writer in writers})
+    unreferenced_names = find_unreferenced(infos, _list_referenced_objects(repository))
+    # Writers avoid listed objects. If those of a running backup were listed, the next one would upload them again.
+    garbage_names = unreferenced_names - uploaded_names.difference(previous_list.objects)
+    new_list = build_next_garbage_list(previous_list, garbage_names, now_ms)
+    seen_list_numbers = [writer.value.seen for writer in writers]
     due_names = select_removable(new_list.objects, seen_list_numbers, now_ms=now_ms, grace_ms=grace_ms)
     removed: list[str] = sorted(due_names)
     if not dry_run:
@@ -71,8 +74,14 @@ def collect_garbage(
         _remove_stale_markers(repository, now_ms)
     waiting = unreferenced_names - set(removed)
     return CollectionResult(
-        tuple(removed), sum(sizes[name] for name in removed), len(waiting), sum(sizes[name] for name in waiting)
+        tuple(removed), sum(infos[name].size for name in removed), len(waiting), sum(infos[name].size for name in waiting)
     )
+
+
+def _find_running_uploads(objects: ObjectStore, infos: Iterable[ObjectInfo], writer_names: set[str]) -> set[str]:
+    """Return the objects that were stored after the note of one of these writers, by the clock of the storage."""
+    started_ms = [note.modified_ms for note in objects.list_objects(storage.WRITERS) if note.name in writer_names]
+    return {info.name for info in infos if started_ms and info.modified_ms >= min(started_ms)}
 
 
 def _list_referenced_objects(repository: Repository) -> list[Iterable[str]]:

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from quiesce import Client
-from quiesce.client import Coordinator
 from quiesce.errors import DamagedObject, InvalidRequest
 from quiesce.records import create, update
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
@@ -26,9 +25,6 @@ PAGE_POSITIONS = 1024
 def backup(cluster: Cluster, node_id: int = 0, repository: str = "") -> SnapshotSummary:
     with cluster.backups(timeout_s=60) as backups:
         job = [progress.job for progress in backups.create(node_id=node_id, repository=repository)][-1]
-    # The daily collection may have listed the packs before their manifest existed. No backup would reuse them then.
-    with Coordinator(cluster.coordinator_address) as coordinator:
-        coordinator.retention.collect(repository=repository)
     with cluster.snapshots() as snapshots:
         return snapshots.get(job.snapshot_id, repository=repository).summary
 

@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quiesce.errors import DamagedObject
+from quiesce.text import clock_ms
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import (
     list_active_pins,
@@ -106,6 +107,15 @@ def test_garbage_content_is_rewritten_under_new_name(repository: Repository) -> 
     # And is used from then on.
     third, counts = take_snapshot(store, repository, "s3")
     assert list_snapshot_objects(third) == list_snapshot_objects(second)
+    assert counts.bytes_uploaded == 0
+
+
+def test_collection_during_backup_keeps_its_packs_reusable(repository: Repository) -> None:
+    store = build_sample_store()
+    draft, _ = take_snapshot(store, repository, "s1", publish=False)
+    collect_garbage(repository, clock_ms())
+    repository.publish_manifest(draft)
+    _, counts = take_snapshot(store, repository, "s2")
     assert counts.bytes_uploaded == 0
 
 
