@@ -610,7 +610,8 @@ class AppendedProposals:
     """The entries that this node appended as leader and that are not committed yet, by index.
 
     (index, term) identifies an entry forever. A proposal has certainly failed only if another entry is committed at its
-    index. An entry that was only overwritten in this log may exist on another node, and a later leader may commit it.
+    index, or one of a later term before it. An entry that was only overwritten in this log may exist on another node,
+    and a later leader may commit it.
     """
 
     def __init__(self) -> None:
@@ -635,6 +636,11 @@ class AppendedProposals:
         for index, term, proposal_ids in self._pop_entries_through(committed_entries[-1].index):
             if index < first_index or committed_entries[index - first_index].term != term:
                 lost_ids += proposal_ids
+        # Terms never decrease along a log, so no entry of an older term can follow. A leader that was elected again
+        # must not wait for those indexes: its pacer may hold back all further proposals until these have an outcome.
+        last_term = committed_entries[-1].term
+        lost_ids += [lost_id for _, term, proposal_ids in self._entries if term < last_term for lost_id in proposal_ids]
+        self._entries = [(index, term, ids) for index, term, ids in self._entries if term >= last_term]
         return lost_ids
 
     def pop_proposals_through(self, index: int) -> list[int]:

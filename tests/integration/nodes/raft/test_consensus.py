@@ -378,9 +378,17 @@ def test_proposal_is_lost_if_another_entry_commits_at_its_index():
     appended.add(7, 1, [70, 71])
     appended.add(8, 1, [80])
     assert appended.pop_lost_proposals(build_committed_entries((6, 1))) == []
-    assert appended.pop_lost_proposals(build_committed_entries((7, 2))) == [70, 71]
-    assert appended
-    assert appended.pop_lost_proposals(build_committed_entries((8, 1), (9, 1))) == []
+    assert appended.pop_lost_proposals(build_committed_entries((7, 2))) == [70, 71, 80]
+    assert not appended
+
+
+def test_reelected_leader_fails_old_proposals_beyond_its_log():
+    appended = AppendedProposals()
+    appended.add(9, 1, [90])
+    appended.add(8, 3, [80])
+    assert appended.pop_lost_proposals(build_committed_entries((6, 2), (7, 3))) == [90]
+    assert appended.get_last_index_in_term(3) == 8
+    assert appended.pop_lost_proposals(build_committed_entries((8, 3))) == []
     assert not appended
 
 
