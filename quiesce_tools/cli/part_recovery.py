@@ -109,7 +109,7 @@ def format_field_changes(record: PlannedRecord | RecordVersion, *, is_whole: boo
     texts = [
         f"{field.name}: {field.before or field.after}"
         if is_whole
-        else f"{field.name}: {field.before or '(missing)'} -> {field.after or '(missing)'}"
+        else f"{field.name}: {field.before or '(nothing)'} -> {field.after or '(nothing)'}"
         for field in record.fields
     ]
     return [*texts, f"and {format_amount(record.more_fields, 'more fields')}"] if record.more_fields else texts

@@ -57,7 +57,7 @@ def users_group(ctx: click.Context, cluster: str) -> None:
 
     Roles: reader and writer use records, and developer also changes databases. monitor sees backups, backup also makes
     them, and operator also restores and deletes them and changes nodes. admin may do all this, and manages users.
-    purger may unpin and delete protected snapshots.
+    purger may unpin and delete protected snapshots, and auditor reads the audit log.
     """
     if ctx.invoked_subcommand is None:
         ctx.invoke(list_users, cluster=cluster)

@@ -252,7 +252,10 @@ def add_node(output: Output, node: tuple[int, str], promote: bool, wait_ms: int,
     member_list = client.admin.add_node(node_id, address)
     start_command = _build_node_start_command(node_id, address, member_list)
     json_form = {"node_id": node_id, "address": address, "start": start_command}
-    added_text = f"Node {node_id} added at {address}. Start it there with an empty data directory:\n  {start_command}"
+    added_text = (
+        f"Node {node_id} added at {address}. Unless it runs already, start it there with an empty data directory.\n"
+        f"It also needs the other nodes' settings for TLS and repositories.\n  {start_command}"
+    )
     if not promote:
         output.print_result(
             {**json_form, "learner": True}, f"{added_text}\nTo make it a voter: quiesce nodes promote {node_id}"
