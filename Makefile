@@ -55,17 +55,17 @@ test: tools ## Run the unit and integration tests, and one scenario for each pro
 	@$(BIN)/python -m tests.support.skipped $(REPORTS)/test.xml
 
 .PHONY: e2e
-e2e: tools $(LINT_GROUP) ## Run the other scenarios of CI: faults for each promise, the guides, the wheels
+e2e: tools $(LINT_GROUP) $(DOCS_GROUP) ## Run the other scenarios of CI: faults for each promise, the guides, the wheels
 	$(call say,scenarios with faults$(,) and guides)
 	@$(PYTEST) tests/e2e --ignore tests/e2e/promises -m "not long" --junitxml=$(REPORTS)/e2e.xml $(OPTIONS)
 
 .PHONY: test-all
-test-all: tools $(LINT_GROUP) ## Run all unit, integration and e2e tests, and 40 deaths; SHARDS="backup archive" for some
+test-all: tools $(LINT_GROUP) $(DOCS_GROUP) ## Run all unit, integration and e2e tests, and 40 deaths; SHARDS="backup archive" for some
 	@$(BIN)/python -m tests.support.shards $(SHARDS)
 
 COVERAGE_TESTS ?= tests/e2e tests/compat/interop tests/integration tests/unit
 .PHONY: coverage
-coverage: tools $(LINT_GROUP) ## Measure which lines and branches the tests of CI run, also in daemons; writes build/coverage/html
+coverage: tools $(LINT_GROUP) $(DOCS_GROUP) ## Measure which lines and branches the tests of CI run, also in daemons; writes build/coverage/html
 	@$(BIN)/coverage erase
 	@$(BIN)/coverage run -m pytest $(COVERAGE_TESTS) -m "not long" -n 2
 	@$(BIN)/coverage combine --quiet

@@ -55,8 +55,8 @@ async def needs_restore(config: NodeConfig) -> bool:
         if not await asyncio.to_thread(_has_cluster_snapshots, config.repository, config.cluster_name):
             return False
         _log.warning(
-            "the repository has snapshots of this cluster, so no empty cluster starts. Run `quiesce restore --at end`. "
-            "For an empty cluster, choose another cluster_id or repository",
+            "the repository has snapshots of this cluster, so no empty cluster starts. If all nodes have lost their "
+            "data, run `quiesce restore --at end`. For an empty cluster, choose another cluster_name or repository",
             cluster_name=config.cluster_name,
             repository=config.repository,
         )

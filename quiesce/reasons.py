@@ -1021,7 +1021,7 @@ def damaged_log(*, file: object, byte: object, detail: object) -> None:
     """The Raft log is damaged in {file} at byte {byte}: {detail}. The data of this node cannot be trusted.
 
     Replace the node by one with a new id and an empty directory: see `quiesce nodes remove --help`, and
-    docs/guide/membership.md. In a container, see docs/guide/kubernetes.md#a-volume-is-lost instead.
+    docs/runbooks/node-lost.md. In a container, see docs/guide/kubernetes.md#a-volume-is-lost instead.
     """
 
 
@@ -1104,7 +1104,7 @@ def cluster_alive(*, cluster_id: object, node_id: object, address: object, leade
     """Cluster {cluster_id} is running: node {node_id} at {address} has a leader, node {leader_id}. Salvage is not
     needed.
 
-    Start this node again, or replace it: see docs/guide/membership.md.
+    Start this node again, or replace it: see docs/runbooks/node-lost.md.
     """
 
 
@@ -1114,7 +1114,7 @@ def directory_lost(*, path: object, node_id: object, witness: object, cluster_id
     {cluster_id}. Without its data, the node cannot take part under this id again.
 
     Start it with its original directory, or replace it: `quiesce nodes remove {node_id}`, then add a node with a new
-    id. In a container, see docs/guide/kubernetes.md#a-volume-is-lost instead.
+    id (docs/runbooks/node-lost.md). In a container, see docs/guide/kubernetes.md#a-volume-is-lost instead.
     """
 
 
@@ -1124,7 +1124,7 @@ def log_rolled_back(*, node_id: object, last: object, leader_id: object, acknowl
     {acknowledged}. The data directory was reset to an earlier state, or the disk lost synced data. The node cannot take
     part any more.
 
-    Replace it: `quiesce nodes remove {node_id}`, then add a node with a new id.
+    Replace it: `quiesce nodes remove {node_id}`, then add a node with a new id (docs/runbooks/node-lost.md).
     In a container, see docs/guide/kubernetes.md#a-volume-is-lost instead.
     """
 

@@ -23,10 +23,10 @@ ROOT = Path(__file__).resolve().parent.parent
 
 # Lower a bound with each deletion. To raise one, give the reason in the commit message.
 MAX_CODE_LINES = {
-    "quiesce_tools": 13_526,
-    "nodes": 17_625,
+    "quiesce_tools": 13_530,
+    "nodes": 17_628,
     "coordinator": 11_253,
-    "quiesce_core": 20_170,
+    "quiesce_core": 20_179,
     "quiesce": 14_887,
 }
 PACKAGES = tuple(MAX_CODE_LINES)

@@ -211,7 +211,8 @@ class EncryptedStore:
         if self.keyring.read_only:
             detail = (
                 "it can only be read, because `format.json` or the key objects for this recovery kit are missing. "
-                f"`{format_repair_command(self.location)}` puts them back"
+                "After a key rotation, that is intended: use the new kit. "
+                f"Otherwise `{format_repair_command(self.location)}` puts them back"
             )
             raise RepositoryUnusable(repository=self.location, detail=detail)
 

@@ -74,7 +74,10 @@ def collect_garbage(
         _remove_stale_markers(repository, now_ms)
     waiting = unreferenced_names - set(removed)
     return CollectionResult(
-        tuple(removed), sum(infos[name].size for name in removed), len(waiting), sum(infos[name].size for name in waiting)
+        tuple(removed),
+        sum(infos[name].size for name in removed),
+        len(waiting),
+        sum(infos[name].size for name in waiting),
     )
 
 

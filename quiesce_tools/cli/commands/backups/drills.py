@@ -164,10 +164,10 @@ def _format_drill_report(job: Job) -> str:
     }
     if job.drill.HasField("restored_end"):
         base_id = job.drill.proven_from_snapshot_id
-        lines["Proof"] = (
+        lines["Replay"] = (
             f"snapshot {base_id} and its changes give this one"
             if base_id
-            else "none: no unbroken changes lead to it from an earlier snapshot"
+            else "skipped, because the archive does not join an earlier snapshot to this one"
         )
         lines["End of archive"] = f"restored, at {format_point(job.drill.restored_end)}"
     return format_properties(lines)

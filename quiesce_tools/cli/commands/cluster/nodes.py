@@ -331,7 +331,7 @@ def remove_node(output: Output, node_id: int, force: bool, cluster: str) -> None
     output.print_result(
         member_list,
         f"Node {node_id} removed. Remaining nodes: {', '.join(map(str, remaining_ids))}. If the removed node runs, "
-        "it stops by itself. Delete its data directory.",
+        "it stops by itself. Its data directory cannot be used again.",
     )
 
 

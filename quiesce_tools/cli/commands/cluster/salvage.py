@@ -168,6 +168,7 @@ def _print_report(output: Output, survivor: Survivor, report: SalvageReport, pat
         f"Cluster {identity.cluster_name} has one node, {identity.node_id}, in {path}. Start it:\n"
         f"quiesce node --node-id {identity.node_id} --data {path} --listen {address}\n"
         "If the cluster uses TLS, add --certificates with the certificate directory of this node.\n"
+        "With systemd, move the directory to the place of the old one, and start the service instead.\n"
         "Policies keep the snapshots of the old cluster for ever. To apply their rules to them, run later:\n"
         f"quiesce snapshots hand-over --source-cluster id:{survivor.identity.cluster_id}"
     )
