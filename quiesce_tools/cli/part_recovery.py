@@ -227,7 +227,7 @@ def _describe_undo(job: Job) -> list[str]:
     if part.written_since or part.others_written_since:
         others = f"{'at least ' * (part.others_written_since >= UNDO_OTHER_RECORDS)}{part.others_written_since:,}"
         lines.append(
-            f"Written since: {part.written_since:,} of its records{f', and {others} besides' * request.dry_run}. "
+            f"Records written later: {part.written_since:,} of these{f', and {others} elsewhere' * request.dry_run}. "
             "Values that were computed from wrong ones stay wrong."
         )
     return lines

@@ -275,7 +275,7 @@ def _format_state_reason(status: NodeStatus) -> str:
 
 def _describe_return_deadline(status: NodeStatus) -> tuple[str | int, ...]:
     return (
-        (". It returns by ", compute_lease_end_ms(status), " at the latest.")
+        (". Its lease ends ", compute_lease_end_ms(status), ", unless renewed.")
         if _will_return_to_service(status)
         else (".",)
     )

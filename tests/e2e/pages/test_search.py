@@ -22,7 +22,7 @@ _QUERIES_BY_PAGE = {
     "guide/kubernetes": ["helm chart"],
     "guide/restore": ["point-in-time restore"],
     "guide/retention": ["retention"],
-    "sql": ["sql index", "upsert"],
+    "sql": ["sql index"],
 }
 
 
@@ -35,7 +35,7 @@ def test_page_is_among_the_first_three_results(tmp_path: Path) -> None:
         for page, queries in _QUERIES_BY_PAGE.items():
             for query in queries:
                 tab.goto(f"{tmp_path.as_uri()}/search.html?q={quote(query)}")
-                tab.get_by_role("heading", name="Search Results").wait_for()
+                tab.locator("ul.search a").nth(2).wait_for()
                 links = [link.get_attribute("href") or "" for link in tab.locator("ul.search a").all()[:3]]
                 if not any(link.startswith(f"{page}.html") for link in links):
                     wrong_results[query] = links

@@ -50,8 +50,8 @@ def save_snapshot_command(
 
     $ quiesce snapshots save latest shop.snapshot --database shop
 
-    `restore`, `recover`, `console --snapshot` and `snapshots diff` take FILE in place of a snapshot. If the repository is
-    encrypted, the file needs a passphrase of its own (--passphrase-file, or the terminal), or --plain.
+    `restore`, `recover`, `console --snapshot` and `snapshots diff` take FILE in place of a snapshot. If the repository
+    is encrypted, the file needs a passphrase of its own (--passphrase-file, or the terminal), or --plain.
     """
     if str(file) == "-":
         raise click.UsageError("FILE cannot be standard output, because it is read back and checked.")

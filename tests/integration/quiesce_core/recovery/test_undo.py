@@ -322,7 +322,7 @@ def test_the_commands_show_the_history_and_the_plan(site: ArchivedSite, capsys: 
     site.sql(f"UPDATE {ADA} SET fare = 1")
     plan = Job(recovery=Recovery(report=site.undo(wrong, dry_run=True), request=site.last_request))
     assert "changes 3 records (3 reverted).\n" in describe_plan(plan)
-    assert "Written since: 1 of its records, and 0 besides." in describe_plan(plan)
+    assert "Records written later: 1 of these, and 0 elsewhere." in describe_plan(plan)
     assert to_json(plan.recovery.request.undo.resolved)["total"]["id"] == format_statement_id(wrong)
     history = ["history", "--database", NAME, "--repository", site.repository.location]
     for options in ([], ["--record", "6:0"]):

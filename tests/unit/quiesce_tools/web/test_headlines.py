@@ -135,7 +135,7 @@ def test_nodes_headline() -> None:
         [make_node(1), make_node(2, ServingState.SERVING_STATE_DRAINED, lease=lease), make_node(3)]
     )
     text = "Node 2 is drained: snapshot s"
-    assert (drained.level, drained.parts) == (Urgency.NOTE, (text, ". It returns by ", NOW + 5, " at the latest."))
+    assert (drained.level, drained.parts) == (Urgency.NOTE, (text, ". Its lease ends ", NOW + 5, ", unless renewed."))
     one_lost = build_nodes_headline([make_node(1), make_node(2), make_unreachable_node(3)])
     assert (one_lost.level, one_lost.parts) == (Urgency.WARN, ("Nodes that serve clients: 2 of 3.",))
     majority_lost = build_nodes_headline([make_unreachable_node(1), make_node(2), make_unreachable_node(3)])
