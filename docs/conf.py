@@ -21,6 +21,8 @@ html_theme = "furo"
 html_title = "Quiesce"
 html_additional_pages = {"index": "redirect.html"}
 templates_path = ["templates"]
+html_static_path = ["static"]
+html_css_files = ["site.css"]
 myst_heading_anchors = 4
 # Docstrings put code between single backticks.
 default_role = "code"
