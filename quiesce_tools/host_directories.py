@@ -154,7 +154,7 @@ def _format_node_config(plan: ClusterPlan, host: Host) -> str:
             *_format_daemon_settings(plan, f"node-{host.node_id}", host.node_address),
             "",
             "# For the first start. If the repository has snapshots of the cluster, a node without data waits for",
-            "# `quiesce restore --at end`. These lines can stay.",
+            "# `quiesce restore --at end`. These lines can stay, but `join` replaces `members`.",
             *_format_toml_pairs(first_start),
             "",
         )

@@ -157,7 +157,7 @@ def init_cluster(
 ) -> None:
     """Prepare the cluster NAME: one ready directory for each host.
 
-    $ quiesce init shop --host a --host b --host c --repository s3://backups/shop
+    $ quiesce init shop --host a --host b --host c --repository s3://backups
 
     It also creates the encrypted repositories, the certificate authority, the recovery kit, and a context with all
     rights. Use three or five hosts.
