@@ -515,7 +515,7 @@ def restore_cluster(
     Raises:
         DirectoryNotEmpty: the directory has files that do not come from an unfinished restore.
         DirectoryInUse: another process restores into the directory, or runs the cluster in it.
-        All errors of `nodes.restore.restore_node`. After any error the restored files are removed.
+        All errors of `restore_node`. After any error the restored files are removed.
     """
     existed = directory.exists()
     with lock_cluster_directory(directory):
