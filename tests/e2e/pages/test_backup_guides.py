@@ -76,6 +76,7 @@ def test_repositories_and_parquet(tmp_path: Path) -> None:
 
 def test_restore_and_standby(tmp_path: Path) -> None:
     with open_site_reader(tmp_path) as reader:
+        reader.addresses["s3://backups/rehearsal"] = reader.site.s3.address("rehearsal")
         (reader.site.operator / "secret.txt").write_text("a passphrase only for this file")
         with reader.open("docs/guide/restore.md") as follow_up_to:
             follow_up_to("quiesce init")
@@ -86,4 +87,8 @@ def test_restore_and_standby(tmp_path: Path) -> None:
         with reader.open("docs/guide/standby.md") as follow_up_to:
             follow_up_to("standby promote")
             reader.direct("let", r"TOKEN --after (\S+)")
+            reader.direct("let", r"OLD_ID --after (\w+):")
+            follow_up_to("snapshots diff")
+            reader.wait_for("quiesce status", r"Recovery window: .* to .*\nEarlier timeline")
+        reader.run("quiesce context use shop-standby")
         run_sql(reader, "CONNECT orders; INSERT INTO Person SET number = 1000")

@@ -1,4 +1,7 @@
-"""Every command in an error, a message or the status page is complete, so that it works if pasted into a shell."""
+"""Every command in an error, a message or the status page is complete, so that it works if pasted into a shell.
+
+A page may name only a part of a command, so there only the names of commands and options are checked.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +22,8 @@ _PACKAGES = ("quiesce", "quiesce_core", "quiesce_tools", "nodes", "coordinator")
 _COMMAND = re.compile(r"`(quiesce [^`]+)`|: (quiesce [a-z].*?)(?:\. |$)", re.MULTILINE)
 # Stands for a value that the program inserts.
 _VALUE = "{}"
+# Between backticks, or at the start of a line in a block. `quiesce repository 2026-12` begins a key derivation context.
+_PAGE_COMMAND = re.compile(r"`(quiesce\s(?!repository \d)[^`]+)`|^[ $]*(quiesce (?:.*\\\n)*.*)", re.MULTILINE)
 
 
 def is_documentation(node: ast.AST) -> bool:
@@ -78,6 +83,28 @@ def find_mistake(line: str) -> str:
     return f"missing {missing[0]}" if missing else ""
 
 
+def find_unknown_name(line: str) -> str:
+    """Return the first subcommand or option that does not exist; empty if all exist."""
+    # A quoted text may continue in the next line of the page.
+    without_texts = re.sub(r"""(["']).*?(\1|$)""", _VALUE, line)
+    words = iter(re.split(r";| [|#&>]", without_texts)[0].split()[1:])
+    command: click.Command = cli
+    for word in words:
+        context = click.Context(command)
+        if word.startswith("--"):
+            name, has_value, _ = word.partition("=")
+            options = (option for option in command.get_params(context) if name in option.opts + option.secondary_opts)
+            if not isinstance(option := next(options, None), click.Option):
+                return name
+            if not option.is_flag and not has_value:
+                next(words, None)
+        elif isinstance(command, click.Group) and word[0].islower():
+            if (subcommand := command.get_command(context, word)) is None:
+                return word
+            command = subcommand
+    return ""
+
+
 @pytest.mark.parametrize(
     "line",
     ["quiesce nodes remove", "quiesce users login USER", "quiesce bakup", "quiesce backup --fast", "quiesce certs"],
@@ -97,3 +124,15 @@ def test_offered_commands_are_complete() -> None:
     commands = list(iter_offered_commands())
     assert len(commands) > 50
     assert not "\n".join(f"{origin}: {line}: {mistake}" for origin, line in commands if (mistake := find_mistake(line)))
+
+
+def test_unknown_name_is_found() -> None:
+    assert find_unknown_name("quiesce --context shop snapshots collect") == "collect"
+    assert find_unknown_name("quiesce restore --at end --fast") == "--fast"
+
+
+def test_pages_name_only_existing_commands_and_options() -> None:
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
+    commands = [(page, "".join(groups)) for page in pages for groups in _PAGE_COMMAND.findall(page.read_text())]
+    assert len(commands) > 500
+    assert not "\n".join(f"{page}: {line}: {name}" for page, line in commands if (name := find_unknown_name(line)))
