@@ -207,6 +207,9 @@ def demonstrate(claims: Claims) -> None:
         journal = list(read_journal(journal_path))
         failed = sum(bool(entry.error) for entry in journal if isinstance(entry, Request))
         claims.check("no client request failed at any step", not failed, f"{failed} failed")
+        if any(entry.error and entry.kind == "write" for entry in journal if isinstance(entry, Request)):
+            console.print("  The records are not compared, because a write that timed out may have been applied.")
+            return
         writes = [entry for entry in journal if isinstance(entry, Acknowledged)]
         asyncio.run(compare_restored(restored, before, writes, claims))
 
