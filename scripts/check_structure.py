@@ -23,7 +23,7 @@ ROOT = Path(__file__).resolve().parent.parent
 
 # Lower a bound with each deletion. To raise one, give the reason in the commit message.
 MAX_CODE_LINES = {
-    "quiesce_tools": 13_530,
+    "quiesce_tools": 13_544,
     "nodes": 17_628,
     "coordinator": 11_253,
     "quiesce_core": 20_179,

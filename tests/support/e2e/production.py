@@ -116,7 +116,9 @@ class Production(RunningCluster):
     def run(self, *arguments: str, **variables: str) -> str:
         """Run `quiesce` as the operator, and return its output. It must succeed."""
         answer = self.try_run(*arguments, **variables)
-        assert answer.code == 0, "\n".join([*arguments, answer.output, answer.error, *self._format_logs()])
+        assert answer.code == 0, "\n".join(
+            [*arguments, f"exit code {answer.code}", answer.output, answer.error, *self._format_logs()]
+        )
         return answer.output
 
     def run_json(self, *arguments: str) -> Any:
