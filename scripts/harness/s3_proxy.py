@@ -7,6 +7,7 @@ import re
 import select
 import socket
 import ssl
+import struct
 import threading
 import time
 from collections import deque
@@ -24,6 +25,7 @@ class Fault(Enum):
     # The server carries the request out, but the answer does not arrive, or is an error.
     ANSWER_LOST = auto()
     ANSWER_REPLACED = auto()
+    CONNECTION_RESET = auto()
     # The connection breaks in the middle.
     UPLOAD_CUT = auto()
     DOWNLOAD_CUT = auto()
@@ -85,7 +87,7 @@ class Proxy(ThreadingHTTPServer):
         self._random, self._share = Random(), 0.0
 
     def inject(self, *faults: Fault, method: str = "PUT") -> None:
-        """Apply faults to the next requests with this method, one to each."""
+        """Apply faults to the next requests with this method ("*": with any), one to each."""
         self._method, self._faults = method, deque(faults)
 
     def disturb(self, share: float, seed: int) -> None:
@@ -101,7 +103,7 @@ class Proxy(ThreadingHTTPServer):
             return Fault.FULL
         if method == "GET" and path.partition("?")[0].endswith(tuple(self.archived.keys() - self.thawed)):
             return Fault.ARCHIVED
-        if method == self._method:
+        if self._method in (method, "*"):
             with suppress(IndexError):
                 return self._faults.popleft()
         if self._random.random() < self._share:
@@ -154,8 +156,8 @@ class _Handler(BaseHTTPRequestHandler):
         if fault is Fault.ANSWER_REPLACED:
             self._refuse(fault)
             return
-        if fault is Fault.ANSWER_LOST:
-            self.close_connection = True
+        if fault in (Fault.ANSWER_LOST, Fault.CONNECTION_RESET):
+            self._disconnect(fault)
             return
         self.send_response_only(answer.status)
         for object_name, storage_class in self.server.archived.items():
@@ -187,6 +189,13 @@ class _Handler(BaseHTTPRequestHandler):
             peers = {upstream: self.connection, self.connection: upstream}
             while (ready := select.select(list(peers), [], [], 5)[0]) and (data := ready[0].recv(65_536)):
                 peers[ready[0]].sendall(data)
+
+    def _disconnect(self, fault: Fault) -> None:
+        self.close_connection = True
+        if fault is Fault.CONNECTION_RESET:
+            # A socket that must not linger sends RST instead of FIN, and clients treat the two differently.
+            self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            self.connection.close()
 
     def _refuse(self, fault: Fault) -> None:
         status, code = _ANSWERS[fault]

@@ -31,7 +31,6 @@ from quiesce_core.repository.storage.bucket_connection import (
     BucketConnection,
     StoreClient,
     get_error_code,
-    is_cut_listing,
 )
 from quiesce_core.repository.storage.storage import (
     ARCHIVE_ENDS,
@@ -57,7 +56,6 @@ Result = TypeVar("Result")
 # The library does not repeat the creation of an object whose transfer was interrupted.
 _PUT_ATTEMPTS = 6
 FIRST_PAUSE_S = 0.2
-_LIST_ATTEMPTS = 4
 # Holds the name of the writer of an object. After a lost answer, the writer recognises its own object by it.
 _WRITER_ATTRIBUTE = "writer"
 _PROBE_NAME = "probe"
@@ -186,20 +184,11 @@ class BucketStore:
                     break
             return infos
 
-        return self._list(prefix, read_listing)
-
-    def _list(self, prefix: str, request: Callable[[StoreClient], Result]) -> Result:
-        for _ in range(_LIST_ATTEMPTS - 1):
-            try:
-                return self._read(prefix, request)
-            except RepositoryUnusable as error:
-                if not is_cut_listing(error):
-                    raise
-        return self._read(prefix, request)
+        return self._read(prefix, read_listing)
 
     def list_folders(self, prefix: str) -> list[str]:
         """Return the names of the folders directly below `prefix/`."""
-        listing = self._list(prefix, lambda store: obstore.list_with_delimiter(store, prefix))
+        listing = self._read(prefix, lambda store: obstore.list_with_delimiter(store, prefix))
         return [folder.rpartition("/")[2] for folder in listing["common_prefixes"]]
 
     def list_archived_objects(self, prefix: str) -> set[str]:

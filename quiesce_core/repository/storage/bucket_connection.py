@@ -41,7 +41,11 @@ RETRY: RetryConfig = {"max_retries": _MAX_RETRIES, "retry_timeout": timedelta(se
 PACK_RETRY: RetryConfig = {**RETRY, "backoff": {"init_backoff": timedelta(seconds=1)}}
 # obstore has the details of a failure only in its text.
 _ERROR_CODE = re.compile(r"<Code>(\w+)</Code>")
-_CUT_LISTING = "ListResponseBody"
+# obstore does not repeat a listing or a deletion (in Azure a POST) whose connection broke. Both are idempotent.
+_INTERRUPTED_REQUEST = re.compile(
+    r"ListResponseBody|BulkDeleteRequestBody|method: (DELETE|POST),.*kind: Interrupted", re.DOTALL
+)
+_INTERRUPTED_REQUEST_RETRIES = 3
 _TOKEN_FAILURE = re.compile(r"\b(TokenRequest|TokenResponseBody|FederatedTokenFile)\b")
 # Azurite answers a range that starts exactly at the end of an object with no bytes, instead of an error.
 _EMPTY_RANGE = "Wanted range starting at"
@@ -114,7 +118,18 @@ class BucketConnection:
             FileNotFoundError: the object does not exist.
             RepositoryUnusable, RepositoryFull: any other failure. `get_error_code` returns the server's code.
         """
-        return self._send(operation, lambda settings: request(_create_store(self.bucket, settings, for_packs)))
+
+        def send_with_retries(settings: BucketSettings) -> Result:
+            store = _create_store(self.bucket, settings, for_packs)
+            for _ in range(_INTERRUPTED_REQUEST_RETRIES):
+                try:
+                    return request(store)
+                except BaseError as error:
+                    if not _INTERRUPTED_REQUEST.search(str(error)):
+                        raise
+            return request(store)
+
+        return self._send(operation, send_with_retries)
 
     def call_api(self, method: str, name: str = "", **arguments: Any) -> Any:
         """Call a method of botocore's client for an S3 bucket, or for its object `name`. Errors: as in `call_store`."""
@@ -180,11 +195,6 @@ def get_error_code(error: BaseException | None) -> str:
     else:
         code = "InvalidRange" if _EMPTY_RANGE in str(error) else ""
     return _CODE_ALIASES.get(code, code)
-
-
-def is_cut_listing(error: QuiesceError) -> bool:
-    """Return whether the connection broke inside the answer to a listing. obstore repeats all other reads itself."""
-    return _CUT_LISTING in str(error.__cause__)
 
 
 def _get_status(error: Exception) -> int:

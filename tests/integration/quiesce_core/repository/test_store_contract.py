@@ -139,7 +139,14 @@ def test_racing_creators_get_one_repository_and_leave_no_probe(any_address: str)
 
 @pytest.mark.parametrize(
     "fault",
-    [Fault.ANSWER_LOST, Fault.ANSWER_REPLACED, Fault.UPLOAD_CUT, Fault.CONFLICT, Fault.SLOW_DOWN],
+    [
+        Fault.ANSWER_LOST,
+        Fault.ANSWER_REPLACED,
+        Fault.CONNECTION_RESET,
+        Fault.UPLOAD_CUT,
+        Fault.CONFLICT,
+        Fault.SLOW_DOWN,
+    ],
 )
 def test_writer_recognises_own_object_after_fault(store: ObjectStore, proxy: Proxy, fault: Fault) -> None:
     data = os.urandom(100_000)
@@ -148,6 +155,15 @@ def test_writer_recognises_own_object_after_fault(store: ObjectStore, proxy: Pro
     assert store.get("packs/a", len(data)) == data
     proxy.inject(fault)
     assert not store.put_if_absent("packs/a", b"of another writer")
+
+
+@pytest.mark.parametrize("fault", [Fault.ANSWER_LOST, Fault.CONNECTION_RESET, Fault.DOWNLOAD_CUT, Fault.SLOW_DOWN])
+def test_every_operation_survives_a_transient_fault(store: ObjectStore, proxy: Proxy, fault: Fault) -> None:
+    store.put_if_absent("packs/a", b"x")
+    for operation in OPERATIONS:
+        proxy.inject(fault, method="*")
+        operation(store)
+    assert list(store.list_objects("")) == []
 
 
 def test_an_interrupted_download_is_repeated(store: ObjectStore, proxy: Proxy) -> None:
