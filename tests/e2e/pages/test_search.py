@@ -2,9 +2,9 @@
 
 import subprocess
 import sys
-from pathlib import Path
 from urllib.parse import quote
 
+import pytest
 from playwright.sync_api import sync_playwright
 
 from scripts.harness.paths import ROOT, program
@@ -26,15 +26,19 @@ _QUERIES_BY_PAGE = {
 }
 
 
-def test_page_is_among_the_first_three_results(tmp_path: Path) -> None:
+# Beside other tests, a build from nothing takes minutes. So this updates the site of `make docs`, which CI runs first.
+@pytest.mark.timeout(900)
+def test_page_is_among_the_first_three_results() -> None:
     chromium = program("chromium", "Debian's package chromium")
-    subprocess.run([sys.executable, "-m", "sphinx", "--quiet", ROOT / "docs", tmp_path], check=True)
+    site = ROOT / "build" / "site"
+    sphinx = [sys.executable, "-m", "sphinx", "--quiet", "--doctree-dir", "build/doctrees"]
+    subprocess.run([*sphinx, "docs", site], cwd=ROOT, check=True)
     wrong_results = {}
     with sync_playwright() as playwright:
         tab = playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"]).new_page()
         for page, queries in _QUERIES_BY_PAGE.items():
             for query in queries:
-                tab.goto(f"{tmp_path.as_uri()}/search.html?q={quote(query)}")
+                tab.goto(f"{site.as_uri()}/search.html?q={quote(query)}")
                 tab.locator("ul.search a").nth(2).wait_for()
                 links = [link.get_attribute("href") or "" for link in tab.locator("ul.search a").all()[:3]]
                 if not any(link.startswith(f"{page}.html") for link in links):
