@@ -34,8 +34,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 def commands() -> list[str]:
     section = GUIDE.read_text().split("\n## Export\n")[1].split("\n## ")[0]
-    blocks = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
-    return [line for block in blocks for line in block.splitlines() if line]
+    return re.findall(r"^\$ (.+)", section, re.MULTILINE)
 
 
 @pytest.mark.long
@@ -43,10 +42,9 @@ def test_guide_commands_produce_importable_files(cluster: Cluster, tmp_path: Pat
     found = commands()
     assert len(found) >= 8
     (tmp_path / "password.txt").write_text("correct horse\n")
-    (tmp_path / "backup").mkdir()
     for number, line in enumerate(found):
         before = set(tmp_path.rglob("*"))
-        program, *arguments = shlex.split(line.replace("/backup/", f"{tmp_path}/backup/"), comments=True)
+        program, *arguments = shlex.split(line, comments=True)
         assert program == "quiesce"
         done = quiesce(*arguments, "--cluster", cluster.addresses, timeout_s=120, directory=tmp_path)
         assert done.code == 0, f"{line}\n{done.error}"
