@@ -452,7 +452,8 @@ async def test_latencies_exclude_refused_calls() -> None:
         assert len(waits) == 1
         served.records.error = DeadlineExceeded(operation="it", seconds=1)
         await refusal(served.stub.Get(get()))
-        assert len(waits) == 2
+        # The server counts a failed call after it has sent the error.
+        await async_until(lambda: len(waits) == 2)
         served.records.hold.clear()
         # A call that its caller gave up counts. A call that was refused at once does not.
         given_up = [served.stub.Get(get(), timeout=2) for _ in range(2)]
