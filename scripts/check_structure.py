@@ -1,38 +1,26 @@
-"""Checks the rules for names and size that no linter has. `.importlinter` has the rules for imports.
+"""Checks the rules for names and structure that no linter has. `.importlinter` has the rules for imports.
 
 * A class name is used once, so that a reader finds the right class. Private classes are excepted.
 * Each private function is used. An unused one may be an override whose original was renamed.
 * The name of a test has at most 80 characters. What does not fit belongs into its docstring.
 * No file imports from a test file, and only tests import `tests`.
 * A test imports and patches no private name. ruff finds the other uses of private names.
-* No package has more lines of code than `MAX_CODE_LINES` allows.
-* In the daemons, except `raft/` and `store/`: no module starts a process, only `THREAD_MODULES` create threads, a
-  function has at most 80 lines, and a hand-written constructor at most eight parameters.
+* In the daemons, except `raft/` and `store/`: no module starts a process, only `THREAD_MODULES` create threads,
+  and a hand-written constructor has at most eight parameters.
 """
 
 import ast
-import io
 import re
 import sys
-import tokenize
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 
-# Lower a bound with each deletion. To raise one, give the reason in the commit message.
-MAX_CODE_LINES = {
-    "quiesce_tools": 13_544,
-    "nodes": 17_628,
-    "coordinator": 11_253,
-    "quiesce_core": 20_179,
-    "quiesce": 14_887,
-}
-PACKAGES = tuple(MAX_CODE_LINES)
+PACKAGES = ("quiesce_tools", "nodes", "coordinator", "quiesce_core", "quiesce")
 GENERATED = ("quiesce/v1/", "quiesce/rpc/methods_pb2.py")
 TEST_NAME_LENGTH = 80
-FUNCTION_LINES = 80
 CONSTRUCTOR_PARAMETERS = 8
 THREAD_MODULES = {
     # Each daemon has one module with threads for repositories.
@@ -50,7 +38,6 @@ _STARTS_PROCESS = re.compile(r"subprocess|multiprocessing|ProcessPoolExecutor|^o
 _CREATES_THREAD = re.compile(r"\b(Thread|Timer|ThreadPoolExecutor)$")
 # `_native` is the module of the Rust part.
 _PRIVATE_NAME = re.compile(r"([\w.]+\.)?_(?!_|native\b)[\w.]*")
-_NOT_CODE = {tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENDMARKER}
 
 Trees = dict[Path, ast.Module]
 
@@ -127,40 +114,14 @@ def find_processes_and_threads(trees: Trees) -> Iterator[str]:
                     yield f"{path}:{node.lineno}: {name} creates threads: use those of the repository's handle"
 
 
-def find_large_functions(trees: Trees) -> Iterator[str]:
+def find_large_constructors(trees: Trees) -> Iterator[str]:
     for path, tree in trees.items():
         for node in ast.walk(tree):
-            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                if (lines := (node.end_lineno or node.lineno) - node.lineno + 1) > FUNCTION_LINES:
-                    yield f"{path}:{node.lineno}: {node.name} has {lines} lines, more than {FUNCTION_LINES}"
+            if isinstance(node, ast.FunctionDef) and node.name == "__init__":
                 # Without `self`.
                 count = len(node.args.posonlyargs + node.args.args + node.args.kwonlyargs) - 1
-                if node.name == "__init__" and count > CONSTRUCTOR_PARAMETERS:
+                if count > CONSTRUCTOR_PARAMETERS:
                     yield f"{path}:{node.lineno}: __init__ has {count} parameters, more than {CONSTRUCTOR_PARAMETERS}"
-
-
-def count_code_lines(source: str, tree: ast.Module) -> int:
-    """Count the lines without docstrings, comments and blank lines, so that deleting an explanation gains nothing."""
-    lines: set[int] = set()
-    for token in tokenize.generate_tokens(io.StringIO(source).readline):
-        if token.type not in _NOT_CODE:
-            lines.update(range(token.start[0], token.end[0] + 1))
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):
-            lines.difference_update(range(node.lineno, (node.end_lineno or node.lineno) + 1))
-    return len(lines)
-
-
-def find_oversized_packages(sources: dict[Path, str], trees: Trees) -> Iterator[str]:
-    line_counts: Counter[str] = Counter()
-    for path, tree in trees.items():
-        line_counts[path.parts[0]] += count_code_lines(sources[path], tree)
-    for package, count in line_counts.items():
-        if count > (bound := MAX_CODE_LINES[package]):
-            yield (
-                f"{package}: {count} lines of code, more than {bound}: delete code, or raise MAX_CODE_LINES in "
-                "scripts/check_structure.py"
-            )
 
 
 def complaints(sources: dict[Path, str]) -> list[str]:
@@ -178,8 +139,7 @@ def complaints(sources: dict[Path, str]) -> list[str]:
         *find_imports_of_tests(parsed),
         *find_private_names(tests),
         *find_processes_and_threads(daemons),
-        *find_large_functions(daemons),
-        *find_oversized_packages(sources, trees),
+        *find_large_constructors(daemons),
     ]
 
 

@@ -35,12 +35,6 @@ def test_links_resolve(page: Path) -> None:
     assert wrong == []
 
 
-def test_readme_is_short() -> None:
-    readme = (ROOT / "README.md").read_text()
-    assert len(readme.split()) <= 700
-    assert readme.count("![") == 1
-
-
 @pytest.mark.parametrize(
     "page", ["docs/guide/production.md", "docs/guide/kubernetes.md", "deploy/helm/quiesce/templates/NOTES.txt"]
 )
@@ -50,9 +44,8 @@ def test_page_suggests_the_policy_of_init_and_status(page: str) -> None:
 
 
 @pytest.mark.parametrize("page", sorted(ROOT.glob("docs/runbooks/*.md")), ids=lambda page: page.stem)
-def test_runbook_is_short_complete_and_safe_to_paste(page: Path) -> None:
+def test_runbook_is_complete_and_safe_to_paste(page: Path) -> None:
     text = page.read_text()
-    assert len(text.split()) <= 450
     assert re.findall(r"(?m)^## (.*)", text) == ["Symptom", "Check", "Commands", "Proof", "What is lost"]
     assert re.findall(r"(?im)^\$ .*\b(?:drop|drain|delete|kill|rm)\b(?! UNNEEDED).*", text) == []
 

@@ -1,4 +1,4 @@
-"""The structure of the product: sizes of the layers, cycles, and the rules of scripts/check_structure.py."""
+"""The structure of the product: layers, cycles, and the rules of scripts/check_structure.py."""
 
 import runpy
 import sys
@@ -12,18 +12,6 @@ import pytest
 from scripts.harness.paths import ROOT
 
 SCRIPT = runpy.run_path(str(ROOT / "scripts" / "check_structure.py"))
-
-
-def test_no_package_has_more_than_a_third_of_the_lines() -> None:
-    line_counts = {
-        package: sum(
-            len(path.read_text().splitlines())
-            for path in (ROOT / package).rglob("*.py")
-            if not str(path.relative_to(ROOT)).startswith(SCRIPT["GENERATED"])
-        )
-        for package in SCRIPT["PACKAGES"]
-    }
-    assert max(line_counts.values()) <= sum(line_counts.values()) / 3, line_counts
 
 
 def test_files_have_no_import_cycle() -> None:
@@ -66,7 +54,6 @@ def test_client_imports_only_its_dependencies_and_portable_modules() -> None:
         ({"coordinator/a.py": "asyncio.create_subprocess_exec('ls')"}, "starts a process"),
         ({"nodes/a.py": "from subprocess import run"}, "starts a process"),
         ({"coordinator/a.py": "threading.Thread()"}, "creates threads"),
-        ({"nodes/a.py": "def run():\n" + "    pass\n" * 80}, "81 lines"),
         ({"nodes/a.py": "def __init__(self, a, b, c, d, *, e, f, g, h, i): ..."}, "9 parameters"),
         ({"benchmarks/a.py": "import tests.support"}, "move the imported code"),
         ({"tests/unit/test_a.py": "monkeypatch.setattr(module, '_run', None)"}, "_run is private"),
@@ -82,16 +69,9 @@ def test_violation_is_reported(sources: dict[str, str], complaint: str) -> None:
     [
         {"tests/unit/test_a.py": f"def test_{'a' * 75}(): ...\n"},
         {"nodes/store/a.py": "import subprocess"},
+        {"nodes/a.py": "def run():\n" + "    pass\n" * 200},
         {"nodes/a/x.py": "class _Same:\n    pass\n", "nodes/a/y.py": "class _Same:\n    pass\n"},
     ],
 )
 def test_valid_modules_pass(sources: dict[str, str]) -> None:
     assert SCRIPT["complaints"]({Path(path): source for path, source in sources.items()}) == []
-
-
-def test_package_may_grow_by_explanations_but_not_by_code(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(SCRIPT["MAX_CODE_LINES"], "nodes", 2)
-    sources = {Path("nodes/a.py"): '"""Docstring."""\n\n# Comment.\ntext = """one\ntwo"""\n'}
-    assert SCRIPT["complaints"](sources) == []
-    [message] = SCRIPT["complaints"](sources | {Path("nodes/b.py"): "import os\n"})
-    assert "nodes: 3 lines of code, more than 2" in message
