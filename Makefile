@@ -26,6 +26,7 @@ PYTEST := $(BIN)/python -m pytest -n 4 --durations=10
 RUST := native/Cargo.toml $(wildcard native/Cargo.lock) $(shell find native/src -name '*.rs')
 CARGO_MANIFEST := --manifest-path native/Cargo.toml
 REPORTS := build/test-reports
+BASELINE := tests/compat/upgrade
 say = @printf '\n==> %s\n' '$(1)'
 
 .PHONY: help help-all
@@ -130,7 +131,7 @@ fuzz: $(TEST_GROUP) ## Fuzz the native parsers with libFuzzer; TARGETS=patterns,
 	@for target in $(TARGETS); do $(BIN)/python -m tests.robustness.fuzz $$target --seconds $(FUZZ_SECONDS) || exit; done
 
 .PHONY: upgrade
-upgrade: $(TEST_GROUP) ## Upgrade a running cluster and roll it back: from the last recorded version, and to a next level; SEED=7
+upgrade: $(TEST_GROUP) ## Upgrade a running cluster and roll it back: to a next level, and from the last published version if there is one; SEED=7
 	$(call say,upgrade: two versions in the same cluster)
 	@SEED=$(SEED) $(BIN)/python -m pytest tests/e2e/cluster/test_upgrades.py
 
@@ -170,9 +171,10 @@ lint: lint-proto lint-page lint-workflows ## Check style, types, generated files
 
 .PHONY: lint-proto lint-page lint-workflows lint-tools
 lint-proto: $(LINT_GROUP)
-	$(call say,proto: style$(,) and compatibility with the last recorded version)
+	$(call say,proto: style$(,) and compatibility with the baseline)
 	@$(BIN)/buf lint proto
-	@test ! -e tests/compat/upgrade/protocol.binpb || $(BIN)/buf breaking proto --against tests/compat/upgrade/protocol.binpb
+	@$(BIN)/buf breaking proto --against $(BASELINE)/protocol.binpb || \
+		{ echo 'If this break is intended, say in CHANGELOG.md how to move, and run `make baseline`.'; exit 1; }
 
 lint-page: lint-tools
 	$(call say,JavaScript of the status page)
@@ -201,6 +203,11 @@ generate: $(LINT_GROUP) ## Generate quiesce/v1, the tables of the SQL parser, an
 	@$(BIN)/python scripts/generate_parser.py
 	@$(BIN)/python scripts/generate_docs.py
 	@$(BIN)/python -m tests.support.guarantees
+
+.PHONY: baseline
+baseline: $(LINT_GROUP) ## After an intended break, record the protocol, settings, errors and exit codes that the compatibility checks compare with
+	@$(BIN)/buf build proto --exclude-source-info -o $(BASELINE)/protocol.binpb
+	@$(BIN)/python -m tests.compat.upgrade.interface
 
 .PHONY: lock
 lock: $(CREATED) ## Update requirements.lock and deploy/requirements.lock: the versions and hashes of all dependencies

@@ -13,4 +13,5 @@ lint:
     - RPC_REQUEST_RESPONSE_UNIQUE
 breaking:
   use:
-    - WIRE_JSON
+    # Unlike WIRE_JSON, this also notices a service or a method that was renamed or removed.
+    - PACKAGE

@@ -1,4 +1,4 @@
-"""Configuration files and scripts that were written for the last recorded version still work."""
+"""No setting, error reason or exit code changes by accident."""
 
 from tests.compat.upgrade.interface import RECORDED_INTERFACE, describe_interface
 
@@ -6,4 +6,5 @@ from tests.compat.upgrade.interface import RECORDED_INTERFACE, describe_interfac
 def test_settings_reasons_and_exit_codes_are_kept() -> None:
     recorded_lines = set(RECORDED_INTERFACE.read_text().splitlines())
     assert recorded_lines
-    assert recorded_lines - set(describe_interface()) == set()
+    broken_lines = recorded_lines - set(describe_interface())
+    assert not broken_lines, "if this break is intended, say in CHANGELOG.md how to move, and run `make baseline`"

@@ -52,21 +52,21 @@ class Build:
         )
 
 
-def recorded_versions() -> dict[str, tuple[str, int]]:
-    """Return the commit and the cluster level of each version in CHANGELOG.md, the latest first."""
+def list_published_versions() -> dict[str, tuple[str, int]]:
+    """Return the commit and the cluster level of each published version in CHANGELOG.md, the latest first."""
     rows = _RELEASED.findall((ROOT / "CHANGELOG.md").read_text())
     return {version: (commit, int(level)) for version, commit, level in rows}
 
 
 def last_version() -> Build:
-    """Build the last version of CHANGELOG.md beside this one, unless that was done earlier.
+    """Build the last published version of CHANGELOG.md beside this one, unless that was done earlier.
 
     Raises:
-        NoLastVersion: it is too old for a rolling upgrade, or the clone lacks its commit.
+        NoLastVersion: there is none, it is too old for a rolling upgrade, or the clone lacks its commit.
     """
-    version, (commit, level) = next(iter(recorded_versions().items()), ("", ("", 0)))
+    version, (commit, level) = next(iter(list_published_versions().items()), ("", ("", 0)))
     if level < FIRST_LEVEL:
-        raise NoLastVersion("no recorded version can run in a cluster with this one")
+        raise NoLastVersion("no published version can run in a cluster with this one")
     if _git("cat-file", "-e", f"{commit}^{{commit}}") != 0:
         raise NoLastVersion(f"this clone lacks the commit of version {version}: git fetch --unshallow")
     directory = ROOT / "build" / version

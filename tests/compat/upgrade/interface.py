@@ -1,6 +1,7 @@
-"""Prints the settings, error reasons and exit codes that users rely on, and that `buf breaking` cannot see.
+"""Records the settings, error reasons and exit codes that users rely on, and that `buf breaking` cannot see.
 
-interface.txt has the lines of the last recorded version. Later versions may only add lines: see CHANGELOG.md.
+interface.txt is the baseline: a test fails if one of its lines is no longer true. After an intended break,
+`make baseline` runs this module to record it again.
 """
 
 from __future__ import annotations
@@ -32,4 +33,4 @@ def describe_interface() -> Iterator[str]:
 
 
 if __name__ == "__main__":
-    print(*sorted(describe_interface()), sep="\n")
+    RECORDED_INTERFACE.write_text("".join(f"{line}\n" for line in sorted(describe_interface())))

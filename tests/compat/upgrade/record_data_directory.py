@@ -1,8 +1,8 @@
 """Records the data directory of a node, and a repository with a snapshot of it.
 
-Commit 0c82c39b has run this file with its own code, in its own directory. Later versions refuse that data directory.
+Each version runs this file with its own code. Later versions must open the directory, or refuse it untouched.
 
-    PYTHONPATH=. .venv/bin/python ../../tests/compat/upgrade/record_data_directory.py
+    .venv/bin/python -m tests.compat.upgrade.record_data_directory VERSION_OR_COMMIT
 """
 
 from __future__ import annotations
@@ -15,11 +15,15 @@ from pathlib import Path
 
 from scripts.harness.cluster import Cluster, use_test_certificate
 
-ARCHIVE = Path(__file__).resolve().with_name("data-directory-0c82c39b.tar.xz")
 NAMES = ["Ada", "Grace"]
 
 
-def main() -> None:
+def get_archive_path(version: str) -> Path:
+    """Return the file with the data directory that a version has recorded."""
+    return Path(__file__).resolve().with_name(f"data-directory-{version}.tar.xz")
+
+
+def main(version: str) -> None:
     """Fill a node, back it up, stop it, and write the archive."""
     with tempfile.TemporaryDirectory() as scratch:
         directory = Path(scratch)
@@ -34,10 +38,10 @@ def main() -> None:
         data = next(directory.rglob("identity.json")).parent
         # It only reserves disk space.
         (data / "ballast").unlink(missing_ok=True)
-        with tarfile.open(ARCHIVE, "w:xz") as archive:
+        with tarfile.open(get_archive_path(version), "w:xz") as archive:
             archive.add(data, "node")
             archive.add(cluster.repository, "repository")
 
 
 if __name__ == "__main__":
-    main()
+    main(sys.argv[1])

@@ -1,7 +1,8 @@
-"""Rolling upgrades under writes, and data directories that are too old for one. `make upgrade` runs this file."""
+"""Rolling upgrades under writes, and the data directories of older versions. `make upgrade` runs this file."""
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import re
@@ -16,13 +17,14 @@ from scripts.harness.cli import quiesce
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import Daemon
 from tests.compat.upgrade import builds
-from tests.compat.upgrade.record_data_directory import ARCHIVE, NAMES
+from tests.compat.upgrade.record_data_directory import NAMES, get_archive_path
 from tests.compat.upgrade.replay import differences, made_logs
 from tests.compat.upgrade.rolling import Upgrade
 from tests.robustness.deaths.harness import CrashHarness
 
 SEED = int(os.environ.get("SEED") or 1)
 THIS = builds.Build("this")
+TOO_OLD_ARCHIVE = get_archive_path("0c82c39b")
 
 
 @pytest.mark.timeout(600)
@@ -43,12 +45,12 @@ def test_rolling_upgrade_to_the_next_level(tmp_path: Path, rollback_count: int) 
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_rolling_upgrade_from_the_last_recorded_version(tmp_path: Path) -> None:
+def test_rolling_upgrade_from_the_last_published_version(tmp_path: Path) -> None:
     try:
         last = builds.last_version()
     except builds.NoLastVersion as error:
         pytest.skip(str(error))
-    _, last_level = builds.recorded_versions()[last.name]
+    _, last_level = builds.list_published_versions()[last.name]
     assert not differences(made_logs(SEED, last_level), last, THIS)
     harness = CrashHarness(tmp_path / "cluster", coordinators=2)
     # At first, the nodes run as after the installation of this version, before their restart.
@@ -68,13 +70,29 @@ def test_rolling_upgrade_from_the_last_recorded_version(tmp_path: Path) -> None:
         upgrade.serves_clients_of(THIS)
 
 
+def test_data_directory_of_0_4_0_is_opened_with_its_records_and_jobs(tmp_path: Path) -> None:
+    shutil.unpack_archive(get_archive_path("0.4.0"), tmp_path)
+    cluster_name = json.loads((tmp_path / "node" / "identity.json").read_text())["cluster_name"]
+    cluster = Cluster(tmp_path, size=1, node_options={"cluster-name": cluster_name})
+    (tmp_path / "node").rename(cluster.data(1))
+    with cluster, cluster.client() as client:
+        assert sorted(row["name"] for row in client.query("shop", "SELECT name FROM Person")) == NAMES
+        client.command("shop", "INSERT INTO Person SET name = 'Edsger'")
+        coordinator = f"--coordinator={cluster.coordinator_address}"
+        # The coordinator stores its jobs in the cluster, so the directory has the job of the recorded backup.
+        answer = quiesce("jobs", coordinator)
+        assert "succeeded" in answer.output, answer.error
+        answer = quiesce("backup", coordinator)
+        assert answer.code == 0, answer.error
+
+
 def read_tree(directory: Path) -> dict[Path, tuple[int, bytes]]:
     paths = (directory, *directory.rglob("*"))
     return {path: (path.stat().st_mtime_ns, path.read_bytes() if path.is_file() else b"") for path in paths}
 
 
 def test_older_data_directory_is_refused_unchanged_and_moves_by_snapshot(tmp_path: Path) -> None:
-    shutil.unpack_archive(ARCHIVE, tmp_path)
+    shutil.unpack_archive(TOO_OLD_ARCHIVE, tmp_path)
     cluster = Cluster(tmp_path, size=1)
     old, new = (tmp_path / "node").rename(cluster.data(1)), tmp_path / "new"
     # A command that took the lock would create this file again.
@@ -104,7 +122,7 @@ def test_older_data_directory_is_refused_unchanged_and_moves_by_snapshot(tmp_pat
 
 
 def test_up_refuses_the_directory_of_an_older_version(tmp_path: Path) -> None:
-    shutil.unpack_archive(ARCHIVE, tmp_path)
+    shutil.unpack_archive(TOO_OLD_ARCHIVE, tmp_path)
     (tmp_path / "node").rename(tmp_path / "node-1")
     layout = '{"cluster_id":"shop","members":{"1":"127.0.0.1:7101"},"coordinator":"127.0.0.1:7100","repository":"r"}'
     (tmp_path / "cluster.json").write_text(layout)
