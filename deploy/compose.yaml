@@ -92,7 +92,8 @@ services:
       - -c
       - |
         test -f /var/lib/quiesce-certs/ca.crt || quiesce certs init --directory /var/lib/quiesce-certs
-        quiesce certs issue daemon --directory /var/lib/quiesce-certs --days 825
+        quiesce certs issue daemon --directory /var/lib/quiesce-certs --days 825 \
+          --host node-1 --host node-2 --host node-3 --host coordinator-1 --host coordinator-2
     volumes: ["certificates:/var/lib/quiesce-certs"]
 
   node-1:

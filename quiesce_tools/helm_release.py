@@ -19,6 +19,12 @@ from quiesce_tools.host_directories import CERTIFICATE_DAYS, CERTIFICATES_DIRECT
 VALUES_FILE, SECRETS_FILE = "values.yaml", "secrets.yaml"
 # All pods share one certificate, because a pod gets a new node id if it loses its volume.
 _DAEMON_NAME = "daemon"
+# The Services of the chart, as pods call them from the same namespace and from others. The wildcard covers each node.
+_SERVICE_HOSTS = [
+    service + domain
+    for service in ("quiesce", "quiesce-coordinator", "quiesce-coordinators", "*.quiesce-nodes")
+    for domain in ("", ".quiesce", ".quiesce.svc", ".quiesce.svc.cluster.local")
+]
 # A kit omits the values that `quiesce init` writes itself, because an old `bootstrap` would restore an old state.
 # USER-SUPPLIED VALUES is the heading that `helm get values` prints.
 _DROPPED_VALUES = ("clusterName", "repository", "repositories", "keySecret", "bootstrap", "USER-SUPPLIED VALUES")
@@ -72,7 +78,7 @@ def write_release_files(directory: Path, plan: ClusterPlan, source_repository: s
         OSError, FileUnusable: a file cannot be written.
     """
     authority = directory / CERTIFICATES_DIRECTORY
-    issue_certificate(authority, _DAEMON_NAME, authority / _DAEMON_NAME, days=CERTIFICATE_DAYS)
+    issue_certificate(authority, _DAEMON_NAME, authority / _DAEMON_NAME, days=CERTIFICATE_DAYS, hosts=_SERVICE_HOSTS)
     certificate_files = {name: (authority / _DAEMON_NAME / name).read_text() for name in (AUTHORITY, CERTIFICATE, KEY)}
     secrets = [_build_secret("quiesce-certificate", certificate_files)]
     other_repositories = dict(plan.repositories)

@@ -9,7 +9,13 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from pathlib import Path
 
-from quiesce.addresses import format_members, parse_node_address, to_client_address, to_internal_address
+from quiesce.addresses import (
+    format_members,
+    parse_node_address,
+    split_address,
+    to_client_address,
+    to_internal_address,
+)
 from quiesce.errors import InvalidConfiguration
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.repository.keys.kit_file import KitAlarms
@@ -129,9 +135,10 @@ def write_host_directory(directory: Path, plan: ClusterPlan, host: Host) -> None
         files[KEY_FILE] = "".join(f"{key}\n" for key in plan.keys)
     for name, text in files.items():
         (host_directory / name).write_text(text)
+    host_name, _ = split_address(to_client_address(host.node_address))
     for name in daemon_names:
         # `quiesce certs` expects the issued certificates beside the authority.
-        issue_certificate(authority, name, authority / name, days=CERTIFICATE_DAYS)
+        issue_certificate(authority, name, authority / name, days=CERTIFICATE_DAYS, hosts=[host_name])
         shutil.copytree(authority / name, host_directory / CERTIFICATES_DIRECTORY / name)
     # The copy may keep these modes, and `quiesce web` runs as another user than the daemons.
     shutil.copy(authority / AUTHORITY, host_directory / AUTHORITY)

@@ -5,8 +5,16 @@ metadata: {name: quiesce}
 spec:
   secretName: quiesce-certificate
   commonName: daemon
-  # Clients check this name instead of the address.
-  dnsNames: [quiesce]
+  dnsNames:
+  # Required: the daemons and the Python client check this name instead of the address.
+  - quiesce
+  # Other tools check the host to which they connect. The second label is the namespace.
+  - quiesce.quiesce.svc
+  - quiesce-coordinator
+  - quiesce-coordinator.quiesce.svc
+  - "*.quiesce-nodes.quiesce.svc"
+  - localhost
+  ipAddresses: [127.0.0.1, "::1"]
   usages: [digital signature, server auth, client auth]
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
   issuerRef: {kind: Issuer, name: quiesce}

@@ -1,16 +1,22 @@
 """A private certificate authority, and certificates for the daemons of a cluster.
 
 Each daemon has a directory with three files, as cert-manager for Kubernetes names them: `ca.crt`, `tls.crt` and
-`tls.key`. All certificates contain the DNS name `quiesce`, which is checked instead of the address. So addresses may
-change. The name of the daemon is the common name.
+`tls.key`. The name of the daemon is the common name.
+
+All certificates contain the DNS name `quiesce`. Our own clients and daemons check it instead of the address, so
+addresses may change. Other tools, such as grpcurl, check the host to which they connect. For them, a certificate also
+lists the hosts of its daemon, and the loopback addresses.
 """
 
 from __future__ import annotations
 
+import contextlib
 import re
 import shlex
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from ipaddress import ip_address
 from pathlib import Path
 
 from cryptography import x509
@@ -24,7 +30,7 @@ from quiesce.rpc.tls import DNS_NAME, read_file
 from quiesce_core.base.durable_files import write_user_file
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
 from quiesce_core.server.expiry import CertificateExpiry
-from quiesce_core.server.signed_tokens import compute_expiry, get_common_name, get_dns_names
+from quiesce_core.server.signed_tokens import compute_expiry, get_common_name, get_dns_names, get_ip_addresses
 
 _AUTHORITY_KEY = "ca.key"
 _AUTHORITY_NAME = "Quiesce certificate authority"
@@ -32,6 +38,9 @@ _AUTHORITY_DAYS = 3_650
 # The clocks of other machines may be late.
 _CLOCK_SKEW = timedelta(hours=1)
 _NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_DNS_HOST = re.compile(r"(\*\.)?[a-z0-9_-]+(\.[a-z0-9_-]+)*")
+# Each daemon can be called from its own machine, or through a tunnel such as `kubectl port-forward`.
+_LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,8 +49,15 @@ class CertificateInfo:
 
     name: str
     dns_names: tuple[str, ...]
+    ip_addresses: tuple[str, ...]
     issuer: str
     expires: datetime
+
+    @property
+    def hosts(self) -> tuple[str, ...]:
+        """The names and addresses of the daemon, without those that every certificate has."""
+        names = (*self.dns_names, *self.ip_addresses)
+        return tuple(name for name in names if name not in (DNS_NAME, *_LOOPBACK_HOSTS))
 
 
 def create_authority(directory: Path) -> Path:
@@ -167,7 +183,7 @@ def _read_authorities(directory: Path) -> tuple[ec.EllipticCurvePrivateKey, x509
 
 
 def issue_certificate(
-    authority_directory: Path, name: str, directory: Path, *, days: int, hosts: tuple[str, ...] = ()
+    authority_directory: Path, name: str, directory: Path, *, days: int, hosts: Iterable[str] = ()
 ) -> CertificateInfo:
     """Create a certificate for a daemon, and write its three files to `directory`. Files from before are replaced.
 
@@ -176,14 +192,17 @@ def issue_certificate(
         name: the name of the daemon, such as `node-1`.
         directory: where the files are written.
         days: how long the certificate is valid. It never outlasts the authority.
-        hosts: further DNS names, for clients that check the address.
+        hosts: the DNS names and IP addresses under which clients reach the daemon. The hosts of a certificate that is
+            already in `directory` are kept, so that a renewal breaks no client.
 
     Raises:
-        InvalidRequest: the name is not valid.
+        InvalidRequest: the name or a host is not valid.
         FileUnusable: the authority cannot be read or has expired, or the files cannot be written.
     """
     if _NAME.fullmatch(name) is None:
         raise InvalidRequest(detail=f"`{name}` is not a name of lower-case letters, digits and hyphens, such as node-1")
+    all_hosts = (DNS_NAME, *_LOOPBACK_HOSTS, *_read_previous_hosts(directory), *hosts)
+    alternative_names = dict.fromkeys(map(_parse_host, all_hosts))
     authority_key, issuer, _ = _read_authorities(authority_directory)
     now = datetime.now(UTC)
     if issuer.not_valid_after_utc <= now:
@@ -198,7 +217,7 @@ def issue_certificate(
     key_usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     certificate = (
         _build_unsigned_certificate(subject, issuer.subject, key.public_key(), expires)
-        .add_extension(x509.SubjectAlternativeName([x509.DNSName(host) for host in (DNS_NAME, *hosts)]), critical=False)
+        .add_extension(x509.SubjectAlternativeName(alternative_names), critical=False)
         .add_extension(x509.ExtendedKeyUsage(key_usages), critical=False)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key()), critical=False)
@@ -208,6 +227,29 @@ def issue_certificate(
     write_user_file(directory / KEY, _encode_private_key(key), secret=True, replace=True)
     write_user_file(directory / CERTIFICATE, certificate.public_bytes(serialization.Encoding.PEM), replace=True)
     return read_certificate_info(directory / CERTIFICATE)
+
+
+def _read_previous_hosts(directory: Path) -> tuple[str, ...]:
+    try:
+        return read_certificate_info(directory / CERTIFICATE).hosts
+    except FileUnusable:
+        # There is no certificate yet, or a damaged one is being replaced.
+        return ()
+
+
+def _parse_host(host: str) -> x509.GeneralName:
+    """Return the subject alternative name for a host. Raises InvalidRequest.
+
+    Clients compare an IP address only with names of the type iPAddress (RFC 9525, section 6.4).
+    """
+    with contextlib.suppress(ValueError):
+        # The zone of an IPv6 address, as in fe80::1%eth0, has a meaning only on the client.
+        return x509.IPAddress(ip_address(host.strip("[]").partition("%")[0]))
+    with contextlib.suppress(UnicodeError):
+        dns_name = host.removesuffix(".").encode("idna").decode().lower()
+        if _DNS_HOST.fullmatch(dns_name):
+            return x509.DNSName(dns_name)
+    raise InvalidRequest(detail=f"`{host}` is neither a DNS name nor an IP address. Give one host, without a port")
 
 
 def format_rotate_command(directory: Path) -> str:
@@ -236,6 +278,7 @@ def read_certificate_info(path: Path) -> CertificateInfo:
     return CertificateInfo(
         get_common_name(certificate.subject),
         get_dns_names(certificate),
+        get_ip_addresses(certificate),
         get_common_name(certificate.issuer),
         certificate.not_valid_after_utc,
     )

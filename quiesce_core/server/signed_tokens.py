@@ -125,11 +125,19 @@ def compute_authority_fingerprints(authorities: bytes) -> list[str]:
 
 def get_dns_names(certificate: x509.Certificate) -> tuple[str, ...]:
     """Return the DNS names for which a certificate is valid."""
+    return tuple(_get_alternative_names(certificate).get_values_for_type(x509.DNSName))
+
+
+def get_ip_addresses(certificate: x509.Certificate) -> tuple[str, ...]:
+    """Return the IP addresses for which a certificate is valid."""
+    return tuple(map(str, _get_alternative_names(certificate).get_values_for_type(x509.IPAddress)))
+
+
+def _get_alternative_names(certificate: x509.Certificate) -> x509.SubjectAlternativeName:
     try:
-        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        return certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
-        return ()
-    return tuple(names.get_values_for_type(x509.DNSName))
+        return x509.SubjectAlternativeName([])
 
 
 @functools.lru_cache(maxsize=4)

@@ -288,7 +288,7 @@ def test_node_failure_is_invisible_to_clients(web: Web, cluster: Cluster) -> Non
 
 def test_remote_clients_need_https(cluster: Cluster, tmp_path: Path) -> None:
     authority = create_authority(tmp_path)
-    issue_certificate(authority.parent, "web", tmp_path / "web", days=2, hosts=("localhost",))
+    issue_certificate(authority.parent, "web", tmp_path / "web", days=2)
     (port,) = free_ports(1)
     options = ["--cluster", cluster.addresses, "--listen", f"0.0.0.0:{port}"]
     refused = quiesce("web", *options)

@@ -404,8 +404,7 @@ def hold_view(site: Production, node: int, database: str) -> Iterator[None]:
         grpc.ssl_channel_credentials(site.application_ca.read_bytes()),
         grpc.access_token_call_credentials(site.application_token),
     )
-    options = [("grpc.ssl_target_name_override", "quiesce")]
-    with grpc.secure_channel(f"{site.subnet}.{node}:7101", credentials, options) as channel:
+    with grpc.secure_channel(f"{site.subnet}.{node}:7101", credentials) as channel:
         records, done = RecordsStub(channel), threading.Event()
         call = records.OpenView(OpenViewRequest(database=database))
         request = ScanRequest(database=database, whole_database=True, limit=1, view=next(call).view)

@@ -53,7 +53,7 @@ class AttackedSite:
         self.cluster, self.bystanders = cluster, Bystanders(cluster)
         self.port, self.grpc_port = free_ports(2)
         self.authority = create_authority(directory)
-        issue_certificate(directory, "web", directory / "web", days=60, hosts=("localhost",))
+        issue_certificate(directory, "web", directory / "web", days=60)
         self._context = ssl.create_default_context(cafile=self.authority)
         environment = user_environment() | {"QUIESCE_CA": os.environ["QUIESCE_CA"]}
         del environment["QUIESCE_CERTIFICATES"]

@@ -9,7 +9,6 @@ from typing import Any, cast
 
 import grpc
 
-from quiesce.rpc import tls
 from scripts.harness.cli import quiesce
 
 
@@ -22,7 +21,7 @@ def run_json(*arguments: str) -> Any:
 def is_accepted(address: str, authority: Path, token: str) -> bool:
     """Return whether a node accepts a token. The caller trusts the node, so only the token decides."""
     credentials = grpc.ssl_channel_credentials(authority.read_bytes())
-    with grpc.secure_channel(address, credentials, options=[("grpc.ssl_target_name_override", "quiesce")]) as channel:
+    with grpc.secure_channel(address, credentials) as channel:
         who_am_i: Any = channel.unary_unary("/quiesce.v1.Users/WhoAmI")
         try:
             who_am_i(b"", metadata=(("authorization", f"Bearer {token}"),), timeout=20)
@@ -35,7 +34,7 @@ def is_accepted(address: str, authority: Path, token: str) -> bool:
 
 def channel_to(address: str) -> grpc.Channel:
     credentials = grpc.ssl_channel_credentials(Path(os.environ["QUIESCE_CA"]).read_bytes())
-    return grpc.secure_channel(address, credentials, options=[("grpc.ssl_target_name_override", tls.DNS_NAME)])
+    return grpc.secure_channel(address, credentials)
 
 
 def refusal(channel: grpc.Channel, method: str, token: str) -> grpc.StatusCode | None:

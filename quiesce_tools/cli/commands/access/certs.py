@@ -10,6 +10,7 @@ import click
 
 from quiesce.text import format_amount
 from quiesce_core.server.certificates import (
+    CertificateInfo,
     add_authority,
     create_authority,
     format_rotate_command,
@@ -53,17 +54,26 @@ def init_authority(output: Output, directory: Path) -> None:
 @click.argument("names", nargs=-1, required=True, metavar="NAME…")
 @_authority_directory_option
 @click.option("--days", type=click.IntRange(min=1), default=365, show_default=True, help="Time until it expires.")
-@click.option("--host", "hosts", multiple=True, help="Further DNS name, for clients that check the address.")
+@click.option(
+    "--host",
+    "hosts",
+    multiple=True,
+    metavar="HOST",
+    help="DNS name or IP address under which clients reach the daemon. Can be repeated.",
+)
 @pass_output
 def issue_daemon_certificates(
     output: Output, names: tuple[str, ...], directory: Path, days: int, hosts: tuple[str, ...]
 ) -> None:
     """Issue certificates for nodes and coordinators, or renew them.
 
-    $ quiesce certs issue node-1 node-2 node-3 coordinator
+    $ quiesce certs issue node-1 coordinator-1 --host db1.example.com --host 10.0.0.1
 
     Copy each directory to its machine, and set `certificates` in the configuration of the daemon to its path. A running
     daemon uses a renewed certificate for new connections.
+
+    Tools such as grpcurl accept a certificate only if it lists the host to which they connect. Every certificate is
+    valid for localhost, and a renewed one keeps its hosts. To drop a host, delete the daemon's directory first.
     """
     for name in names:
         certificate = issue_certificate(directory, name, directory / name, days=days, hosts=hosts)
@@ -72,15 +82,20 @@ def issue_daemon_certificates(
             {
                 "name": name,
                 "directory": str(directory / name),
+                "hosts": list(certificate.hosts),
                 "expires_ms": int(certificate.expires.timestamp() * 1000),
             },
-            f"{directory / name}: valid until {certificate.expires:%Y-%m-%d}",
+            f"{directory / name}: valid until {certificate.expires:%Y-%m-%d}{_format_hosts(certificate)}",
         )
     if read_daemon_expiry(directory / names[0]).authority_ends_first:
         output.print_message(
             "Warning: the authority ends on that day, so no certificate can last longer. Replace it: "
             f"`{format_rotate_command(directory)}`"
         )
+
+
+def _format_hosts(certificate: CertificateInfo) -> str:
+    return f", for {', '.join(certificate.hosts)}" if certificate.hosts else ""
 
 
 @certs_group.command("rotate")
@@ -122,10 +137,11 @@ def show_certificate(output: Output, path: Path) -> None:
         {
             "name": certificate.name,
             "dns_names": list(certificate.dns_names),
+            "ip_addresses": list(certificate.ip_addresses),
             "issuer": certificate.issuer,
             "expires_ms": int(end.timestamp() * 1000),
         },
-        f"{certificate.name}, issued by {certificate.issuer}: "
+        f"{certificate.name}, issued by {certificate.issuer}{_format_hosts(certificate)}: "
         + (
             f"valid until {expires}, {format_amount(remaining_days, 'days')}"
             if remaining_days >= 0

@@ -23,13 +23,14 @@ from click.core import ParameterSource
 
 from nodes.offline.cluster_layout import ClusterLayout, build_layout, lock_cluster_directory, read_layout, write_layout
 from quiesce import reasons
-from quiesce.addresses import join_address, split_address, to_internal_address
+from quiesce.addresses import join_address, split_address, to_client_address, to_internal_address
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.contexts import LOCAL, ClusterContext, read_contexts, write_contexts
 from quiesce.errors import InvalidConfiguration, QuiesceError
 from quiesce.text import format_amount
 from quiesce.v1.access_pb2 import ROLE_ADMIN
 from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
+from quiesce_core.base.network import list_listener_hosts
 from quiesce_core.base.paths import parse_named_repositories
 from quiesce_core.server.access import hash_token
 from quiesce_core.server.daemon_certificate import AUTHORITY, allow_plain_text, get_daemon_credentials, use_certificates
@@ -136,8 +137,11 @@ def _issue_certificates(directory: Path, layout: ClusterLayout) -> Path:
 
     if not (directory / AUTHORITY).exists():
         create_authority(directory)
-    for name in (*(f"node-{node_id}" for node_id in layout.members), COORDINATOR):
-        issue_certificate(directory, name, directory / name, days=_CERTIFICATE_DAYS)
+    addresses = {f"node-{node_id}": address for node_id, address in layout.members.items()}
+    addresses[COORDINATOR] = layout.coordinator
+    for name, address in addresses.items():
+        hosts = list_listener_hosts(split_address(to_client_address(address))[0])
+        issue_certificate(directory, name, directory / name, days=_CERTIFICATE_DAYS, hosts=hosts)
     # This command also calls the nodes.
     use_certificates(directory / COORDINATOR)
     return directory
