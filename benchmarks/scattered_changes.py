@@ -94,5 +94,5 @@ def _age_repository(site: Site, backups: int, changed_records: int) -> str:
         for _ in range(backups):
             for done in range(0, changed_records, _WRITE_RECORDS):
                 site.update_scattered_records(client, min(_WRITE_RECORDS, changed_records - done))
-            *_, progress = coordinator.create()
-    return progress.job.snapshot_id
+            job = coordinator.create().wait()
+    return job.snapshot_id

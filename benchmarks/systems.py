@@ -103,7 +103,8 @@ class QuiesceSystem:
     async def back_up(self, *, full: bool, drain: Drain.ValueType = DRAIN_AUTO, node_id: int = 0) -> Backup:
         """Take a backup. It ends when the replica serves again."""
         began_s = time.time()
-        job = [progress.job async for progress in self.backups.create(full=full, drain=drain, node_id=node_id)][-1]
+        backup = await self.backups.create(full=full, drain=drain, node_id=node_id)
+        job = await backup.wait()
         seconds = time.time() - began_s
         if drain == DRAIN_AUTO and not job.backup.drained:
             raise RuntimeError(

@@ -60,12 +60,11 @@ async def _follow(backups: AsyncBackups, console: Console) -> job_pb2.Job:
     )
     with Progress(*columns, console=console, transient=True) as progress:
         bar = progress.add_task("backup", total=None)
-        async for update in backups.create():
+        async for update in (await backups.create()).watch():
             job = update.job
-            progress.update(bar, description=f"node {job.backup.node_id}: {job.step}")
-            if update.HasField("snapshot"):
-                done = update.snapshot
-                progress.update(bar, total=done.pages_total, completed=done.pages_done)
+            progress.update(bar, description=update.step)
+            if update.HasField("progress"):
+                progress.update(bar, total=update.progress.total, completed=update.progress.done)
     return job
 
 

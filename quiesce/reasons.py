@@ -749,6 +749,14 @@ def unknown_job(*, job_id: object) -> None:
     """
 
 
+@_row(QuiesceError, Status.DEADLINE_EXCEEDED)
+def job_still_running(*, job_id: object, seconds: object) -> None:
+    """Job `{job_id}` has not ended within {seconds:duration}, and continues.
+
+    Wait for it again, or cancel it.
+    """
+
+
 @_row(QuiesceError, Status.ABORTED)
 def backup_failed(*, step: object, detail: object) -> None:
     """The backup failed at the step {step}: {detail}.

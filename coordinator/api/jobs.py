@@ -9,6 +9,7 @@ import copy
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
 
+from coordinator.api.job_streams import ProgressMessages
 from coordinator.jobs.backup.jobs import BackupHandler, build_backup_job
 from coordinator.jobs.drill.assertions import assertions_from_messages
 from coordinator.jobs.drill.jobs import build_drill_job
@@ -32,7 +33,7 @@ from quiesce.v1.job_pb2 import (
     ListJobsResponse,
 )
 from quiesce_core.recovery.hidden import get_target_database
-from quiesce_core.server.access import CALLER, require_right
+from quiesce_core.server.access import CALLER, record_started_job, require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
 
@@ -64,8 +65,8 @@ class JobsService(job_pb2_grpc.JobsServicer):
         if job.kind not in _CANCEL_RIGHTS:
             raise InvalidRequest(detail=f"{job.id} is a restore drill, which cannot be cancelled")
         require_right(_CANCEL_RIGHTS[job.kind])
-        async for progress in self._jobs.follow(job.id, cancel_reason="requested by a client"):
-            job = progress.job
+        async for state in self._jobs.follow(job.id, cancel_reason="requested by a client"):
+            job = state
         return redact_job(job)
 
     async def Get(self, request: JobRequest, context: Context) -> Job:
@@ -75,7 +76,7 @@ class JobsService(job_pb2_grpc.JobsServicer):
     async def List(self, request: ListJobsRequest, context: Context) -> ListJobsResponse:
         """List the jobs that the caller may see, newest first."""
         jobs = list(filter(_is_visible, await self._jobs.list_jobs(request.kind)))[: request.limit or None]
-        page, token = paginate(request, map(_to_list_entry, jobs), lambda job: job.id)
+        page, token = paginate(request, map(_summarize_job, jobs), lambda job: job.id)
         return ListJobsResponse(jobs=page, next_page_token=token)
 
     async def _find_visible(self, request: JobRequest) -> Job:
@@ -147,12 +148,13 @@ class DrillsService(job_pb2_grpc.DrillsServicer):
 
 async def stream_job(jobs: JobManager, job_id: str) -> AsyncGenerator[JobProgress, None]:
     """Yield the progress of a job as the caller may see it. After the end, raise the job's error if it has one."""
-    async for shared_progress in jobs.follow(job_id):
-        progress = copy.deepcopy(shared_progress)
-        progress.job.CopyFrom(redact_job(progress.job))
-        yield progress
-        if progress.job.HasField("error"):
-            raise build_job_error(progress.job)
+    record_started_job(job_id)
+    messages = ProgressMessages()
+    async for job in jobs.follow(job_id):
+        if message := messages.build_message(_summarize_job(job), time.monotonic()):
+            yield message
+        if job.HasField("error"):
+            raise build_job_error(redact_job(job))
 
 
 def may_read_records() -> bool:
@@ -185,7 +187,8 @@ def _is_visible(job: Job) -> bool:
     return all(map(caller.can_use_database, (request.database, get_target_database(request))))
 
 
-def _to_list_entry(job: Job) -> Job:
+def _summarize_job(job: Job) -> Job:
+    """Return a job as the caller may see it, without the long series of latencies."""
     job = redact_job(job)
     if job.backup.clients.timeline:
         job.backup.clients.ClearField("timeline")

@@ -8,12 +8,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
+import time
 from collections.abc import AsyncGenerator, AsyncIterator
 from pathlib import Path
 
+from coordinator.api.job_streams import ProgressMessages
 from coordinator.api.jobs import may_read_records, redact_job, stream_job
 from coordinator.api.streams import FileCall
 from coordinator.jobs.manager import JobManager
+from coordinator.jobs.progress import ProgressEstimator, count_recovered_records, get_current_step
 from coordinator.jobs.recovery.jobs import RecoveryHandler, build_recovery_job
 from coordinator.jobs.results import build_job_error
 from coordinator.state.jobs import is_running
@@ -72,6 +75,8 @@ class RecoveriesService(job_pb2_grpc.RecoveriesServicer):
     async def _run_dry(self, first_state: Job) -> AsyncGenerator[JobProgress, None]:
         """Yield the events of a dry run. Its process waits while the caller does not read."""
         self._jobs.check_is_leader()
+        messages = ProgressMessages()
+        estimator = ProgressEstimator()
         async with self._handler.admit_dry_run(first_state):
             events = self._processes.run(first_state, None, asyncio.Future())
             async with contextlib.aclosing(events):
@@ -84,7 +89,11 @@ class RecoveriesService(job_pb2_grpc.RecoveriesServicer):
                     job.MergeFrom(event.job)
                     job.ended_ms = 0 if is_running(job) else clock_ms()
                     job = redact_job(job)
-                    yield JobProgress(job=job)
+                    now_s = time.monotonic()
+                    if counters := count_recovered_records(job):
+                        job.progress.CopyFrom(estimator.estimate(get_current_step(job), counters, now_s))
+                    if message := messages.build_message(job, now_s):
+                        yield message
                     if job.HasField("error"):
                         raise build_job_error(job)
 

@@ -26,7 +26,7 @@ from quiesce import reasons
 from quiesce.errors import InvalidRequest, JobTakenOver, QuiesceError, Unavailable, WrongCluster, is_error
 from quiesce.limits import REQUEST_ID_CHARACTERS
 from quiesce.text import clock_ms
-from quiesce.v1.job_pb2 import JOB_KIND_UNSPECIFIED, JOB_STATE_RUNNING, Job, JobKind, JobProgress
+from quiesce.v1.job_pb2 import JOB_KIND_UNSPECIFIED, JOB_STATE_RUNNING, Job, JobKind
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Slot
 from quiesce_core.snapshot.manifest import build_snapshot_id
 
@@ -287,8 +287,8 @@ class JobManager:
                 return job
         raise reasons.unknown_job(job_id=job_id)
 
-    async def follow(self, job_id: str, *, cancel_reason: str = "") -> AsyncIterator[JobProgress]:
-        """Yield the states of a job up to its end. With `cancel_reason`, cancel the job first.
+    async def follow(self, job_id: str, *, cancel_reason: str = "") -> AsyncIterator[Job]:
+        """Yield the states of a job up to its end, which must not be changed. With `cancel_reason`, cancel it first.
 
         Raises:
             UnknownJob: no job has this id.
@@ -303,11 +303,11 @@ class JobManager:
         if runner := self.find_runner(job_id):
             if cancel_reason:
                 runner.cancel(cancel_reason)
-            async for progress in runner.feed.subscribe():
-                yield progress
+            async for state in runner.feed.subscribe():
+                yield state
             job = runner.visible_job
         else:
-            yield JobProgress(job=job)
+            yield job
         if is_running(job):
             # A caller would take the end of the stream for the end of the job.
             self._check_runs_jobs()

@@ -12,12 +12,13 @@ from typing import Any, TypeVar
 import structlog
 
 from coordinator.jobs.feed import ProgressFeed
+from coordinator.jobs.progress import ProgressEstimator, get_current_step
 from coordinator.jobs.results import build_failure
 from coordinator.state.documents import StoredDocument
 from coordinator.state.jobs import JobStore, is_running
 from quiesce.errors import DeadlineExceeded, JobTakenOver, QuiesceError, StaleVersion, UnknownRecord
 from quiesce.text import clock_ms
-from quiesce.v1.job_pb2 import Job, JobProgress, JobState
+from quiesce.v1.job_pb2 import Job, JobState, StepProgress
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.daemon.children import ChildFailed
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL
@@ -54,7 +55,10 @@ class JobRunner:
         self.document = document
         self.job = copy.deepcopy(document.value)
         self.visible_job = self._saved_job = document.value
-        self.feed: ProgressFeed[JobProgress] = ProgressFeed()
+        self.feed: ProgressFeed[Job] = ProgressFeed()
+        self._estimator = ProgressEstimator()
+        # It is not part of `job`, because it is never stored.
+        self._step_progress: StepProgress | None = None
         self._store = store
         self._loop = asyncio.get_running_loop()
         self.cancellation: asyncio.Future[str] = self._loop.create_future()
@@ -64,7 +68,7 @@ class JobRunner:
         self._step_tasks: set[asyncio.Task[Any]] = set()
         if self.job.cancelling:
             self.cancellation.set_result("it was cancelled before a takeover")
-        self.publish_progress()
+        self._publish_state()
 
     async def run(self, run_job: Callable[[JobRunner], Awaitable[Job]]) -> None:
         """Call `run_job`, and record its result. After a takeover, cancel the call wherever it waits."""
@@ -81,7 +85,7 @@ class JobRunner:
         else:
             log.info("a job has ended", job=self.job.id, user=self.job.user, result=self.job.error.reason or "OK")
             self.visible_job = self.document.value
-            self.feed.publish(JobProgress(job=self.visible_job))
+            self.feed.publish(self.visible_job)
         finally:
             self._tick.cancel()
 
@@ -100,12 +104,19 @@ class JobRunner:
         append_event(self.job, text)
         self._save_soon()
 
-    def publish_progress(self, **progress: Any) -> None:
-        """Send the working state to all watchers, with these fields of `JobProgress`."""
+    def publish_progress(self, counters: StepProgress | None) -> None:
+        """Tell all watchers how far the current step is. None: the step does not count its work now."""
+        self._step_progress = None
+        if counters is not None:
+            self._step_progress = self._estimator.estimate(get_current_step(self.job), counters, self._loop.time())
+        self._publish_state()
+
+    def _publish_state(self) -> None:
         if is_running(self.job):
-            message = JobProgress(job=self.job, **progress)
-            self.visible_job = message.job
-            self.feed.publish(message)
+            self.visible_job = copy.deepcopy(self.job)
+            if self._step_progress is not None:
+                self.visible_job.progress.CopyFrom(self._step_progress)
+            self.feed.publish(self.visible_job)
 
     def save(self) -> None:
         """Write the working state in the background, so that the job does not wait for the cluster."""
@@ -116,7 +127,7 @@ class JobRunner:
         self._saved_job = copy.deepcopy(self.job)
         self._written.clear()
         self._saved.set()
-        self.publish_progress()
+        self._publish_state()
 
     async def commit(self) -> None:
         """Write the working state, and wait for that. If another coordinator has the job, this never returns."""
@@ -165,6 +176,7 @@ class JobRunner:
             QuiesceError: the work has failed, or `failure` has got an error.
         """
         self.job.step = step
+        self._step_progress = None
         self._save_soon()
         self.report_progress()
         hit_failpoint(f"{self._kind_name}.{step}.before")

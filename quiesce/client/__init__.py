@@ -6,19 +6,22 @@ form `X`. `calls.py` sends each call to a suitable node and retries it.
 The library never imports the daemons, and raises only the errors of `quiesce.errors`.
 """
 
-from quiesce.client.blocking import Client, Coordinator
+from quiesce.client.blocking import Client, Coordinator, JobHandle
 from quiesce.client.client import AsyncClient
 from quiesce.client.coordinator.client import AsyncCoordinator
+from quiesce.client.coordinator.jobs import AsyncJobHandle
 from quiesce.client.results import AsyncScan, GetResult, LookupResult, Matches, Scan, WriteResult, WrittenRecord
 from quiesce.client.watch import WatchedRecord, WatchEvent
 
 __all__ = [
     "AsyncClient",
     "AsyncCoordinator",
+    "AsyncJobHandle",
     "AsyncScan",
     "Client",
     "Coordinator",
     "GetResult",
+    "JobHandle",
     "LookupResult",
     "Matches",
     "Scan",

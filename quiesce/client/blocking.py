@@ -16,11 +16,11 @@ from quiesce.client.admin import AsyncAdmin, AsyncAuditLog, AsyncUsers
 from quiesce.client.calls import ATTEMPT_TIMEOUT_S
 from quiesce.client.client import AsyncClient
 from quiesce.client.coordinator.client import AsyncCoordinator
+from quiesce.client.coordinator.jobs import AsyncJobClient, AsyncJobHandle
 from quiesce.client.coordinator.recoveries import AsyncRecoveries
 from quiesce.client.coordinator.services import (
     AsyncBackups,
     AsyncDrills,
-    AsyncJobClient,
     AsyncOrientDbFiles,
     AsyncPolicies,
     AsyncRetention,
@@ -411,6 +411,38 @@ class Coordinator(BlockingClient[AsyncCoordinator]):
     __init__.__doc__ = AsyncCoordinator.__init__.__doc__
 
 
+class JobHandle(Blocking[AsyncJobHandle]):
+    """The blocking form of AsyncJobHandle: a backup, a recovery or a restore drill that was started."""
+
+    @property
+    def id(self) -> str:
+        """The id of the job, as `quiesce jobs` shows it. It is empty for a dry run."""
+        return self._async_client.id
+
+    wait = make_blocking_method(AsyncJobHandle.wait)
+    watch = make_blocking_iterator(AsyncJobHandle.watch)
+    progress = make_blocking_method(AsyncJobHandle.progress)
+    cancel = make_blocking_method(AsyncJobHandle.cancel)
+
+    def __repr__(self) -> str:
+        return f"JobHandle(id={self.id!r})"
+
+
+def make_blocking_job_start(
+    method: Callable[Concatenate[AsyncClientT_co, Parameters], Awaitable[AsyncJobHandle]],
+) -> Callable[Concatenate[Blocking[AsyncClientT_co], Parameters], JobHandle]:
+    """Return the blocking form of a method that starts a job."""
+    start_job = make_blocking_method(method)
+
+    def start_blocking(
+        self: Blocking[AsyncClientT_co], /, *args: Parameters.args, **kwargs: Parameters.kwargs
+    ) -> JobHandle:
+        return JobHandle(self._thread, start_job(self, *args, **kwargs))
+
+    _copy_signature(method, start_blocking)
+    return start_blocking
+
+
 class JobClient(Blocking[JobClientT]):
     """The blocking form of AsyncJobClient."""
 
@@ -423,7 +455,7 @@ class JobClient(Blocking[JobClientT]):
 class Backups(JobClient[AsyncBackups]):
     """The blocking form of AsyncBackups."""
 
-    create = make_blocking_iterator(AsyncBackups.create)
+    create = make_blocking_job_start(AsyncBackups.create)
     preview = make_blocking_method(AsyncBackups.preview)
 
 
@@ -493,14 +525,14 @@ class Standby(Blocking[AsyncStandby]):
 class Drills(JobClient[AsyncDrills]):
     """The blocking form of AsyncDrills."""
 
-    run = make_blocking_iterator(AsyncDrills.run)
+    run = make_blocking_job_start(AsyncDrills.run)
 
 
 class Recoveries(JobClient[AsyncRecoveries]):
     """The blocking form of AsyncRecoveries."""
 
-    run = make_blocking_iterator(AsyncRecoveries.run)
-    undo = make_blocking_iterator(AsyncRecoveries.undo)
+    run = make_blocking_job_start(AsyncRecoveries.run)
+    undo = make_blocking_job_start(AsyncRecoveries.undo)
     upload = make_blocking_iterator(AsyncRecoveries.upload)
 
 

@@ -93,7 +93,7 @@ class AuditEntry(_message.Message):
     keys of `subject` in the order of their bytes. Empty in the first entry.
     """
     time_ms: _builtins.int
-    """When the call ended, by the clock of the daemon. With the result `STARTED`: when it began."""
+    """When the call ended, by the clock of the daemon. For a read of many records: when it began."""
     user: _builtins.str
     """Empty: unknown, because the call was refused."""
     source: _builtins.str
@@ -103,7 +103,9 @@ class AuditEntry(_message.Message):
     call: _builtins.str
     """Such as `Databases/Drop`. Empty: entries that the daemon could not keep, or refused calls from too many sources."""
     result: _builtins.str
-    """`OK`, or the reason of the error. `STARTED`: a read of many records, whose end is not recorded."""
+    """`OK`, or the reason of the error. `STARTED`: a read of many records, whose end is not recorded, or a job whose
+    caller did not wait for its end.
+    """
     count: _builtins.int
     """More than 1: so many equal refusals, counted for a minute."""
     recorded_ms: _builtins.int

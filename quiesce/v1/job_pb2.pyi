@@ -10,7 +10,6 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from quiesce.v1 import backup_pb2 as _backup_pb2
 from quiesce.v1 import drill_pb2 as _drill_pb2
-from quiesce.v1 import node_pb2 as _node_pb2
 from quiesce.v1 import recovery_pb2 as _recovery_pb2
 import builtins as _builtins
 import sys
@@ -89,6 +88,7 @@ class Job(_message.Message):
     CANCELLING_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     REQUEST_DIGEST_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
     RECOVERY_FIELD_NUMBER: _builtins.int
     DRILL_FIELD_NUMBER: _builtins.int
@@ -122,6 +122,10 @@ class Job(_message.Message):
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobEvent]: ...
     @_builtins.property
+    def progress(self) -> Global___StepProgress:
+        """How far the current step is. Missing if the step does not count its work, and after the end."""
+
+    @_builtins.property
     def backup(self) -> _backup_pb2.BackupReport: ...
     @_builtins.property
     def recovery(self) -> _recovery_pb2.Recovery: ...
@@ -146,13 +150,14 @@ class Job(_message.Message):
         cancelling: _builtins.bool = ...,
         request_id: _builtins.str = ...,
         request_digest: _builtins.bytes = ...,
+        progress: Global___StepProgress | None = ...,
         backup: _backup_pb2.BackupReport | None = ...,
         recovery: _recovery_pb2.Recovery | None = ...,
         drill: _drill_pb2.DrillReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "details", b"details", "drill", b"drill", "error", b"error", "recovery", b"recovery"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "details", b"details", "drill", b"drill", "error", b"error", "progress", b"progress", "recovery", b"recovery"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "backup", b"backup", "cancelling", b"cancelling", "details", b"details", "drill", b"drill", "ended_ms", b"ended_ms", "error", b"error", "events", b"events", "id", b"id", "kind", b"kind", "policy", b"policy", "recovery", b"recovery", "repository", b"repository", "request_digest", b"request_digest", "request_id", b"request_id", "snapshot_id", b"snapshot_id", "started_ms", b"started_ms", "state", b"state", "step", b"step", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "backup", b"backup", "cancelling", b"cancelling", "details", b"details", "drill", b"drill", "ended_ms", b"ended_ms", "error", b"error", "events", b"events", "id", b"id", "kind", b"kind", "policy", b"policy", "progress", b"progress", "recovery", b"recovery", "repository", b"repository", "request_digest", b"request_digest", "request_id", b"request_id", "snapshot_id", b"snapshot_id", "started_ms", b"started_ms", "state", b"state", "step", b"step", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_details: _TypeAlias = _typing.Literal["backup", "recovery", "drill"]  # noqa: Y015
     _WhichOneofArgType_details: _TypeAlias = _typing.Literal["details", b"details"]  # noqa: Y015
@@ -241,50 +246,98 @@ Global___JobEvent: _TypeAlias = JobEvent  # noqa: Y015
 
 @_typing.final
 class JobProgress(_message.Message):
+    """A message in the stream of a job. One is sent for each new step and each new event. Within a step, one is sent when
+    the percentage has changed, but at most once a second, and every 10 seconds while the job reports the same percentage.
+    """
+
     DESCRIPTOR: _descriptor.Descriptor
 
+    JOB_ID_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
+    EVENTS_FIELD_NUMBER: _builtins.int
     JOB_FIELD_NUMBER: _builtins.int
-    SNAPSHOT_FIELD_NUMBER: _builtins.int
-    RESTORE_FIELD_NUMBER: _builtins.int
-    DONE_FIELD_NUMBER: _builtins.int
-    TOTAL_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
-    done: _builtins.int
-    """A restore drill, in the step `check`: records and index entries."""
-    total: _builtins.int
+    job_id: _builtins.str
+    """Empty in the dry run of a recovery."""
+    step: _builtins.str
+    """What the job does now, or `done`. A client must accept steps that it does not know."""
+    @_builtins.property
+    def progress(self) -> Global___StepProgress:
+        """Missing if the step does not count its work."""
+
+    @_builtins.property
+    def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobEvent]:
+        """The events that no earlier message of this stream has reported."""
+
     @_builtins.property
     def job(self) -> Global___Job:
-        """Missing only in a message with `changes`."""
-
-    @_builtins.property
-    def snapshot(self) -> _node_pb2.SnapshotProgress:
-        """A backup, in the step `snapshot`."""
-
-    @_builtins.property
-    def restore(self) -> _node_pb2.RestoreProgress:
-        """A restore drill, in the step `restore`."""
+        """The job, only in the first and the last message. It lacks `events` and `backup.clients.timeline`; Jobs.Get has both."""
 
     @_builtins.property
     def changes(self) -> _recovery_pb2.PartChanges:
-        """Only in the dry run of a recovery, and only for callers with RIGHT_READ."""
+        """Only in the dry run of a recovery, and only for callers with RIGHT_READ. Such a message has no other field."""
 
     def __init__(
         self,
         *,
+        job_id: _builtins.str = ...,
+        step: _builtins.str = ...,
+        progress: Global___StepProgress | None = ...,
+        events: _abc.Iterable[Global___JobEvent] | None = ...,
         job: Global___Job | None = ...,
-        snapshot: _node_pb2.SnapshotProgress | None = ...,
-        restore: _node_pb2.RestoreProgress | None = ...,
-        done: _builtins.int = ...,
-        total: _builtins.int = ...,
         changes: _recovery_pb2.PartChanges | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "job", b"job", "restore", b"restore", "snapshot", b"snapshot"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "job", b"job", "progress", b"progress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "done", b"done", "job", b"job", "restore", b"restore", "snapshot", b"snapshot", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "events", b"events", "job", b"job", "job_id", b"job_id", "progress", b"progress", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___JobProgress: _TypeAlias = JobProgress  # noqa: Y015
+
+@_typing.final
+class StepProgress(_message.Message):
+    """How far one step of a job is. A backup spends nearly all of its time in the step `snapshot`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PERCENT_FIELD_NUMBER: _builtins.int
+    REMAINING_MS_FIELD_NUMBER: _builtins.int
+    DONE_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    UNIT_FIELD_NUMBER: _builtins.int
+    UPLOADED_BYTES_FIELD_NUMBER: _builtins.int
+    percent: _builtins.int
+    """0 to 100. It stays 0 if `total` is unknown."""
+    remaining_ms: _builtins.int
+    """An estimate from the rate of the last 30 seconds. Missing while there is no rate, or no `total`."""
+    done: _builtins.int
+    total: _builtins.int
+    """0: unknown."""
+    unit: _builtins.str
+    """What `done` and `total` count: `pages`, `records` or `entries`."""
+    uploaded_bytes: _builtins.int
+    """Only for a backup: the bytes that this attempt has uploaded so far."""
+    def __init__(
+        self,
+        *,
+        percent: _builtins.int = ...,
+        remaining_ms: _builtins.int | None = ...,
+        done: _builtins.int = ...,
+        total: _builtins.int = ...,
+        unit: _builtins.str = ...,
+        uploaded_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_remaining_ms", b"_remaining_ms", "remaining_ms", b"remaining_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_remaining_ms", b"_remaining_ms", "done", b"done", "percent", b"percent", "remaining_ms", b"remaining_ms", "total", b"total", "unit", b"unit", "uploaded_bytes", b"uploaded_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__remaining_ms: _TypeAlias = _typing.Literal["remaining_ms"]  # noqa: Y015
+    _WhichOneofArgType__remaining_ms: _TypeAlias = _typing.Literal["_remaining_ms", b"_remaining_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__remaining_ms) -> _WhichOneofReturnType__remaining_ms | None: ...
+
+Global___StepProgress: _TypeAlias = StepProgress  # noqa: Y015
 
 @_typing.final
 class JobRequest(_message.Message):

@@ -75,8 +75,8 @@ class JobsServicer:
     """
 
     def Watch(self, request, context):
-        """Follows a job from its current state to its end. The stream has one message for each change of the job. The last
-        one has a final state. After SUCCEEDED the stream ends with status OK, otherwise with the job's error.
+        """Follows a job from its current state to its end. The last message contains the job in its final state. After
+        SUCCEEDED the stream ends with status OK, otherwise with the job's error.
 
         If the coordinator stops leading, the stream ends earlier, with JOB_TAKEN_OVER, COORDINATOR_NOT_LEADER or
         UNAVAILABLE. The job still runs. Follow it at the coordinator that leads.

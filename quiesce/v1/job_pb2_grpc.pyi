@@ -43,8 +43,8 @@ class JobsStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> JobsAsyncStub: ...
     Watch: _grpc.UnaryStreamMultiCallable[_job_pb2.JobRequest, _job_pb2.JobProgress]
-    """Follows a job from its current state to its end. The stream has one message for each change of the job. The last
-    one has a final state. After SUCCEEDED the stream ends with status OK, otherwise with the job's error.
+    """Follows a job from its current state to its end. The last message contains the job in its final state. After
+    SUCCEEDED the stream ends with status OK, otherwise with the job's error.
 
     If the coordinator stops leading, the stream ends earlier, with JOB_TAKEN_OVER, COORDINATOR_NOT_LEADER or
     UNAVAILABLE. The job still runs. Follow it at the coordinator that leads.
@@ -70,8 +70,8 @@ class JobsAsyncStub(JobsStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Watch: _aio.UnaryStreamMultiCallable[_job_pb2.JobRequest, _job_pb2.JobProgress]  # type: ignore[assignment]
-    """Follows a job from its current state to its end. The stream has one message for each change of the job. The last
-    one has a final state. After SUCCEEDED the stream ends with status OK, otherwise with the job's error.
+    """Follows a job from its current state to its end. The last message contains the job in its final state. After
+    SUCCEEDED the stream ends with status OK, otherwise with the job's error.
 
     If the coordinator stops leading, the stream ends earlier, with JOB_TAKEN_OVER, COORDINATOR_NOT_LEADER or
     UNAVAILABLE. The job still runs. Follow it at the coordinator that leads.
@@ -100,8 +100,8 @@ class JobsServicer(metaclass=_abc_1.ABCMeta):
         request: _job_pb2.JobRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_job_pb2.JobProgress], _abc.AsyncIterator[_job_pb2.JobProgress]]:
-        """Follows a job from its current state to its end. The stream has one message for each change of the job. The last
-        one has a final state. After SUCCEEDED the stream ends with status OK, otherwise with the job's error.
+        """Follows a job from its current state to its end. The last message contains the job in its final state. After
+        SUCCEEDED the stream ends with status OK, otherwise with the job's error.
 
         If the coordinator stops leading, the stream ends earlier, with JOB_TAKEN_OVER, COORDINATOR_NOT_LEADER or
         UNAVAILABLE. The job still runs. Follow it at the coordinator that leads.

@@ -249,8 +249,8 @@ def format_roles_with_right(required_right: Right.ValueType) -> str:
 
 # The caller of the current call. None: the server has no guard, or the method is for everybody.
 CALLER: contextvars.ContextVar[Caller | None] = contextvars.ContextVar("caller", default=None)
-# The entry of the current call for the audit log, if the call streams its requests.
-_STREAM_ENTRY: contextvars.ContextVar[AuditEntry | None] = contextvars.ContextVar("stream entry", default=None)
+# The entry of the current call for the audit log, if it gets one at its end.
+_AUDIT_ENTRY: contextvars.ContextVar[AuditEntry | None] = contextvars.ContextVar("audit entry", default=None)
 
 
 def authorize_stream_header(header: Message, required_right: Right.ValueType) -> None:
@@ -259,9 +259,19 @@ def authorize_stream_header(header: Message, required_right: Right.ValueType) ->
     Raises:
         NotAllowed: the caller may not do that.
     """
-    if (entry := _STREAM_ENTRY.get()) is not None:
+    if (entry := _AUDIT_ENTRY.get()) is not None:
         entry.subject.update(describe_request(header))
     authorize_current_caller(header, required_right)
+
+
+def record_started_job(job_id: str) -> None:
+    """Put a job into the audit entry of the current call.
+
+    The job continues if the caller disconnects. The result of such a call is therefore STARTED, and not CANCELLED.
+    """
+    if (entry := _AUDIT_ENTRY.get()) is not None:
+        entry.subject["job_id"] = job_id
+        entry.result = "STARTED"
 
 
 def authorize_current_caller(request: Message, required_right: Right.ValueType) -> None:
@@ -517,7 +527,7 @@ class MethodAccess:
                 self._record_call(audit, entry, AUDIT_CHAIN_ACCESS)
             yield
             return
-        _STREAM_ENTRY.set(entry if is_stream else None)
+        _AUDIT_ENTRY.set(entry)
         is_administrative = self._required_right not in _UNPRIVILEGED_RIGHTS or (
             caller is not None and RIGHT_USERS in caller.rights
         )

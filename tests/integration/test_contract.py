@@ -78,6 +78,7 @@ LIMITS = {
     "BackupReport.confirmed_nodes": NODES,
     "BackupReport.diverged_nodes": NODES,
     "Job.events": runner.EVENT_LIMIT,
+    "JobProgress.events": runner.EVENT_LIMIT,
     "BackupReport.failed_nodes": NODES,
     "JobError.fields": 10,
     "Job.recovery": 0,  # The calls that can return these two have `max_response_bytes`.
@@ -116,7 +117,6 @@ LIMITS = {
     "RestoreExclusions.indexes": REQUEST_BYTES // REQUEST_TEXT,
     "RetentionDecision.reasons": 100,
     "ScanIndexResponse.entries": 40,
-    "SnapshotProgress.manifest_draft": 0,  # The coordinator removes it from the progress of a job.
     "FileNotice.facts": REQUEST_TEXT,
     "User.databases": USER_DATABASES,
     "User.roles": len(ROLE_RIGHTS),
@@ -124,9 +124,10 @@ LIMITS = {
     "WriteResponse.written": BATCH_OPERATIONS,
 }
 # A call that starts a job returns only its own kind. A drill has an event only for a takeover, a cancel and its end.
+# Streams have the events beside the job, not in it.
 METHOD_LIMITS = {
-    "Backups.Create": {"Job.drill": 0, "JobProgress.restore": 0},
-    "Drills.Run": {"Job.backup": 0, "JobProgress.snapshot": 0, "Job.events": 10},
+    "Backups.Create": {"Job.drill": 0, "Job.events": 0},
+    "Drills.Run": {"Job.backup": 0, "Job.events": 0, "JobProgress.events": 10},
 }
 
 

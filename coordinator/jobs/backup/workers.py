@@ -13,6 +13,7 @@ from quiesce import reasons
 from quiesce.errors import QuiesceError
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.text import format_node_ids, format_size
+from quiesce.v1.job_pb2 import StepProgress
 from quiesce.v1.node_pb2 import SnapshotProgress, TakeSnapshotRequest
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, RecordVerificationRequest
 from quiesce_core.server.daemon_client import DaemonAdmin
@@ -42,7 +43,14 @@ async def upload_pages(
                 runner.report_progress()
             draft, progress = response.manifest_draft, response
             progress.ClearField("manifest_draft")
-            runner.publish_progress(snapshot=progress)
+            if progress.pages_total:
+                counters = StepProgress(
+                    done=progress.pages_done,
+                    total=progress.pages_total,
+                    unit="pages",
+                    uploaded_bytes=progress.bytes_uploaded,
+                )
+                runner.publish_progress(counters)
     if not draft:
         raise reasons.snapshot_worker_failed(node_id=backup.node_id, detail="it ended without a result")
     manifest = decode_draft(draft)

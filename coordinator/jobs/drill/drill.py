@@ -30,8 +30,8 @@ from quiesce.errors import DamagedObject, QuiesceError, is_error
 from quiesce.limits import ASSERTION_S
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
-from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
-from quiesce.v1.node_pb2 import RestoreProgress
+from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job, StepProgress
+from quiesce.v1.node_pb2 import RESTORE_STEP_CHECK, RESTORE_STEP_INDEX, RestoreProgress
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_core.daemon.children import ChildFailed
 from quiesce_core.repository.upkeep.summary import DrillError, DrillRecord
@@ -161,9 +161,7 @@ class RunningDrill:
         try:
             restored = await self._run_step(
                 DrillStep.RESTORE,
-                cluster.restore(
-                    address, protection, manifest.snapshot_id, lambda restore: self._report_progress(restore=restore)
-                ),
+                cluster.restore(address, protection, manifest.snapshot_id, self._report_restore_progress),
             )
         except QuiesceError as error:
             if not is_error(error, DamagedObject, reasons.database_not_restored, reasons.index_not_restored):
@@ -214,7 +212,7 @@ class RunningDrill:
             source.repository,
             source.protection.to_message(),
             base.snapshot_id,
-            lambda restore: self._report_progress(restore=restore),
+            self._report_restore_progress,
             end.position,
         )
         expected = decode_manifest(restored.point_manifest) if restored.point_manifest else base
@@ -267,9 +265,17 @@ class RunningDrill:
         finally:
             self._report.parts.add(step=step, took_ms=int((time.monotonic() - started_s) * 1000))
 
-    def _report_progress(self, done: int = 0, total: int = 0, restore: RestoreProgress | None = None) -> None:
+    def _report_progress(self, done: int = 0, total: int = 0, unit: str = "entries") -> None:
         self._runner.report_progress()
-        self._runner.publish_progress(done=done, total=total, restore=restore)
+        self._runner.publish_progress(StepProgress(done=done, total=total, unit=unit) if done or total else None)
+
+    def _report_restore_progress(self, restore: RestoreProgress) -> None:
+        if restore.step == RESTORE_STEP_INDEX:
+            self._report_progress(restore.index_entries, unit="entries")
+        elif restore.step == RESTORE_STEP_CHECK:
+            self._report_progress(restore.records_checked, restore.records, "records")
+        else:
+            self._report_progress(restore.pages_done, restore.pages_total, "pages")
 
 
 def find_count_mismatch(expected: Mapping[str, int], actual: Mapping[str, int]) -> str:

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Sequence
 import structlog
 
 from coordinator.jobs.manager import JobHandler, generate_id
+from coordinator.jobs.progress import count_recovered_records
 from coordinator.jobs.recovery.process import RecoveryProcesses
 from coordinator.jobs.results import build_failure, build_job_error
 from coordinator.jobs.runner import JobRunner
@@ -161,7 +162,7 @@ class RecoveryHandler(JobHandler):
                     if event.job.recovery.version_floor:
                         runner.save()
                     else:
-                        runner.publish_progress()
+                        runner.publish_progress(count_recovered_records(runner.job))
         except QuiesceError as error:
             if result.state == JOB_STATE_UNSPECIFIED:
                 return build_failure(error)
@@ -173,7 +174,7 @@ class RecoveryHandler(JobHandler):
         if not is_whole_database(job.recovery.request) or not last_number:
             return None
         job.recovery.progress.CopyFrom(RecoveryProgress(step="clean"))
-        runner.publish_progress()
+        runner.publish_progress(None)
         while True:
             try:
                 return await settle_attempts(self._client, job.recovery.request, job.id, last_number)

@@ -291,7 +291,7 @@ func run(ctx context.Context, people *cluster, connection grpc.ClientConnInterfa
 	fmt.Println("records:", len(all))
 
 	job, err := backUp(ctx, coordinator, func(progress *quiesce.JobProgress) {
-		fmt.Printf("backup: %s, %d pages\n", progress.Job.Step, progress.GetSnapshot().GetPagesDone())
+		fmt.Printf("backup: %s, %d pages\n", progress.Step, progress.GetProgress().GetDone())
 	})
 	if err != nil {
 		return err
@@ -299,8 +299,8 @@ func run(ctx context.Context, people *cluster, connection grpc.ClientConnInterfa
 	fmt.Println("snapshot:", job.SnapshotId)
 
 	_, err = backUp(ctx, coordinator, func(progress *quiesce.JobProgress) {
-		if progress.Job.State == quiesce.JobState_JOB_STATE_RUNNING {
-			jobs.Cancel(ctx, &quiesce.JobRequest{JobId: progress.Job.Id})
+		if progress.GetJob().GetState() == quiesce.JobState_JOB_STATE_RUNNING {
+			jobs.Cancel(ctx, &quiesce.JobRequest{JobId: progress.JobId})
 		}
 	})
 	if info := errorInfo(err); info != nil {

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from pathlib import Path
 
-from quiesce.client.coordinator.services import AsyncJobClient
+from quiesce.client.coordinator.jobs import AsyncJobClient, AsyncJobHandle
 from quiesce.records import RID, arguments
 from quiesce.records.changes import parse_statement_id
 from quiesce.records.recovery_target import to_target
@@ -31,7 +31,7 @@ class AsyncRecoveries(AsyncJobClient):
 
     _kind = JOB_KIND_RECOVERY
 
-    def run(
+    async def run(
         self,
         snapshot_id: str,
         database: str,
@@ -51,10 +51,11 @@ class AsyncRecoveries(AsyncJobClient):
         allow_steps: bool = False,
         dry_run: bool = False,
         change_limit: int = 0,
-    ) -> AsyncIterator[JobProgress]:
-        """Start a recovery, and yield its events, also after a takeover. The last event has the report.
+    ) -> AsyncJobHandle:
+        """Start a recovery, and return as soon as the cluster has recorded the job.
 
-        Closing the iterator ends a dry run. Any other recovery continues: use `cancel`.
+        `wait` on the result returns the job with its report, or raises the error with which it has ended.
+        A dry run is no job: it has no id, and you can follow it only once, with either `watch` or `wait`.
 
         Args:
             snapshot_id: the snapshot, or `latest`.
@@ -73,8 +74,8 @@ class AsyncRecoveries(AsyncJobClient):
             with_links: also recover missing records that the selected ones link to, up to this depth.
             on_conflict: what to do with records of a part that differ, or that today's schema refuses (default: fail).
             allow_steps: write a part in steps if other clients keep changing the records of its atomic write.
-            dry_run: change nothing. Callers with the right `read` get each change of a part as an event.
-            change_limit: in a dry run, yield only about so many changes; 0: all.
+            dry_run: change nothing. Callers with the right `read` get each change of a part from `watch`.
+            change_limit: in a dry run, report only about this number of changes; 0: all.
 
         Raises:
             UnknownSnapshot, DatabaseNotInSnapshot, RecoveryTargetExists, RecoveryRefused, ...: it was refused.
@@ -114,9 +115,9 @@ class AsyncRecoveries(AsyncJobClient):
                     with_links=with_links,
                 )
             )
-        return self._start_job(call)
+        return await self._start_job(call)
 
-    def undo(
+    async def undo(
         self,
         *statements: int | str,
         since_ms: int = 0,
@@ -128,8 +129,8 @@ class AsyncRecoveries(AsyncJobClient):
         allow_steps: bool = False,
         dry_run: bool = False,
         change_limit: int = 0,
-    ) -> AsyncIterator[JobProgress]:
-        """Start the undo of statements or transactions of one database, and yield its events as `run` does.
+    ) -> AsyncJobHandle:
+        """Start the undo of statements or transactions of one database. `run` describes the result.
 
         Args:
             statements: their ids from `snapshot_records.get_history`, as numbers or as 16 hexadecimal digits.
@@ -161,12 +162,12 @@ class AsyncRecoveries(AsyncJobClient):
             dry_run=dry_run,
             change_limit=change_limit,
         )
-        return self._start_job(call)
+        return await self._start_job(call)
 
-    def _start_job(self, call: RpcCall[JobProgress]) -> AsyncIterator[JobProgress]:
+    async def _start_job(self, call: RpcCall[JobProgress]) -> AsyncJobHandle:
         if call.request.dry_run:
             call.idempotency = Idempotency.READ_ONLY
-        return super()._start_job(call)
+        return await super()._start_job(call)
 
     def upload(self, path: Path, *, passphrase: str = "") -> AsyncGenerator[UploadResponse, None]:
         """Send a snapshot file, and yield the number of received bytes, and last the `upload_id` for `run`.

@@ -2,29 +2,25 @@
 
 from __future__ import annotations
 
-import asyncio
 import builtins
-import contextlib
-import time
-import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from pathlib import Path
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from quiesce.client.calls import fetch_pages, is_unanswered
-from quiesce.client.coordinator.calls import COORDINATOR_LOST, FAILOVER_S, ServiceClient
-from quiesce.errors import QuiesceError, wrap_errors_after_change
+from quiesce.client.calls import fetch_pages
+from quiesce.client.coordinator.calls import ServiceClient
+from quiesce.client.coordinator.jobs import AsyncJobClient, AsyncJobHandle
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import arguments
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.records.recovery_target import to_target
 from quiesce.rpc import methods_pb2 as rpc
-from quiesce.rpc.method import Idempotency, RpcCall
+from quiesce.rpc.method import Idempotency
 from quiesce.v1 import drill_pb2, snapshot_pb2
 from quiesce.v1.backup_pb2 import DRAIN_AUTO, BackupCandidate, Drain
 from quiesce.v1.change_pb2 import Replication
-from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL, JOB_STATE_RUNNING, Job, JobKind, JobProgress
+from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL
 from quiesce.v1.node_pb2 import Member, RepositoryProtection, RestoreExclusions, RestorePlan, RestoreProgress
 from quiesce.v1.orientdb_pb2 import ExportResponse, ImportHeader, ImportResponse, ImportSettings
 from quiesce.v1.policy_pb2 import NextRun, Policy, PolicySpec
@@ -33,68 +29,13 @@ from quiesce.v1.retention_pb2 import ApplyRetentionResponse, CollectGarbageRespo
 from quiesce.v1.snapshot_pb2 import SnapshotDetails, SnapshotExplanation, SnapshotSummary, VerifyProgress
 from quiesce.v1.standby_pb2 import PromoteResponse
 
-_REWATCH_PAUSE_S = 0.5
-
-
-class AsyncJobClient(ServiceClient):
-    """The base of the clients for one kind of job. Closing a stream of progress does not stop the job."""
-
-    _kind: JobKind.ValueType
-
-    def watch(self, job_id: str) -> AsyncIterator[JobProgress]:
-        """Yield the progress of a job until it ends, even if another coordinator takes it over."""
-        return self._follow_job(rpc.Jobs.Watch(kind=self._kind, job_id=job_id))
-
-    async def cancel(self, job_id: str) -> Job:
-        """Cancel a backup or a recovery, and return it after its end. It may have succeeded before."""
-        return await self._call(rpc.Jobs.Cancel(kind=self._kind, job_id=job_id))
-
-    async def get(self, job_id: str) -> Job:
-        """Return one job with all its steps. UnknownJob if no job has this id."""
-        return await self._call(rpc.Jobs.Get(kind=self._kind, job_id=job_id))
-
-    async def list(self, *, limit: int = 0) -> builtins.list[Job]:
-        """Return the jobs of this kind that the caller may see, the newest first."""
-        pages = await fetch_pages(self._call, rpc.Jobs.List(kind=self._kind, limit=limit))
-        return [job for page in pages for job in page.jobs]
-
-    def _start_job(self, call: RpcCall[JobProgress]) -> AsyncIterator[JobProgress]:
-        # If this request is repeated after a lost answer, it follows the job that the first request started.
-        call.request.request_id = uuid.uuid4().hex
-        return self._follow_job(call)
-
-    async def _follow_job(self, call: RpcCall[JobProgress]) -> AsyncGenerator[JobProgress, None]:
-        """Yield the progress of a job. If its coordinator fails, follow the coordinator that takes over."""
-        job_id, disconnected_s = "", 0.0
-        while True:
-            try:
-                async with contextlib.aclosing(self._stream(call)) as stream:
-                    async for progress in stream:
-                        # After the end of the job, an error is the job's own.
-                        job_id = progress.job.id if progress.job.state == JOB_STATE_RUNNING else ""
-                        disconnected_s = 0.0
-                        yield progress
-                return
-            except QuiesceError as error:
-                # A job also outlives a short outage of the cluster, during which its coordinator cannot read it.
-                is_transient = isinstance(error, COORDINATOR_LOST) or error.retryable or is_unanswered(error)
-                now = time.monotonic()
-                disconnected_s = disconnected_s or now
-                if not job_id or not is_transient or now - disconnected_s >= FAILOVER_S:
-                    # The loss of all coordinators keeps its own error, by which callers know where to look.
-                    continues = bool(job_id) and not isinstance(error, COORDINATOR_LOST)
-                    with wrap_errors_after_change(f"Job {job_id} has begun, and continues", has_changed=continues):
-                        raise
-                await asyncio.sleep(_REWATCH_PAUSE_S)
-                call = rpc.Jobs.Watch(kind=self._kind, job_id=job_id)
-
 
 class AsyncBackups(AsyncJobClient):
-    """A client for the backups of a coordinator. Closing a stream of progress does not stop the job."""
+    """A client for the backups of a coordinator."""
 
     _kind = JOB_KIND_BACKUP
 
-    def create(
+    async def create(
         self,
         *,
         repository: str = "",
@@ -106,8 +47,12 @@ class AsyncBackups(AsyncJobClient):
         drain: Drain.ValueType = DRAIN_AUTO,
         create_repository: bool = False,
         full: bool = False,
-    ) -> AsyncIterator[JobProgress]:
-        """Start a backup and yield its progress.
+    ) -> AsyncJobHandle:
+        """Start a backup, and return as soon as the cluster has recorded the job.
+
+        The backup continues if your program ends. Call `wait` on the result to learn whether it succeeds::
+
+            snapshot_id = coordinator.backups.create().wait().snapshot_id
 
         Args:
             repository: the target repository; empty: the coordinator's default.
@@ -121,7 +66,8 @@ class AsyncBackups(AsyncJobClient):
             full: read and upload all records, and share no object with other snapshots.
 
         Raises:
-            WrongCluster, LeaseInUse, ClusterDegraded, UnknownNode, RepositoryUnusable, ...: the backup was refused.
+            InvalidRequest, WrongCluster, LeaseInUse, ...: no job was started. Errors that the job finds, such as
+                ClusterDegraded or RepositoryUnusable, are raised by `wait`.
         """
         call = rpc.Backups.Create(
             repository=repository,
@@ -134,7 +80,7 @@ class AsyncBackups(AsyncJobClient):
             create_repository=create_repository,
             full=full,
         )
-        return self._start_job(call)
+        return await self._start_job(call)
 
     async def preview(
         self, *, databases: Sequence[str] = (), node_id: int = 0, drain: Drain.ValueType = DRAIN_AUTO
@@ -439,15 +385,15 @@ class AsyncDrills(AsyncJobClient):
 
     _kind = JOB_KIND_DRILL
 
-    def run(
+    async def run(
         self,
         snapshot_id: str = "",
         *,
         repository: str = "",
         policy: str = "",
         assertions: Sequence[drill_pb2.Assertion] = (),
-    ) -> AsyncIterator[JobProgress]:
-        """Start a restore drill and yield its progress. Closing the iterator does not stop the drill.
+    ) -> AsyncJobHandle:
+        """Start a restore drill, and return as soon as the cluster has recorded the job. `wait` gives its result.
 
         Args:
             snapshot_id: the snapshot to restore; empty: the newest.
@@ -457,12 +403,12 @@ class AsyncDrills(AsyncJobClient):
 
         Raises:
             DrillRunning, NoSpaceForDrill, UnknownSnapshot, UnknownPolicy: the drill was refused.
-            DrillFailed, DamagedObject: the snapshot did not pass the drill; the error says why.
+            DrillFailed, DamagedObject: raised by `wait` if the snapshot did not pass the drill.
         """
         call = rpc.Drills.Run(snapshot_id=snapshot_id, repository=repository, policy=policy, assertions=assertions)
         if not policy:
             call.idempotency = Idempotency.IDEMPOTENT
-        return self._start_job(call)
+        return await self._start_job(call)
 
 
 class AsyncOrientDbFiles(ServiceClient):

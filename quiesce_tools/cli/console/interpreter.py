@@ -577,8 +577,8 @@ def backup_database(session: ConsoleSession, output: Output, arguments: str) -> 
     # cluster.
     session.fetch_schema()
     backups = connect_coordinator(session.coordinator).backups
-    responses = backups.create(databases=[session.database_name], cluster_id=session.client.cluster_id or "")
-    snapshot_id = follow_backup(output, session.coordinator, responses)
+    backup = backups.create(databases=[session.database_name], cluster_id=session.client.cluster_id or "")
+    snapshot_id = follow_backup(output, session.coordinator, backup.watch())
     if file:
         source = Source(coordinator=session.coordinator, passphrase_file=session.passphrase_file, snapshot=snapshot_id)
         names = [session.database_name]

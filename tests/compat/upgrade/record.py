@@ -67,7 +67,7 @@ def run_command(*arguments: str | Path) -> None:
 def back_up(cluster: Cluster) -> str:
     """Make a backup, and return the id of its snapshot."""
     with cluster.backups() as backups:
-        return [progress.job for progress in backups.create()][-1].snapshot_id
+        return backups.create().wait().snapshot_id
 
 
 @contextmanager

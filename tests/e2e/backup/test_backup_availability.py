@@ -424,7 +424,7 @@ def test_large_statements_finish_on_the_drained_node(cluster: Cluster, web: Web)
 def test_drain_stays_soft_if_the_node_stops_and_another_continues(cluster: Cluster) -> None:
     followers = set(cluster.followers())
     with cluster.client() as client, slow_backup(cluster, 0) as backup, contextlib.ExitStack() as stack:
-        first = backup.job.backup.node_id
+        first = backup.fetch_job().backup.node_id
         [second] = followers - {first}
         with pytest.raises(LeaseInUse):
             client.admin.acquire_lease(second, "operator", "new disk", 60_000)
@@ -432,7 +432,8 @@ def test_drain_stays_soft_if_the_node_stops_and_another_continues(cluster: Clust
         with repeating({"second": read}):
             assert cluster.nodes[first].stop() == 0
             cluster.nodes[first].start()
-            until(lambda: backup.job.backup.node_id == second and backup.job.step == "snapshot", 30, "the next attempt")
+            until(lambda: backup.fetch_job().backup.node_id == second, 30, "the next attempt")
+            backup.wait_for("snapshot")
             read()
 
 

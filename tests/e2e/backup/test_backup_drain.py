@@ -56,7 +56,7 @@ def test_no_client_fails_and_manifest_records_the_drain(cluster: Cluster) -> Non
         assert set(answered) == {100}
         assert writer.acknowledged
         writer.check(contents(client))
-    steps = [step for step in dict.fromkeys(progress.job.step for progress in backup.seen) if step != "leadership"]
+    steps = [step for step in dict.fromkeys(update.step for update in backup.seen) if step != "leadership"]
     assert steps[-9:] == ["drain", "propose", "checkpoint", "snapshot", "fence", "publish", "release", "return", "done"]
     assert job.backup.node_id != cluster.leader()
     with cluster.backups() as backups, cluster.snapshots() as snapshots:
@@ -151,14 +151,14 @@ def test_invalid_requests_touch_no_node(cluster: Cluster, tmp_path: Path) -> Non
         # Callers cannot make the daemons open other places than the repositories in the configuration.
         for place in ("nowhere", str(tmp_path), "s3://bucket/of-a-stranger"):
             with raises_error(reasons.unknown_repository, match="default, fresh"):
-                list(backups.create(repository=place))
+                backups.create(repository=place).wait()
             with raises_error(reasons.unknown_repository):
                 snapshots.list(place)
             with raises_error(reasons.unknown_repository):
                 list(snapshots.restore("latest", cluster.members, repository=place))
         assert list(tmp_path.iterdir()) == []
         with pytest.raises(InvalidRequest):
-            list(backups.create(lease_ms=10))
+            backups.create(lease_ms=10).wait()
         with raises_error(reasons.unknown_job):
             backups.cancel("job-of-nobody")
         latest = snapshots.list()[-1].id

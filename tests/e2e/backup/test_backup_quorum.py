@@ -30,16 +30,16 @@ def test_writes_continue_with_one_node_drained_and_another_dead(cluster: Cluster
     lease = people.admin.acquire_lease(drained, "a test", "to be short of one", 600_000)
     until(lambda: _serving(cluster, drained) == node_pb2.SERVING_STATE_DRAINED, 10, "the node drained")
     with cluster.backups() as backups, pytest.raises((LeaseInUse, ClusterDegraded)):
-        list(backups.create())
+        backups.create().wait()
     cluster.nodes[dead].kill()
     for number in range(20):
         people.write(DATABASE, [create(person(number), class_name="Person")])
     with cluster.backups() as backups, pytest.raises((LeaseInUse, ClusterDegraded)):
-        list(backups.create())
+        backups.create().wait()
     people.admin.release_lease(lease.epoch)
     until(lambda: _serving(cluster, drained) == node_pb2.SERVING_STATE_SERVING, 10, "the node back in rotation")
     with cluster.backups() as backups, pytest.raises(ClusterDegraded):
-        list(backups.create(drain=backup_pb2.DRAIN_ALWAYS))
+        backups.create(drain=backup_pb2.DRAIN_ALWAYS).wait()
     cluster.nodes[dead].start()
     cluster.wait_until_serving()
     assert len(contents(people)) == 20
@@ -83,7 +83,7 @@ def test_a_cluster_with_a_dead_node_is_backed_up_also_on_schedule(
     shown = quiesce("backup", "--dry-run", *coordinator)
     assert "Drained: no (no replica can be drained: " in shown.output + shown.error
     with cluster.backups() as backups:
-        job = list(backups.create())[-1].job
+        job = backups.create().wait()
         assert (job.state, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, False)
         assert (dead not in job.backup.confirmed_nodes, len(job.backup.confirmed_nodes), job.backup.replicas) == (
             True,
@@ -115,7 +115,7 @@ def test_a_replica_serves_again_while_its_snapshot_cannot_be_published(
     until(lambda: quiesce(*preview).code == 0, 30, "the coordinator ready and the cluster whole")
     backup = Backup(cluster)
     until(lambda: held.exists() or not backup.is_alive(), 60, "the coordinator at its publication")
-    node = backup.job.backup.node_id
+    node = backup.fetch_job().backup.node_id
     until(lambda: _serving(cluster, node) == node_pb2.SERVING_STATE_SERVING, 10, "the replica back in service")
     with cluster.client() as client:
         assert client.admin.status(cluster.members[node]).lease.node_id == node, "no other backup may begin"

@@ -50,14 +50,14 @@ def policies(cluster: Cluster, *arguments: str) -> Answer:
 def backup(cluster: Cluster, repository: str = "") -> str:
     """Take a snapshot, and return its id."""
     with cluster.backups() as backups:
-        *_, last = backups.create(repository=repository)
-    return last.job.snapshot_id
+        job = backups.create(repository=repository).wait()
+    return job.snapshot_id
 
 
 def in_restore(cluster: Cluster, snapshot_id: str) -> str:
     """Begin a drill, and return its id as soon as it restores."""
     with Coordinator(cluster.coordinator_address) as client:
-        return next(answer.job.id for answer in client.drills.run(snapshot_id) if answer.job.step == "restore")
+        return next(update.job_id for update in client.drills.run(snapshot_id).watch() if update.step == "restore")
 
 
 def left_on_disk(cluster: Cluster) -> list[str]:

@@ -24,7 +24,7 @@ PAGE_POSITIONS = 1024
 
 def backup(cluster: Cluster, node_id: int = 0, repository: str = "") -> SnapshotSummary:
     with cluster.backups(timeout_s=60) as backups:
-        job = [progress.job for progress in backups.create(node_id=node_id, repository=repository)][-1]
+        job = backups.create(node_id=node_id, repository=repository).wait()
     with cluster.snapshots() as snapshots:
         return snapshots.get(job.snapshot_id, repository=repository).summary
 

@@ -155,8 +155,8 @@ def test_each_status_page_view_responds_during_backup(status: Page, address: str
         status.get_by_role("link", name=name).first.click()
 
     with cluster.backups() as backups, cluster.client() as client:
-        first = list(backups.create())[-1].job
-        job = next(backups.create(rate_limit=10)).job
+        first = backups.create().wait()
+        job = backups.create(rate_limit=10)
         until(lambda: backups.get(job.id).step == "snapshot", 30, "the backup reads a drained replica")
         client.command("shop", "CREATE CLASS Visit")
         for number in range(5):
@@ -165,7 +165,7 @@ def test_each_status_page_view_responds_during_backup(status: Page, address: str
         status.get_by_text("Yes, to today").wait_for()
         assert first.snapshot_id in status.locator(".next code").inner_text()
         open_view("Nodes")
-        status.get_by_text(f"is drained: snapshot {job.snapshot_id}").wait_for()
+        status.get_by_text(f"is drained: snapshot {backups.get(job.id).snapshot_id}").wait_for()
         open_view("Backup cost")
         status.get_by_text(re.compile("^Writes took .* ms")).wait_for()
         status.locator(".chart canvas").wait_for()

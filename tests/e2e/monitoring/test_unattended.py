@@ -103,7 +103,7 @@ def test_backup_waits_for_the_restart_of_its_named_replica(tmp_path: Path) -> No
         make_database(client, PEOPLE)
         node = cluster.followers()[0]
         backup = Backup(cluster, rate_limit=SLOW, node_id=node)
-        until(lambda: backup.seen and backup.seen[-1].snapshot.pages_total, 20, "the worker reads")
+        until(lambda: any(update.progress.total for update in backup.seen), 20, "the worker reads")
         assert cluster.nodes[node].stop() == 0
         cluster.nodes[node].start()
         assert backup.end(300).state == job_pb2.JOB_STATE_SUCCEEDED, backup.job

@@ -35,7 +35,7 @@ def write(cluster: Cluster, database: str) -> None:
 
 def back_up(cluster: Cluster) -> str:
     with cluster.backups() as backups:
-        return list(backups.create())[-1].job.snapshot_id
+        return backups.create().wait().snapshot_id
 
 
 def wipe(cluster: Cluster) -> None:
@@ -67,7 +67,7 @@ def check_no_part_is_recovered(cluster: Cluster, snapshot_id: str) -> None:
         Coordinator(cluster.coordinator_address) as coordinator,
         raises_error(reasons.part_of_other_database, match="set back"),
     ):
-        list(coordinator.recoveries.run(snapshot_id, "lost", classes=["V"], dry_run=True))
+        coordinator.recoveries.run(snapshot_id, "lost", classes=["V"], dry_run=True).wait()
 
 
 def try_backup(cluster: Cluster) -> str:

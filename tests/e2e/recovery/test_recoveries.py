@@ -103,19 +103,19 @@ def test_whole_database_comes_back_while_others_serve(production: Production) ->
 
 def check_rights(site: Production, client: Client, foreign_job_id: str) -> None:
     with connect_as(site, "backups", "--role", "backup") as recoveries, pytest.raises(NotAllowed, match="restore"):
-        list(recoveries.run("latest", "orders", target_database="copy"))
+        recoveries.run("latest", "orders", target_database="copy").wait()
     limited = ("--role", "operator", "--database", "people", "--database", "copy")
     with connect_as(site, "olga", *limited) as recoveries:
         for database, target in (("orders", "copy"), ("people", "orders"), ("people", "system")):
             with pytest.raises(NotAllowed, match="in database"):
-                list(recoveries.run("latest", database, target_database=target, replace=True))
+                recoveries.run("latest", database, target_database=target, replace=True).wait()
         with pytest.raises(NotAllowed, match="read"):
-            list(recoveries.run("latest", "people", where="name = 'Ada'", dry_run=True))
+            recoveries.run("latest", "people", where="name = 'Ada'", dry_run=True).wait()
         with pytest.raises(InvalidRequest, match="whole"):
-            list(recoveries.run("latest", "people", classes=["Person"], replace=True))
+            recoveries.run("latest", "people", classes=["Person"], replace=True).wait()
         with raises_error(reasons.unknown_job):
             recoveries.cancel(foreign_job_id)
-        job = list(recoveries.run("latest", "people", target_database="copy"))[-1].job
+        job = recoveries.run("latest", "people", target_database="copy").wait()
         assert (job.state, job.user) == (JOB_STATE_SUCCEEDED, "olga")
         assert recoveries.list() == [job]
     with pytest.raises(NotAllowed, match="coordinate"):
@@ -251,10 +251,10 @@ def test_console_saves_a_file_and_restores_it(cluster: Cluster, people: Client, 
             responses = coordinator.recoveries.upload(path, passphrase=passphrase.read_text().upper())
             upload_id = next(response.upload_id for response in responses if response.upload_id)
             with pytest.raises(WrongCluster):
-                list(coordinator.recoveries.run("", DATABASE, upload_id=upload_id, expected_cluster_id="another"))
+                coordinator.recoveries.run("", DATABASE, upload_id=upload_id, expected_cluster_id="another").wait()
             with raises_error(error, match=path.name):
-                list(coordinator.recoveries.run("", DATABASE, upload_id=upload_id, replace=True))
+                coordinator.recoveries.run("", DATABASE, upload_id=upload_id, replace=True).wait()
             assert list(responses) == []
             with raises_error(reasons.upload_gone):
-                list(coordinator.recoveries.run("", DATABASE, upload_id=upload_id, dry_run=True))
+                coordinator.recoveries.run("", DATABASE, upload_id=upload_id, dry_run=True).wait()
     assert [database.name for database in people.list_databases(all=True)] == names

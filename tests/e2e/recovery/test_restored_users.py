@@ -50,7 +50,7 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Source]:
             client.users.create("ada", password=PASSWORD, roles=[ROLE_ADMIN])
             client.users.create("web", roles=[ROLE_WRITER], databases=[DATABASE])
             tokens = {name: client.users.create_token("web", description=name).token for name in ("kept", "leaked")}
-            list(backups.create())
+            backups.create().wait()
             yield Source(cluster, tokens)
 
 

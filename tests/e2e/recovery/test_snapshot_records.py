@@ -58,7 +58,7 @@ def test_generated_queries_give_the_rows_of_a_restored_cluster(tmp_path: Path) -
     with Cluster(tmp_path / "old", size=1) as old:
         with old.client() as client, old.backups() as backups:
             rids = {seed: fill_generated_database(client, seed) for seed in SEEDS}
-            list(backups.create())
+            backups.create().wait()
             for seed in SEEDS:
                 client.command(f"generated{seed}", "UPDATE T SET i = 77")
         options = {"repository": str(old.repository)}

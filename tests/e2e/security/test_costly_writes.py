@@ -155,7 +155,7 @@ def test_node_with_a_stalled_apply_is_alive_but_not_ready(tmp_path: Path, monkey
             return bool(status == health_pb2.HealthCheckResponse.SERVING)
 
         # The only node keeps serving during its backup.
-        threads.submit(lambda: list(backups.create()))
+        threads.submit(lambda: backups.create().wait())
         until(held.exists, 60, "the apply stands still")
         until(lambda: probe(metrics, "/readyz") == 503 and not is_healthy(), 50, "the node is not ready")
         assert probe(metrics, "/livez") == 200

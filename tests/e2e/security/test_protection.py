@@ -37,7 +37,7 @@ def test_a_cluster_keeps_its_encryption_through_attack_loss_and_restart(
 
     def back_up() -> None:
         with cluster.backups(timeout_s=60) as backups:
-            list(backups.create())
+            backups.create().wait()
 
     def restart_coordinator() -> None:
         cluster.coordinator.stop()

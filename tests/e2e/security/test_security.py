@@ -157,7 +157,7 @@ def test_a_support_bundle_has_no_secrets_and_no_data(
         client.users.create("eve", password="canary-password", roles=[ROLE_WRITER])  # noqa: S106
         token = client.users.log_in("eve", "canary-password").token
     with cluster.backups() as backups:
-        list(backups.create())
+        backups.create().wait()
     node = tmp_path / "node.toml"
     node.write_text(
         f'# password: canary-comment\nnode_id = 1\ndata = "{cluster.data(1)}"\nlisten = "{cluster.members[1]}"\n'

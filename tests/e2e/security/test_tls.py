@@ -57,7 +57,7 @@ def test_records_are_written_backed_up_and_restored_in_a_drill(cluster: Cluster)
     with cluster.client() as client:
         client.write("shop", [create({"name": "Ada"}, class_name="Person")])
     with cluster.backups(timeout_s=60) as backups:
-        list(backups.create())
+        backups.create().wait()
     with cluster.snapshots() as snapshots:
         assert [found.records for found in snapshots.list()] == [1]
     assert run(["drills", "run", "latest", "--coordinator", cluster.coordinator_address]) == 0

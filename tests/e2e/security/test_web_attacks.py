@@ -252,7 +252,7 @@ def odd_database(site: AttackedSite) -> str:
 
     insert()
     with site.cluster.backups() as backups:
-        list(backups.create())
+        backups.create().wait()
     return "odd"
 
 

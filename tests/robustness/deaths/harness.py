@@ -185,11 +185,9 @@ class CrashHarness:
 
     def back_up(self, node_id: int = 0) -> job_pb2.Job:
         """Make a backup that nothing disturbs, and see it succeed."""
-        last = job_pb2.Job()
         try:
             with self.cluster.backups() as backups:
-                for progress in backups.create(node_id=node_id):
-                    last = progress.job
+                last = backups.create(node_id=node_id).wait()
         except QuiesceError as error:
             raise InvariantViolated(f"the next backup failed: {error.message()}") from error
         if last.state != job_pb2.JOB_STATE_SUCCEEDED:

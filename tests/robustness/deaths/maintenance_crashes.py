@@ -95,10 +95,8 @@ class MaintenanceCrashes:
 
     def _drill(self) -> None:
         with Coordinator(self._field.cluster.coordinator_address) as coordinator:
-            for _ in coordinator.drills.run(
-                assertions=[Assertion(database=DATABASE, query="SELECT count(*) >= 0 FROM V")]
-            ):
-                pass
+            assertion = Assertion(database=DATABASE, query="SELECT count(*) >= 0 FROM V")
+            coordinator.drills.run(assertions=[assertion]).wait()
 
     def _drills(self) -> bool:
         try:

@@ -44,8 +44,7 @@ class BackupLoop(threading.Thread):
                 return
             try:
                 with self.field.cluster.backups(timeout_s=5) as backups:
-                    for _ in backups.create(rate_limit=RATE):
-                        pass
+                    backups.create(rate_limit=RATE).wait()
             except QuiesceError:
                 # Whatever became of it, the job is judged by what the cluster says.
                 time.sleep(0.3)

@@ -167,13 +167,9 @@ class RecoveryCrashes:
         """Return what a client that waits for the recovery gets."""
         with self._connect() as recoveries:
             try:
-                is_undo = "statement" in options
-                events = (
-                    recoveries.undo(options["statement"])
-                    if is_undo
-                    else recoveries.run(self._snapshot_id, DATABASE, **options)
-                )
-                return list(events)[-1].job
+                if "statement" in options:
+                    return recoveries.undo(options["statement"]).wait()
+                return recoveries.run(self._snapshot_id, DATABASE, **options).wait()
             except QuiesceError as error:
                 return error
 

@@ -169,7 +169,7 @@ class LeadingJobs:
 
     async def wait_for_end(self, job_id: str) -> Job:
         await self.jobs.ready.wait()
-        return [progress async for progress in self.jobs.follow(job_id)][-1].job
+        return [job async for job in self.jobs.follow(job_id)][-1]
 
     async def die(self) -> None:
         """End without giving anything back."""

@@ -38,19 +38,30 @@ class Backup(threading.Thread):
     def run(self) -> None:
         with self.cluster.backups() as backups:
             try:
-                for progress in backups.create(**self.wanted):
-                    self.seen.append(progress)
+                for update in backups.create(**self.wanted).watch():
+                    self.seen.append(update)
             except QuiesceError as error:
                 self.error = error
 
     @property
     def job(self) -> job_pb2.Job:
-        return self.seen[-1].job if self.seen else job_pb2.Job()
+        """The job at its start or its end, with the latest step. `fetch_job` returns the whole current state."""
+        job = job_pb2.Job()
+        for update in self.seen[:]:
+            if update.HasField("job"):
+                job.CopyFrom(update.job)
+            job.step = update.step
+        return job
 
     def wait_for(self, step: str) -> job_pb2.Job:
         until(lambda: self.job.step == step or not self.is_alive(), 20, f"the step {step}")
         assert self.job.step == step, f"{self.job} {self.error}"
-        return self.job
+        return self.fetch_job()
+
+    def fetch_job(self) -> job_pb2.Job:
+        """Ask the coordinator for the whole current state of the job."""
+        with self.cluster.backups() as backups:
+            return backups.get(self.job.id)
 
     def recorded(self) -> job_pb2.Job:
         """Wait until it uploads, and the cluster has stored that."""

@@ -106,7 +106,7 @@ def run_backup(
     if dry_run:
         preview_backup(output, backups, databases, node_id or 0, drain_mode)
         return
-    responses = backups.create(
+    backup = backups.create(
         repository=repository or "",
         databases=databases,
         node_id=node_id or 0,
@@ -117,10 +117,10 @@ def run_backup(
         full=full,
     )
     if detach:
-        job = next(responses).job
+        job = next(backup.watch()).job
         output.print_result(job, f"Backup {job.id} is running. Follow it with: quiesce jobs show --watch {job.id}")
         return
-    follow_backup(output, coordinator, responses)
+    follow_backup(output, coordinator, backup.watch())
 
 
 def preview_backup(
@@ -166,21 +166,24 @@ def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgr
 
 def _show_backup_progress(output: Output, responses: Iterator[JobProgress], *, detailed: bool) -> Job:
     """Show a bar, and return the ended job. `detailed`: also show each event, and progress without a terminal."""
-    job, printed_events = Job(), 0
+    job = Job()
     try:
         with ExitStack() as stack:
             bars = StagedProgress(output, stack)
             for response in responses:
-                is_first, job, pages = not job.id, response.job, response.snapshot
-                if is_first:
-                    output.print_message(f"Backup {job.id}", job_id=job.id)
-                for event in job.events[printed_events:] if detailed else ():
-                    output.print_message(format_job_event(event), job_id=job.id, event=event)
-                    printed_events += 1
-                if pages.pages_total and (detailed or output.animated):
-                    uploaded = pages.bytes_uploaded if output.json else format_size(pages.bytes_uploaded)
-                    details = {"reused": pages.pages_reused, "records": pages.records, "uploaded": uploaded}
-                    bars.show_stage("Snapshot", pages.pages_done, pages.pages_total, "pages", **details)
+                if not job.id:
+                    output.print_message(f"Backup {response.job.id}", job_id=response.job.id)
+                if response.HasField("job"):
+                    job = response.job
+                if detailed:
+                    for event in response.events:
+                        output.print_message(format_job_event(event), job_id=job.id, event=event)
+                if not (detailed or output.animated):
+                    continue
+                if response.HasField("progress"):
+                    pages = response.progress
+                    uploaded = pages.uploaded_bytes if output.json else format_size(pages.uploaded_bytes)
+                    bars.show_stage("Snapshot", pages.done, pages.total, pages.unit, uploaded=uploaded)
     except (KeyboardInterrupt, Unavailable) as error:
         if job.id:
             when = " when the coordinator answers again" if isinstance(error, Unavailable) else ""
@@ -229,7 +232,10 @@ def _get_step(job: Job) -> str:
 
 
 def _describe_state(job: Job) -> str:
-    return f"running: {_get_step(job)}" if job.state == JobState.JOB_STATE_RUNNING else format_enum(job, "state")
+    if job.state != JobState.JOB_STATE_RUNNING:
+        return format_enum(job, "state")
+    percentage = f" {job.progress.percent}%" if job.progress.total else ""
+    return f"running: {_get_step(job)}{percentage}"
 
 
 def _resolve_job_id(backups: Backups, job_id: str) -> str:

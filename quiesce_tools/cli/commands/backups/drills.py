@@ -15,7 +15,7 @@ from quiesce_core.snapshot.manifest import LATEST
 from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.commands.backups.policies import assert_option
 from quiesce_tools.cli.completion import complete_policies, complete_snapshots
-from quiesce_tools.cli.formatting import format_properties, show_restore_progress
+from quiesce_tools.cli.formatting import format_properties
 from quiesce_tools.cli.options import (
     NAMED_REPOSITORY,
     TIMEOUT_S,
@@ -86,28 +86,31 @@ def run_drill(
         route = CoordinatorRoute(Source(repository or "", coordinator, source_cluster))
         resolved_id = route.resolve_id(snapshot_id or LATEST)
     drills = connect_coordinator(coordinator, TIMEOUT_S).drills
-    responses = drills.run(resolved_id, repository=repository or "", policy=policy, assertions=assertions)
-    job = _show_drill_progress(output, responses)
+    drill = drills.run(resolved_id, repository=repository or "", policy=policy, assertions=assertions)
+    job = _show_drill_progress(output, drill.watch())
     output.print_result(job, _format_drill_report(job))
 
 
 def _show_drill_progress(output: Output, responses: Iterator[JobProgress]) -> Job:
     """Print each step of a drill once, with a progress bar if the step counts its work. Return the ended job."""
     job = Job()
+    step = ""
     try:
         with ExitStack() as stack:
             bars = StagedProgress(output, stack)
             for response in responses:
-                previous, job = job, response.job
-                if not previous.id:
-                    output.print_message(f"Drill {job.id}", job_id=job.id)
-                if job.step != previous.step:
-                    bars.close()
-                    output.print_message(f"  {job.step}", job_id=job.id, step=job.step, snapshot_id=job.snapshot_id)
-                if response.HasField("restore"):
-                    show_restore_progress(bars, response.restore)
-                elif response.done:
-                    bars.show_stage("Check", response.done, response.total or None, "entries")
+                if not job.id:
+                    output.print_message(f"Drill {response.job.id}", job_id=response.job.id)
+                if response.HasField("job"):
+                    job = response.job
+                if response.step != step:
+                    step = response.step
+                    bars.complete()
+                    output.print_message(f"  {step}", job_id=job.id, step=step)
+                if response.HasField("progress"):
+                    progress = response.progress
+                    title = f"{step.capitalize()} {progress.unit}"
+                    bars.show_stage(title, progress.done, progress.total or None, progress.unit)
     except KeyboardInterrupt:
         if job.id:
             output.print_message(f"Drill {job.id} continues. See its result with: quiesce drills")

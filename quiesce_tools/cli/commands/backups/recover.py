@@ -101,14 +101,13 @@ def run_recovery(
 
         def start_dry_run(change_limit: int) -> Iterator[JobProgress]:
             snapshot_id = "" if file else source.snapshot
-            return run(snapshot_id, at=source.target, dry_run=True, change_limit=change_limit, **options)
+            return run(snapshot_id, at=source.target, dry_run=True, change_limit=change_limit, **options).watch()
 
         def start_recovery(plan: Job) -> Iterator[JobProgress]:
             # `latest` and a time may mean another state by now.
             request = plan.recovery.request
-            return run(
-                request.snapshot_id, at=source.target and RecoveryTarget(position=request.point.position), **options
-            )
+            target = source.target and RecoveryTarget(position=request.point.position)
+            return run(request.snapshot_id, at=target, **options).watch()
 
         confirm_and_run(output, start_dry_run, start_recovery, dry_run=dry_run, detach=detach)
 
@@ -208,10 +207,11 @@ def _follow_events(
                 if event.HasField("changes"):
                     stages.complete()
                     on_changes(event.changes.records)
-                elif event.HasField("job"):
+                if event.HasField("job"):
                     job = event.job
-                    if (progress := job.recovery.progress).total:
-                        stages.show_stage(progress.step.capitalize(), progress.done, progress.total, "records")
+                if event.HasField("progress"):
+                    progress = event.progress
+                    stages.show_stage(event.step.capitalize(), progress.done, progress.total, progress.unit)
             stages.complete()
     except (KeyboardInterrupt, Unavailable):
         if job.id and job.state == JOB_STATE_RUNNING:

@@ -62,15 +62,15 @@ def undo_statement(
     selection: dict[str, Any] = {"since_ms": since_ms or 0, "until_ms": until_ms or 0, "database": database}
     # The job makes all checks of a dry run before it writes. After --detach, though, nobody would see its refusal.
     if output.confirmed and not (dry_run or detach):
-        follow_recovery(output, recoveries.undo(*statements, **selection, **options))
+        follow_recovery(output, recoveries.undo(*statements, **selection, **options).watch())
         return
 
     def start_dry_run(change_limit: int) -> Iterator[JobProgress]:
-        return recoveries.undo(*statements, **selection, **options, dry_run=True, change_limit=change_limit)
+        return recoveries.undo(*statements, **selection, **options, dry_run=True, change_limit=change_limit).watch()
 
     def start_undo(plan: Job) -> Iterator[JobProgress]:
         # A time may select more statements by now than the user has confirmed.
         undo = plan.recovery.request.undo.resolved
-        return recoveries.undo(*undo.ids, *undo.schema_ids, database=plan.recovery.request.database, **options)
+        return recoveries.undo(*undo.ids, *undo.schema_ids, database=plan.recovery.request.database, **options).watch()
 
     confirm_and_run(output, start_dry_run, start_undo, dry_run=dry_run, detach=detach)

@@ -88,19 +88,24 @@ async def collect(stream: AsyncIterator[JobProgress]) -> list[JobProgress]:
     return [progress async for progress in stream]
 
 
+async def back_up(client: AsyncBackups, **options: Any) -> job_pb2.Job:
+    backup = await client.create(**options)
+    return await backup.wait()
+
+
 async def test_a_backup_from_end_to_end(running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster) -> None:
     coordinator, client = running
     with pytest.raises(errors.UnknownDatabase, match="atlantis"):
-        await collect(client.create(databases=["atlantis"]))
+        await back_up(client, databases=["atlantis"])
     assert cluster.lease is None, "a node left rotation for nothing"
-    seen = await collect(client.create())
+    seen = await collect((await client.create()).watch())
     job = seen[-1].job
     assert job.state == job_pb2.JOB_STATE_SUCCEEDED
     assert job.backup.node_id in (2, 3)
-    steps = list(dict.fromkeys(progress.job.step for progress in seen))
+    steps = list(dict.fromkeys(progress.step for progress in seen))
     wanted = ["acquire", "drain", "propose", "checkpoint", "snapshot", "fence", "publish", "release", "return", "done"]
     assert [step for step in steps if step in wanted] == wanted
-    assert any(progress.snapshot.pages_total for progress in seen)
+    assert any(progress.progress.total for progress in seen)
     assert [s.id for s in await coordinator.snapshots.list()] == [job.snapshot_id]
     manifest = open_repository(coordinator.repository).read_manifest(job.snapshot_id)
     assert manifest.impact is not None
@@ -121,7 +126,7 @@ async def test_a_backup_from_end_to_end(running: tuple[Coordinator, AsyncBackups
 
 async def test_a_job_is_shown_with_its_steps(running: tuple[Coordinator, AsyncBackups]) -> None:
     _, client = running
-    last = (await collect(client.create()))[-1].job
+    last = await back_up(client)
     shown = await client.get(last.id)
     assert shown == last
     text = format_job(shown)
@@ -133,7 +138,7 @@ async def test_a_job_is_shown_with_its_steps(running: tuple[Coordinator, AsyncBa
 
 async def test_next_backup_uses_other_replica(running: tuple[Coordinator, AsyncBackups]) -> None:
     _, client = running
-    nodes = [(await collect(client.create()))[-1].job.backup.node_id for _ in range(3)]
+    nodes = [(await back_up(client)).backup.node_id for _ in range(3)]
     assert nodes == [2, 3, 2]
 
 
@@ -141,7 +146,7 @@ async def test_requested_leader_transfers_leadership_first(
     running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
 ) -> None:
     _, client = running
-    job = (await collect(client.create(node_id=1)))[-1].job
+    job = await back_up(client, node_id=1)
     assert job.backup.node_id == 1
     assert cluster.leader() != 1
 
@@ -151,12 +156,12 @@ async def test_a_second_backup_is_refused_at_once(
 ) -> None:
     _, client = running
     cluster.worker_may_end.clear()
-    first = asyncio.create_task(collect(client.create()))
+    first = asyncio.create_task(back_up(client))
     await async_until(lambda: "take_snapshot" in cluster.calls)
     with pytest.raises(errors.LeaseInUse, match=(await client.list())[0].id):
-        await collect(client.create())
+        await back_up(client)
     cluster.worker_may_end.set()
-    assert (await first)[-1].job.state == job_pb2.JOB_STATE_SUCCEEDED
+    assert (await first).state == job_pb2.JOB_STATE_SUCCEEDED
     assert len(cluster.drained) == 1
 
 
@@ -165,18 +170,50 @@ async def test_client_disconnect_does_not_end_job(
 ) -> None:
     _, client = running
     cluster.worker_may_end.clear()
-    stream = client.create()
-    job_id = (await anext(stream)).job.id
+    stream = (await client.create()).watch()
+    job_id = (await anext(stream)).job_id
     await stream.aclose()  # type: ignore[attr-defined]
     await async_until(lambda: "take_snapshot" in cluster.calls)
     cluster.worker_may_end.set()
     assert (await collect(client.watch(job_id)))[-1].job.state == job_pb2.JOB_STATE_SUCCEEDED
 
 
+async def test_backup_runs_although_its_handle_is_never_used(running: tuple[Coordinator, AsyncBackups]) -> None:
+    coordinator, client = running
+    await client.create()
+    [job] = await client.list()
+    assert (await coordinator.leading.wait_for_end(job.id)).state == JOB_STATE_SUCCEEDED
+
+
+async def test_handle_shows_progress_waits_again_after_a_timeout_and_cancels(
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
+) -> None:
+    _, client = running
+    cluster.worker_may_end.clear()
+    backup = await client.create()
+    with raises_error(reasons.job_still_running):
+        await backup.wait(timeout_s=2)
+    current = await backup.progress()
+    assert (current.job_id, current.step, current.progress.unit) == (backup.id, "snapshot", "pages")
+    assert (await client.get(backup.id)).progress.total == current.progress.total
+    cancelled = await backup.cancel()
+    assert cancelled.state == job_pb2.JOB_STATE_CANCELLED
+    assert not cancelled.HasField("progress")
+    with raises_error(reasons.backup_cancelled):
+        await backup.wait()
+
+
+async def test_stream_has_each_event_once_and_the_job_at_both_ends(running: tuple[Coordinator, AsyncBackups]) -> None:
+    _, client = running
+    updates = await collect((await client.create()).watch())
+    assert [update for update in updates if update.HasField("job")] == [updates[0], updates[-1]]
+    assert [event for update in updates for event in update.events] == list(updates[-1].job.events)
+
+
 async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster) -> None:
     coordinator, client = running
     cluster.worker_may_end.clear()
-    creating = asyncio.create_task(collect(client.create()))
+    creating = asyncio.create_task(back_up(client))
     await async_until(lambda: "take_snapshot" in cluster.calls)
     job = await client.cancel((await client.list())[0].id)
     assert job.state == job_pb2.JOB_STATE_CANCELLED
@@ -207,7 +244,7 @@ async def test_failure_is_typed_and_releases_lease(
     coordinator, client = running
     cluster.fail[call] = [error]
     with raises_error(raised):
-        await collect(client.create())
+        await back_up(client)
     assert cluster.lease is None
     assert await coordinator.snapshots.list() == []
     job = (await client.list())[0]
@@ -227,7 +264,7 @@ async def test_no_other_replica_waits_for_a_hanging_repository(
     cluster.hooks["worker"] = lambda: monkeypatch.setattr(RepositoryHandle, "check_writable", time_out)
     cluster.fail["worker"] = [errors.DeadlineExceeded(operation="The snapshot", seconds=120)]
     with pytest.raises(errors.RepositoryStalled):
-        await collect(client.create())
+        await back_up(client)
     assert cluster.calls["take_snapshot"] == 1
 
 
@@ -236,7 +273,7 @@ async def test_backup_replaces_a_removed_replica(
 ) -> None:
     _, client = running
     cluster.fail["acquire_lease"] = [reasons.unknown_node(node_id=2, known="1, 3")]
-    job = (await collect(client.create()))[-1].job
+    job = await back_up(client)
     assert (job.state, job.backup.node_id) == (job_pb2.JOB_STATE_SUCCEEDED, 3)
 
 
@@ -245,7 +282,7 @@ async def test_backup_continues_on_another_replica(
 ) -> None:
     _, client = running
     cluster.fail["worker"] = [errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset")]
-    job = (await collect(client.create()))[-1].job
+    job = await back_up(client)
     assert job.state == job_pb2.JOB_STATE_SUCCEEDED
     assert cluster.drained == [2, 3]
     assert any("connection reset" in event.text for event in job.events)
@@ -254,7 +291,7 @@ async def test_backup_continues_on_another_replica(
     assert [(one.node_id, one.eligible) for one in preview] == [(3, True), (2, True), (1, True)]
     assert "its last backup failed" in preview[1].reason
     assert cluster.lease is None
-    assert (await collect(client.create()))[-1].job.backup.node_id == 3
+    assert (await back_up(client)).backup.node_id == 3
     with raises_error(reasons.unknown_node):
         await client.preview(node_id=9)
     with pytest.raises(errors.UnknownDatabase):
@@ -272,7 +309,7 @@ async def test_replica_that_died_at_log_position_is_not_awaited(
         cluster.log.replicas[2].state.checkpoints.remove_all_except(None)
 
     cluster.hooks["checkpoint_answer"] = lose_checkpoint
-    job = (await collect(client.create(node_id=wanted)))[-1].job
+    job = await back_up(client, node_id=wanted)
     assert job.state == job_pb2.JOB_STATE_SUCCEEDED
     assert cluster.drained == taken, "one that the user named is tried again"
     assert any("has no checkpoint" in event.text for event in job.events)
@@ -283,7 +320,7 @@ async def test_retry_waits_for_healthy_cluster_then_reports_first_error(
 ) -> None:
     _, client = running
     cluster.worker_may_end.clear()
-    creating = asyncio.create_task(collect(client.create(drain=backup_pb2.DRAIN_ALWAYS)))
+    creating = asyncio.create_task(back_up(client, drain=backup_pb2.DRAIN_ALWAYS))
     await async_until(lambda: "take_snapshot" in cluster.calls)
     cluster.disconnect(2)
     cluster.fail["worker"] = [errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset")]
@@ -299,12 +336,12 @@ async def test_serving_replica_replaces_dead_replica(
 ) -> None:
     _, client = running
     cluster.worker_may_end.clear()
-    creating = asyncio.create_task(collect(client.create()))
+    creating = asyncio.create_task(back_up(client))
     await async_until(lambda: "take_snapshot" in cluster.calls)
     cluster.disconnect(2)
     cluster.fail["worker"] = [errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset")]
     cluster.worker_may_end.set()
-    job = (await creating)[-1].job
+    job = await creating
     assert (job.state, job.backup.node_id, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, 3, False)
     assert (cluster.drained, cluster.kept_serving) == ([2], [3])
     assert cluster.calls["checkpoint"] == 2, "each attempt has its own log position"
@@ -316,7 +353,7 @@ async def test_replica_that_dies_before_its_checkpoint_is_replaced(
 ) -> None:
     _, client = running
     cluster.hooks[call] = lambda *_: cluster.disconnect(2)
-    job = (await collect(client.create(lease_ms=30_000)))[-1].job
+    job = await back_up(client, lease_ms=30_000)
     assert (job.backup.node_id, job.backup.drained, cluster.lease) == (3, False, None)
 
 
@@ -326,9 +363,9 @@ async def test_a_degraded_cluster_is_backed_up_without_draining(
     coordinator, client = running
     cluster.disconnect(3)
     with pytest.raises(errors.ClusterDegraded, match="node 3"):
-        await collect(client.create(drain=backup_pb2.DRAIN_ALWAYS))
+        await back_up(client, drain=backup_pb2.DRAIN_ALWAYS)
     assert [one.drained for one in await client.preview()] == [False] * 3
-    job = (await collect(client.create()))[-1].job
+    job = await back_up(client)
     assert (job.state, job.backup.node_id, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, 2, False)
     assert "node 3 does not answer" in job.backup.drain_reason
     assert (list(job.backup.confirmed_nodes), job.backup.replicas) == ([1, 2], 3)
@@ -348,7 +385,7 @@ async def test_backup_handles_degradation_seen_only_by_leader(
 ) -> None:
     _, client = running
     cluster.fail["acquire_lease"] = [errors.ClusterDegraded(detail="node 3 is 99999 entries behind")]
-    job = (await collect(client.create()))[-1].job
+    job = await back_up(client)
     assert (job.state, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, False)
     assert "99999 entries behind" in job.backup.drain_reason
 
@@ -368,7 +405,7 @@ async def test_a_replica_serves_while_others_are_verified_and_the_snapshot_is_pu
     monkeypatch.setattr(RepositoryHandle, "publish_snapshot", hang)
     may_verify = asyncio.Event()
     cluster.hooks["compute_content_id"] = lambda *_: may_verify.wait()
-    creating = asyncio.create_task(collect(client.create()))
+    creating = asyncio.create_task(back_up(client))
     await async_until(lambda: cluster.lease is not None and cluster.lease.keep_serving)
     assert cluster.drained == [2]
     may_verify.set()
@@ -376,7 +413,7 @@ async def test_a_replica_serves_while_others_are_verified_and_the_snapshot_is_pu
     assert cluster.lease is not None, "other backups are shut out"
     assert cluster.lease.keep_serving
     may_publish.set()
-    assert (await creating)[-1].job.backup.drained
+    assert (await creating).backup.drained
 
 
 async def test_snapshot_under_lost_lease_is_not_published(
@@ -384,11 +421,11 @@ async def test_snapshot_under_lost_lease_is_not_published(
 ) -> None:
     coordinator, client = running
     cluster.worker_may_end.clear()
-    creating = asyncio.create_task(collect(client.create()))
+    creating = asyncio.create_task(back_up(client))
     await async_until(lambda: "take_snapshot" in cluster.calls)
     cluster.expire_lease()
     cluster.worker_may_end.set()
-    job = (await creating)[-1].job
+    job = await creating
     assert (job.state, cluster.calls["acquire_lease"]) == (job_pb2.JOB_STATE_SUCCEEDED, 2), (
         "the job starts again under a new lease"
     )
@@ -401,7 +438,7 @@ async def test_job_fails_after_repeated_lease_loss(
     coordinator, client = running
     cluster.fail["checkpoint"] = [errors.LeaseLost(epoch=1)] * 3
     with pytest.raises(errors.LeaseLost):
-        await collect(client.create())
+        await back_up(client)
     assert len(cluster.drained) == 3
     assert cluster.lease is None
     assert await coordinator.snapshots.list() == []
@@ -412,7 +449,7 @@ async def test_lease_is_recovered_after_lost_drain_response(
 ) -> None:
     _, client = running
     cluster.fail["acquire_lease_answer"] = [errors.OutcomeUnknown(detail="the connection broke")]
-    assert (await collect(client.create()))[-1].job.state == job_pb2.JOB_STATE_SUCCEEDED
+    assert (await back_up(client)).state == job_pb2.JOB_STATE_SUCCEEDED
     assert cluster.lease is None
 
 
@@ -421,14 +458,14 @@ async def test_a_repository_that_is_gone_is_not_replaced_by_an_empty_one(
 ) -> None:
     _, client = running
     mount = tmp_path / "mount"
-    await collect(client.create(repository="mount"))
+    await back_up(client, repository="mount")
     mount.rename(tmp_path / "elsewhere")
     mount.mkdir()
     drained = len(cluster.drained)
     with pytest.raises(errors.RepositoryMissing, match="mount it"):
-        await collect(client.create(repository="mount"))
+        await back_up(client, repository="mount")
     assert (len(cluster.drained), list(mount.iterdir())) == (drained, [])
-    await collect(client.create(repository="mount", create_repository=True))
+    await back_up(client, repository="mount", create_repository=True)
 
 
 async def test_a_node_that_cannot_write_to_the_repository_is_named_and_not_drained(
@@ -441,14 +478,14 @@ async def test_a_node_that_cannot_write_to_the_repository_is_named_and_not_drain
             raise reasons.node_cannot_write(node_id=node_id, repository=repository, detail="not mounted")
 
     without_access, cluster.hooks["check_repository"] = {2}, check_mount
-    job = (await collect(client.create()))[-1].job
+    job = await back_up(client)
     assert (job.state, cluster.drained) == (job_pb2.JOB_STATE_SUCCEEDED, [3])
     assert "Node 2 cannot write to the repository" in format_job(job)
     with raises_error(reasons.node_cannot_write, match="Node 2"):
-        await collect(client.create(node_id=2))
+        await back_up(client, node_id=2)
     without_access = {1, 2, 3}
     with raises_error(reasons.node_cannot_write, match="not mounted"):
-        await collect(client.create())
+        await back_up(client)
     assert cluster.drained == [3]
 
 
@@ -460,18 +497,18 @@ async def test_repository_is_checked_before_drain(
     other.mkdir()
     (other / "file").write_text("mine")
     with pytest.raises(errors.RepositoryUnusable):
-        await collect(client.create(repository="other"))
+        await back_up(client, repository="other")
     with pytest.raises(errors.WrongCluster):
-        await collect(client.create(cluster_id="another"))
+        await back_up(client, cluster_id="another")
     assert cluster.drained == []
 
 
 async def test_invalid_requests_are_rejected(running: tuple[Coordinator, AsyncBackups]) -> None:
     coordinator, client = running
     with raises_error(reasons.unknown_node):
-        await collect(client.create(node_id=9))
+        await back_up(client, node_id=9)
     with pytest.raises(errors.InvalidRequest):
-        await collect(client.create(lease_ms=5))
+        await back_up(client, lease_ms=5)
     with raises_error(reasons.unknown_job):
         await collect(client.watch("nothing"))
     with raises_error(reasons.unknown_job):
@@ -490,7 +527,7 @@ async def test_unreachable_cluster_is_reported(
     cluster.fail["database"] = [errors.Unavailable(addresses="n:1", seconds=1, detail="refused")] * 50
     async with serving(cluster, new_repository(tmp_path)) as (coordinator, client):
         with pytest.raises(errors.Unavailable, match="refused"):
-            await collect(client.create())
+            await back_up(client)
         assert await coordinator.snapshots.list() == []
 
 
@@ -505,14 +542,14 @@ async def test_watcher_follows_job_to_next_coordinator(cluster: BackupCluster, t
         AsyncCoordinator(f"{one.address},{two.address}") as client,
     ):
         await one.jobs.ready.wait()
-        creating = asyncio.create_task(collect(client.backups.create(lease_ms=60_000, full=True)))
+        creating = asyncio.create_task(back_up(client.backups, lease_ms=60_000, full=True))
         await async_until(lambda: "take_snapshot" in cluster.calls)
         [left] = await client.backups.list()
         await one.leading.stop()
         cluster.worker_may_end.set()
-        seen = await creating
-    assert seen[-1].job.id == left.id
-    assert seen[-1].job.state == job_pb2.JOB_STATE_SUCCEEDED
+        job = await creating
+    assert job.id == left.id
+    assert job.state == job_pb2.JOB_STATE_SUCCEEDED
     assert len(cluster.drained) == 2
     assert full_flags == [True, True]
     assert cluster.lease is None

@@ -177,15 +177,17 @@ class PaymentWorkload:
 
 async def _run_backup(backups: AsyncBackups, database: str) -> Job:
     """Return the ended job. Cancel it if its replica is cut off from the log, so that the next backup can begin."""
-    job, loop = Job(), asyncio.get_running_loop()
+    job = Job()
+    loop = asyncio.get_running_loop()
+    # A drain would move the leadership, and disturb the faults that aim at the leader.
+    backup = await backups.create(databases=[database], lease_ms=_LEASE_MS, drain=DRAIN_NEVER)
     try:
         async with asyncio.timeout(None) as timeout:
-            # A drain would move the leadership, and disturb the faults that aim at the leader.
-            async for progress in backups.create(databases=[database], lease_ms=_LEASE_MS, drain=DRAIN_NEVER):
-                job = progress.job
-                timeout.reschedule(loop.time() + _CHECKPOINT_TIMEOUT_S if job.step == "checkpoint" else None)
+            async for update in backup.watch():
+                job = update.job
+                timeout.reschedule(loop.time() + _CHECKPOINT_TIMEOUT_S if update.step == "checkpoint" else None)
     except TimeoutError:
-        return await backups.cancel(job.id)
+        return await backup.cancel()
     return job
 
 

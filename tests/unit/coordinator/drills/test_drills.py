@@ -26,7 +26,7 @@ from quiesce.client.coordinator.services import AsyncDrills
 from quiesce.v1 import job_pb2_grpc
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR, User
 from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
-from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED
+from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.policy_pb2 import GetPolicyRequest
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage.storage import format_manifest_name
@@ -122,10 +122,14 @@ async def wait_for_outcomes(coordinator: Coordinator, outcomes: list[str]) -> No
     await async_until(have_ended, every_s=0.2)
 
 
-async def test_drill_verifies_streams_progress_and_is_listed(coordinator: Coordinator) -> None:
+async def run_drill(client: AsyncDrills, snapshot_id: str = "", policy: str = "") -> Job:
+    drill = await client.run(snapshot_id, policy=policy)
+    return await drill.wait()
+
+
+async def test_drill_verifies_its_snapshot_and_is_listed(coordinator: Coordinator) -> None:
     async with serving(coordinator) as client:
-        answers = [answer async for answer in client.run()]
-        last = answers[-1].job
+        last = await run_drill(client)
         assert (last.state, last.snapshot_id) == (JOB_STATE_SUCCEEDED, "s1")
         assert (last.drill.records, last.drill.index_entries, last.drill.links, last.drill.dangling_links) == (
             10,
@@ -144,23 +148,23 @@ async def test_a_failed_drill_raises_its_error_and_unverifies_a_damaged_snapshot
 ) -> None:
     temporary = coordinator.temporary
     async with serving(coordinator) as client:
-        _ = [answer async for answer in client.run("s1")]
+        await run_drill(client, "s1")
         temporary.fail = {"start": reasons.no_space_for_drill(snapshot_id="s1", needed="9", path="/", free="1")}
         with raises_error(reasons.no_space_for_drill):
-            _ = [answer async for answer in client.run("s1")]
+            await run_drill(client, "s1")
         # The machine's fault, not the snapshot's.
         assert coordinator.verified()
         await asyncio.sleep(1)
         temporary.fail = {"restore": errors.DamagedObject(object="packs/aa", repository="r", detail="x")}
         with pytest.raises(errors.DamagedObject):
-            _ = [answer async for answer in client.run("s1")]
+            await run_drill(client, "s1")
         assert coordinator.verified() == {}
         temporary.fail = {}
         temporary.check_result = replace(temporary.check_result, content_id="another")
         with raises_error(reasons.drill_failed, match="content id is another"):
-            _ = [answer async for answer in client.run("s1")]
+            await run_drill(client, "s1")
         with pytest.raises(errors.UnknownSnapshot):
-            _ = [answer async for answer in client.run("s9")]
+            await run_drill(client, "s9")
         assert temporary.alive == 0
 
 
@@ -215,13 +219,13 @@ async def test_failed_drill_raises_alarm_until_next_success(coordinator: Coordin
 async def test_manual_drill_counts_for_its_policy(coordinator: Coordinator) -> None:
     await coordinator.add(spec=make_spec("hourly", cron="0 0 1 1 *"), drills=None)
     async with serving(coordinator) as client:
-        _ = [answer async for answer in client.run(policy="hourly")]
+        await run_drill(client, policy="hourly")
         await wait_for_outcomes(coordinator, ["verified"])
         assert policy_to_message(await coordinator.policy(), UpkeepResults(), coordinator.time_ms).last_verified_ms
         with pytest.raises(errors.InvalidRequest):
-            _ = [answer async for answer in client.run("s1", policy="hourly")]
+            await run_drill(client, "s1", policy="hourly")
         with raises_error(reasons.unknown_policy):
-            _ = [answer async for answer in client.run(policy="nobody")]
+            await run_drill(client, policy="nobody")
 
 
 async def test_a_policy_without_snapshot_has_nothing_to_drill(coordinator: Coordinator) -> None:
@@ -238,7 +242,7 @@ async def test_a_policy_without_snapshot_has_nothing_to_drill(coordinator: Coord
     assert not policy_to_message(policy, UpkeepResults(), START).alarm
     async with serving(coordinator) as client:
         with pytest.raises(errors.UnknownSnapshot):
-            _ = [answer async for answer in client.run(policy="hourly")]
+            await run_drill(client, policy="hourly")
 
 
 @pytest.mark.parametrize("name", ["one", "standby"])
@@ -288,11 +292,11 @@ async def test_ambiguous_latest_is_rejected_without_failed_drill(coordinator: Co
         )
     async with serving(coordinator) as client:
         with raises_error(reasons.several_clusters):
-            _ = [answer async for answer in client.run()]
+            await run_drill(client)
         assert await client.list() == []
         # With a snapshot of this cluster, `latest` means its history.
         repository.publish_manifest(msgspec.structs.replace(manifest, snapshot_id="own", cluster_id="c1"))
-        assert [answer async for answer in client.run()][-1].job.snapshot_id == "own"
+        assert (await run_drill(client)).snapshot_id == "own"
 
 
 @pytest.mark.parametrize(

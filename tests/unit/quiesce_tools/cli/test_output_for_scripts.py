@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+from types import SimpleNamespace
 
 import pytest
 import yaml
@@ -65,8 +66,8 @@ def test_a_change_names_the_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_long_command_prints_messages_and_progress_first(monkeypatch: pytest.MonkeyPatch) -> None:
     progress = JobProgress(job=JOB)
-    progress.job.events.append(JobEvent(at_ms=1, step="snapshot", text="x"))
-    progress.snapshot.pages_total = 2
+    progress.events.append(JobEvent(at_ms=1, step="snapshot", text="x"))
+    progress.progress.total = 2
     monkeypatch.setattr(blocking, "Backups", StubClient(watch=iter([progress])))
     monkeypatch.setattr(blocking, "Snapshots", StubClient(get=SnapshotDetails(summary=make_snapshot_summary(0))))
     lines = [json.loads(line) for line in capture_output(["jobs", "show", "--watch", "x", "-o", "json"]).splitlines()]
@@ -78,9 +79,10 @@ def test_a_long_command_prints_messages_and_progress_first(monkeypatch: pytest.M
 
 def test_backup_prints_ten_lines_at_most(monkeypatch: pytest.MonkeyPatch) -> None:
     progress = JobProgress(job=JOB)
-    progress.job.events.extend([JobEvent(at_ms=1, step="propose", text="x")] * 20)
-    progress.job.backup.reread_reason, progress.snapshot.pages_total = "a wrong stamp", 2
-    monkeypatch.setattr(blocking, "Backups", StubClient(create=[progress]))
+    progress.events.extend([JobEvent(at_ms=1, step="propose", text="x")] * 20)
+    progress.job.backup.reread_reason = "a wrong stamp"
+    progress.progress.total = 2
+    monkeypatch.setattr(blocking, "Backups", StubClient(create=SimpleNamespace(watch=lambda: [progress])))
     monkeypatch.setattr(blocking, "Snapshots", StubClient(get=SnapshotDetails(summary=make_snapshot_summary(0))))
     brief, wide = io.StringIO(), io.StringIO()
     for stream, options in ((brief, []), (wide, ["-o", "wide"])):

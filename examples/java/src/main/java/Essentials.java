@@ -63,8 +63,9 @@ public final class Essentials {
     var backup = CreateBackupRequest.newBuilder().setRequestId(UUID.randomUUID().toString()).build();
     var jobs = BackupsGrpc.newBlockingStub(connect(arguments[1])).create(backup);
     while (jobs.hasNext()) {
-      Job job = jobs.next().getJob();
-      System.out.println("backup: " + job.getStep() + " " + job.getSnapshotId());
+      // Only the first and the last message contain the job.
+      var update = jobs.next();
+      System.out.println("backup: " + update.getStep() + " " + update.getJob().getSnapshotId());
     }
     System.exit(0);
   }

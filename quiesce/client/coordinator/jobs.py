@@ -1,0 +1,177 @@
+"""Starts and follows jobs: backups, recoveries and restore drills. A job belongs to the cluster, not to its caller."""
+
+from __future__ import annotations
+
+import asyncio
+import builtins
+import contextlib
+import time
+import uuid
+from collections.abc import AsyncGenerator, AsyncIterator
+
+from quiesce import reasons
+from quiesce.client.calls import fetch_pages, is_unanswered
+from quiesce.client.coordinator.calls import COORDINATOR_LOST, FAILOVER_S, ServiceClient
+from quiesce.errors import InvalidRequest, QuiesceError, wrap_errors_after_change
+from quiesce.records import arguments
+from quiesce.rpc import methods_pb2 as rpc
+from quiesce.rpc.method import RpcCall
+from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, Job, JobEvent, JobKind, JobProgress
+
+_REWATCH_PAUSE_S = 0.5
+
+
+class AsyncJobHandle:
+    """A backup, a recovery or a restore drill that was started. It works while its client is open.
+
+    The job continues if you drop the handle, close the client or end your program. Only `cancel` stops it.
+
+    Attributes:
+        id: the id of the job, as `quiesce jobs` shows it. It is empty for a dry run.
+    """
+
+    def __init__(self, client: AsyncJobClient, first: JobProgress, stream: AsyncGenerator[JobProgress, None]) -> None:
+        self.id = first.job_id
+        self._client = client
+        self._first = first
+        # The rest of the call that has started the job. The first watcher reads it, and so misses no step.
+        self._stream: AsyncGenerator[JobProgress, None] | None = stream
+
+    def __repr__(self) -> str:
+        return f"AsyncJobHandle(id={self.id!r})"
+
+    async def wait(self, timeout_s: float | None = None) -> Job:
+        """Wait for the end of the job, and return it if it has succeeded. This survives a failover of the coordinator.
+
+        Args:
+            timeout_s: the maximum number of seconds to wait (default: no limit).
+
+        Raises:
+            JobStillRunning: `timeout_s` has passed. The job continues, and you can wait again.
+            QuiesceError: the job has failed or was cancelled, or no coordinator answers.
+        """
+        if timeout_s is not None:
+            arguments.check_seconds("timeout_s", timeout_s)
+        job = self._first.job
+        try:
+            async with asyncio.timeout(timeout_s):
+                async for update in self.watch():
+                    if update.HasField("job"):
+                        job = update.job
+        except TimeoutError:
+            raise reasons.job_still_running(job_id=self.id, seconds=f"{timeout_s:g}") from None
+        return job
+
+    async def watch(self) -> AsyncIterator[JobProgress]:
+        """Yield each step of the job, with its percentage and its new events. The last message contains the job.
+
+        Leaving the loop does not stop the job.
+
+        Raises:
+            QuiesceError: as for `wait`, after the last message.
+        """
+        stream = self._stream
+        self._stream = None
+        if stream is None:
+            async with contextlib.aclosing(self._watch_again()) as updates:
+                async for update in updates:
+                    yield update
+            return
+        async with contextlib.aclosing(stream):
+            yield self._first
+            async for update in stream:
+                yield update
+
+    async def progress(self) -> JobProgress:
+        """Ask the coordinator for the current `step` of the job, its `progress` in that step, and the whole `job`."""
+        async with contextlib.aclosing(self._watch_again()) as updates:
+            return await anext(updates)
+
+    async def cancel(self) -> Job:
+        """Cancel a backup or a recovery, and return the job after its end. It may have succeeded before.
+
+        Raises:
+            InvalidRequest: the job is a restore drill, which cannot be cancelled.
+        """
+        return await self._client.cancel(self._require_id())
+
+    def _watch_again(self) -> AsyncGenerator[JobProgress, None]:
+        return self._client.watch(self._require_id())
+
+    def _require_id(self) -> str:
+        if not self.id:
+            raise InvalidRequest(detail="a dry run is no job. You can only follow it once, with `watch` or `wait`")
+        return self.id
+
+
+class AsyncJobClient(ServiceClient):
+    """The base of the clients for one kind of job. Its methods find a job by its id, whoever has started it."""
+
+    _kind: JobKind.ValueType
+
+    def watch(self, job_id: str) -> AsyncGenerator[JobProgress, None]:
+        """Yield the progress of a job until it ends, even if another coordinator takes it over."""
+        return self._follow_job(rpc.Jobs.Watch(kind=self._kind, job_id=job_id))
+
+    async def cancel(self, job_id: str) -> Job:
+        """Cancel a backup or a recovery, and return it after its end. It may have succeeded before."""
+        return await self._call(rpc.Jobs.Cancel(kind=self._kind, job_id=job_id))
+
+    async def get(self, job_id: str) -> Job:
+        """Return one job with all its steps. UnknownJob if no job has this id."""
+        return await self._call(rpc.Jobs.Get(kind=self._kind, job_id=job_id))
+
+    async def list(self, *, limit: int = 0) -> builtins.list[Job]:
+        """Return the jobs of this kind that the caller may see, the newest first."""
+        pages = await fetch_pages(self._call, rpc.Jobs.List(kind=self._kind, limit=limit))
+        return [job for page in pages for job in page.jobs]
+
+    async def _start_job(self, call: RpcCall[JobProgress]) -> AsyncJobHandle:
+        # If this request is repeated after a lost answer, it follows the job that the first request started.
+        call.request.request_id = uuid.uuid4().hex
+        stream = self._follow_job(call)
+        # The coordinator sends the first message after the cluster has recorded the job.
+        return AsyncJobHandle(self, await anext(stream), stream)
+
+    async def _follow_job(self, call: RpcCall[JobProgress]) -> AsyncGenerator[JobProgress, None]:
+        """Yield the progress of a job. If its coordinator fails, follow the coordinator that takes over."""
+        # Empty before the start and after the end, when an error is that of the request or the job itself.
+        running_job_id = ""
+        disconnected_s = 0.0
+        events: list[JobEvent] = []
+        while True:
+            try:
+                async with contextlib.aclosing(self._stream(call)) as stream:
+                    async for update in stream:
+                        if update.HasField("job"):
+                            running_job_id = update.job.id if update.job.state == JOB_STATE_RUNNING else ""
+                        disconnected_s = 0.0
+                        _collect_events(update, events)
+                        yield update
+                return
+            except QuiesceError as error:
+                # A job also outlives a short outage of the cluster, during which its coordinator cannot read it.
+                is_transient = isinstance(error, COORDINATOR_LOST) or error.retryable or is_unanswered(error)
+                now_s = time.monotonic()
+                disconnected_s = disconnected_s or now_s
+                if not running_job_id or not is_transient or now_s - disconnected_s >= FAILOVER_S:
+                    # The loss of all coordinators keeps its own error, by which callers know where to look.
+                    continues = bool(running_job_id) and not isinstance(error, COORDINATOR_LOST)
+                    change = f"Job {running_job_id} has begun, and continues"
+                    with wrap_errors_after_change(change, has_changed=continues):
+                        raise
+                await asyncio.sleep(_REWATCH_PAUSE_S)
+                call = rpc.Jobs.Watch(kind=self._kind, job_id=running_job_id)
+
+
+def _collect_events(update: JobProgress, events: list[JobEvent]) -> None:
+    """Add the events of a message to `events`, and give its job all of them.
+
+    After a failover, the stream reports the earlier events again. They are removed from the message.
+    """
+    new_events = [event for event in update.events if event not in events]
+    events.extend(new_events)
+    update.ClearField("events")
+    update.events.extend(new_events)
+    if update.HasField("job"):
+        update.job.events.extend(events)
