@@ -96,6 +96,10 @@ class Scope(enum.Enum):
     CLUSTER = "cluster"
 
 
+# The field that marks the error of a settling request as the final outcome of its write. See `WriteRequest`.
+FINAL_OUTCOME_FIELD = "final_outcome"
+
+
 class QuiesceError(Exception):
     """The base class of all errors. `reason` identifies the exact error, and `fields` has its values."""
 
@@ -313,9 +317,6 @@ class WrongCluster(NotApplied, status=Status.FAILED_PRECONDITION, scope=Scope.CL
 
 class InvalidRequest(NotApplied, status=Status.INVALID_ARGUMENT):
     """The request is not valid: {detail}."""
-
-    # True: it stands for a bare gRPC status, which a proxy or gRPC itself may have sent.
-    untyped: bool = False
 
 
 # --- data

@@ -24,7 +24,7 @@ from nodes.state.working import WorkingState, WriteSet
 from nodes.state.writes import apply_write_request
 from nodes.store.engine import INDEXES
 from quiesce import reasons
-from quiesce.errors import InvalidRequest, LeaseInUse, QuiesceError, Scope
+from quiesce.errors import FINAL_OUTCOME_FIELD, InvalidRequest, LeaseInUse, QuiesceError, Scope
 from quiesce.limits import USERS
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.node_pb2 import CheckpointPosition, ClusterLevel
@@ -39,6 +39,7 @@ from quiesce.v1.peer_pb2 import (
     Membership,
     Outcome,
 )
+from quiesce.v1.record_pb2 import WriteRequest
 from quiesce_core.schema.write_budget import WriteBudget, price_repeated_outcome
 
 _MAX_LOG_TIME_MS = (1 << 63) - 1
@@ -167,7 +168,7 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
         working.user_work.add_work(command, price_repeated_outcome(len(earlier_outcome.write.written)))
         check_same_request(request, earlier_outcome.request_digest)
         earlier_outcome.ClearField("request_digest")
-        return earlier_outcome
+        return _mark_settled_failure(request, earlier_outcome)
     encoded, outcome = encode_canonical(request), Outcome()
     budget = WriteBudget(enforced=True)
     # The garbage collector would take half the time of a large write, and find nothing.
@@ -195,7 +196,19 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
     working.user_work.add_work(command, budget.recurring_work)
     if request.session_id:
         working.sessions.store_outcome(request, encoded, outcome, working.state.log_time_ms)
+        return _mark_settled_failure(request, outcome)
     return outcome
+
+
+def _mark_settled_failure(request: WriteRequest, stored_outcome: Outcome) -> Outcome:
+    """Return the answer to a write whose outcome the session has stored. If it settles a failed write, say so.
+
+    A settling request can also fail for reasons of its own, such as an expired token, and then settles nothing. The
+    reason alone does not tell a client which of the two has happened.
+    """
+    if not request.operations and stored_outcome.HasField("failure"):
+        stored_outcome.failure.fields[FINAL_OUTCOME_FIELD] = "true"
+    return stored_outcome
 
 
 def _dispatch_command(working: WorkingState, command: Command, kind: str | None, position: CommandPosition) -> Outcome:  # noqa: C901 — one flat table reads best

@@ -18,21 +18,14 @@ from quiesce import reasons
 from quiesce.client.calls import LOST_ATTEMPT, CallDispatcher, RetryState, describe_failure, is_outcome_ambiguous
 from quiesce.client.routing import RoutingTarget
 from quiesce.errors import (
+    FINAL_OUTCOME_FIELD,
     BatchTooLarge,
-    ConstraintViolated,
-    DuplicateKey,
-    ErrorKind,
     FailedAfterChange,
-    InvalidDocument,
     InvalidRequest,
     NoAnswer,
     NotAuthenticated,
     OutcomeUnknown,
     QuiesceError,
-    StaleVersion,
-    UnknownClass,
-    UnknownDatabase,
-    UnknownRecord,
     WrongCluster,
     denies_change,
     is_error,
@@ -85,36 +78,6 @@ class ClientSession:
 
 # The part of a write's time that is reserved for settling the write if its answer is lost.
 SETTLE_TIME_FRACTION = 0.2
-
-
-# The errors with which the log can refuse a write. Any other answer to a settling request is about that request itself.
-STORED_ERRORS: tuple[ErrorKind, ...] = (
-    BatchTooLarge,
-    ConstraintViolated,
-    reasons.database_importing,
-    reasons.database_not_importing,
-    reasons.database_replaced,
-    DuplicateKey,
-    reasons.engine_cluster,
-    reasons.index_not_built,
-    reasons.index_not_maintained,
-    InvalidDocument,
-    InvalidRequest,
-    reasons.position_taken,
-    reasons.record_too_large,
-    StaleVersion,
-    reasons.unexpected_fault,
-    UnknownClass,
-    UnknownDatabase,
-    reasons.unknown_index,
-    UnknownRecord,
-    reasons.unknown_record_cluster,
-)
-
-
-def _is_stored_outcome(error: QuiesceError) -> bool:
-    """Return whether the error of a settling request is the outcome that the cluster keeps for its number."""
-    return is_error(error, *STORED_ERRORS) and not (isinstance(error, InvalidRequest) and error.untyped)
 
 
 @dataclass(eq=False, slots=True)
@@ -288,13 +251,13 @@ class SessionWriter:
             error = (
                 cast("QuiesceError", call_error.__cause__) if isinstance(call_error, FailedAfterChange) else call_error
             )
-            if _is_stored_outcome(error):
+            if error.fields.pop(FINAL_OUTCOME_FIELD, None):
                 pending.close()
                 raise error from None
             if error.retryable or is_outcome_ambiguous(error):
                 attempts.maybe_applied = True
                 raise attempts.build_timeout_error() from None
-            # This request did not reach the log, so the number stays open.
+            # The error is about this request and not about the write, so the number stays open.
             raise FailedAfterChange(change=LOST_ATTEMPT, cause=error.message()) from error
         pending.close()
         return response

@@ -73,12 +73,6 @@ async def abort_call(context: grpc.aio.ServicerContext[Any, Any], status: grpc.S
     raise AssertionError  # abort never returns
 
 
-def _build_untyped_error(detail: str) -> QuiesceError:
-    error = errors.InvalidRequest(detail=detail)
-    error.untyped = True
-    return error
-
-
 def from_rpc_error(
     error: grpc.RpcError, *, addresses: str, seconds: float = 0.0, operation: str = "the call"
 ) -> QuiesceError:
@@ -99,9 +93,9 @@ def from_rpc_error(
         case grpc.StatusCode.DEADLINE_EXCEEDED:
             return errors.DeadlineExceeded(operation=operation, seconds=f"{seconds:g}")
         case grpc.StatusCode.RESOURCE_EXHAUSTED | grpc.StatusCode.INVALID_ARGUMENT:
-            return _build_untyped_error(text)
+            return errors.InvalidRequest(detail=text)
         case grpc.StatusCode.UNIMPLEMENTED:
             detail = f"{addresses} does not offer this service. Check whether it is a node or a coordinator"
-            return _build_untyped_error(detail)
+            return errors.InvalidRequest(detail=detail)
         case _:
             return QuiesceError(detail=f"{rpc_error.code().name}: {text}")

@@ -731,6 +731,9 @@ class WriteRequest(_message.Message):
     * A request without operations settles a number. If the number is used, it returns the answer of the earlier request.
       Otherwise it uses the number up, and its answer has an empty `written`. Then a delayed request under this number
       will never be applied.
+    * If the answer to a settling request is an error, look for `final_outcome` in its metadata. With that key, the error
+      is the final outcome of the number: the write was not applied, and never will be. Without it, only the settling
+      request has failed, and the number is still open.
     * If you do not want to repeat a write without an answer, settle its number before the next read. A read alone proves
       nothing: the delayed request may be applied after it. SESSION_EXPIRED and OUTCOME_FORGOTTEN also settle a number,
       but do not say whether the write was applied.

@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
-import re
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
 
-from nodes.state import writes as applied_writes
 from quiesce import errors, reasons
 from quiesce.client import AsyncClient, AsyncCoordinator
-from quiesce.client.writes import STORED_ERRORS
-from quiesce.errors import NotApplied, NotAuthenticated, OutcomeUnknown, QuiesceError, StaleVersion, is_error
+from quiesce.errors import FINAL_OUTCOME_FIELD, NotApplied, NotAuthenticated, OutcomeUnknown, QuiesceError, UnknownClass
 from quiesce.records import create
 from quiesce.v1 import database_pb2, policy_pb2_grpc
-from quiesce_core.schema import constraints
+from quiesce.v1.peer_pb2 import Command
 from quiesce_core.server.server import RpcServer
 from tests.support.client.scripted_servers import ScriptedServers, drop_response, hang, refuse
 from tests.support.errors import raises_error
+from tests.support.nodes.standby import demote
 
 WRITE = [create({}, class_name="P")]
 EXPIRED = NotAuthenticated(detail="the token has expired")
@@ -37,8 +34,7 @@ CHANGES: dict[str, tuple[str, Callable[[AsyncClient], Awaitable[Any]]]] = {
 @pytest.mark.long
 async def test_a_refused_retry_leaves_the_outcome_unknown(change: str) -> None:
     method, make_change = CHANGES[change]
-    # The log answers a retry of a write with its stored outcome, and never with another one of these errors.
-    for kind in (kind for kind in FINAL_REFUSALS if method != "Write" or not is_error(kind(), *STORED_ERRORS)):
+    for kind in FINAL_REFUSALS:
         # A new cluster each time: a late request of the previous client would take an answer of this one.
         cluster = ScriptedServers()
         await cluster.start(1)
@@ -80,22 +76,29 @@ async def test_unsettled_write_blocks_later_calls(cluster: ScriptedServers) -> N
 
 
 async def test_the_stored_refusal_of_a_write_is_its_outcome(cluster: ScriptedServers, client: AsyncClient) -> None:
-    cluster.nodes[0].before["Write"] = [
-        drop_response(),
-        refuse(StaleVersion()),
-        drop_response(),
-        refuse(StaleVersion()),
-    ]
-    with pytest.raises(StaleVersion):
-        await client.write("d", WRITE)
+    leader = cluster.nodes[0]
+    # The first attempt gets no answer, so the client must settle the write although the retry is refused.
+    leader.before["Write"] = [drop_response()]
+    with pytest.raises(UnknownClass) as caught:
+        await client.write("d", [create({}, class_name="Missing")])
+    assert not leader.cluster.last_write.operations
+    assert FINAL_OUTCOME_FIELD not in caught.value.fields
     await client.write("d", WRITE)
 
 
-def test_stored_errors_cover_errors_of_applied_writes() -> None:
-    imported = [*vars(applied_writes).values(), *vars(constraints).values()]
-    source = inspect.getsource(applied_writes) + inspect.getsource(constraints)
-    imported += [getattr(reasons, name) for name in re.findall(r"\breasons\.(\w+)\(", source)]
-    assert {kind for kind in FINAL_REFUSALS if any(kind is value for value in imported)} <= set(STORED_ERRORS)
+@pytest.mark.parametrize("has_reached_log", [True, False])
+async def test_lost_answer_during_a_demotion_does_not_block_the_client(
+    cluster: ScriptedServers, client: AsyncClient, has_reached_log: bool
+) -> None:
+    await client.write("d", WRITE)
+    demoted = cluster.apply(demote())
+    cluster.nodes[0].before["Write"] = [drop_response()] if has_reached_log else [drop_response(), refuse(EXPIRED)]
+    with raises_error(reasons.read_only_cluster):
+        await client.write("d", WRITE)
+    await client.get("d", [])
+    cluster.apply(Command(change_role={"cancel_demotion": demoted.replication}))
+    await client.write("d", WRITE)
+    assert len(cluster.applied) == 2
 
 
 async def test_failed_index_build_poll_is_not_reported_as_not_applied(

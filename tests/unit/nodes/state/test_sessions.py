@@ -103,7 +103,12 @@ def test_a_request_without_operations_settles_a_number(replica: Replica) -> None
     [applied] = replica.apply_ok(write(create("Person"), session_id=session, sequence=1))
     [failed] = replica(write(delete(6, 0, version=7), session_id=session, sequence=2))
     assert replica(write(session_id=session, sequence=1)) == [applied]
-    assert replica(write(session_id=session, sequence=2)) == [failed]
+    [settled] = replica(write(session_id=session, sequence=2))
+    assert settled.failure.reason == failed.failure.reason
+    assert dict(settled.failure.fields) == {**failed.failure.fields, "final_outcome": "true"}
+    [expired] = replica(write(session_id=session + 1, sequence=2))
+    assert expired.failure.reason == "SESSION_EXPIRED"
+    assert "final_outcome" not in expired.failure.fields
     # Unused: what comes late under this number is not applied.
     [closed] = replica.apply_ok(write(session_id=session, sequence=3))
     assert not closed.write.written
