@@ -388,14 +388,16 @@ def _get_default_and_regexp(prop: PropertyDefinition) -> dict[str, str]:
 
 def _matches_imported_index(index: IndexDefinition, imported: ExportedIndex) -> bool:
     """Whether an index is still the imported one, and not another index with the same name."""
+    if not index.maintained:
+        # Only an import creates such an index. Its definition may have the defaults that an earlier version assumed.
+        return not imported.definition.maintained and index.type == imported.definition.type
     imported_definition = IndexDefinition()
     imported_definition.CopyFrom(imported.definition)
     imported_definition.id = index.id
     imported_definition.class_name = index.class_name
     if len(imported_definition.fields) == len(index.fields):
         for imported_field, current_field in zip(imported_definition.fields, index.fields, strict=True):
-            # The store completes old definitions that do not set these.
-            imported_field.collate = imported_field.collate or current_field.collate
+            # The store replaces the key types that it does not know.
             imported_field.key_type = (
                 current_field.key_type if current_field.key_type == "ANY" else imported_field.key_type
             )

@@ -296,10 +296,19 @@ class _IndexStreamJson(msgspec.Struct):
     field: str = ""
     key_type: str | None = msgspec.field(name="keyType", default=None)
     collate: str | None = None
-    nulls_ignored: bool = msgspec.field(name="nullValuesIgnored", default=False)
+    null_values_ignored: bool | None = msgspec.field(name="nullValuesIgnored", default=None)
     by: str | None = msgspec.field(name="mapIndexBy", default=None)
     parts: list[_IndexStreamJson] = msgspec.field(name="indexDefinitions", default_factory=list)
     kinds: list[str] = msgspec.field(name="indClasses", default_factory=list)
+
+    @property
+    def nulls_ignored(self) -> bool:
+        """Whether records with a null key stay out of the index.
+
+        Engines before 1.7 never index null, and write no flag. So OrientDB reads everything but `false` as true: see
+        `serializeFromStream` in OPropertyIndexDefinition and OCompositeIndexDefinition.
+        """
+        return self.null_values_ignored is not False
 
 
 class _IndexDefinitionJson(msgspec.Struct):
@@ -377,7 +386,8 @@ def _extract_index_fields(definition_class: str, stream: _IndexStreamJson) -> li
         IndexField(
             name=stream.field,
             key_type=stream.key_type or ("LINK" if definition_class == _RID_BAG_INDEX else "STRING"),
-            collate=stream.collate or "",
+            # As in OAbstractIndexDefinition.setCollate. Unlike a new index, it does not inherit from its property.
+            collate=stream.collate or "default",
             by=index_by,
             nulls_ignored=stream.nulls_ignored,
         )

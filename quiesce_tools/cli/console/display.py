@@ -293,7 +293,7 @@ def describe_class(schema: Schema, name: str, width: int) -> tuple[str, dict[str
         f"Strict mode..........: {str(definition.strict_mode).lower()}",
         f"Default cluster......: {default}",
         f"Supported clusters...: {', '.join(_list_class_clusters(definition, schema)) or '-'}",
-        f"Cluster selection....: {definition.cluster_selection or 'default'}",
+        f"Cluster selection....: {definition.cluster_selection or 'round-robin'}",
     ]
     lines += [f"Custom field.........: {key}={value}" for key, value in sorted(definition.custom_fields.items())]
     if definition.properties:

@@ -16,6 +16,7 @@ import pytest
 
 from quiesce import reasons
 from quiesce.errors import DatabaseExists, FileUnusable, InvalidRequest, NoLeader, QuiesceError, UnknownDatabase
+from quiesce.records import create
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexField, PropertyDefinition
 from quiesce.v1.record_pb2 import Operation, RecordKind
 from quiesce_core.orientdb import ExportSurvey, ImportOptions, ImportProgress, OnError, import_database
@@ -124,6 +125,35 @@ async def test_a_duplicate_key_is_reported_with_both_records(cluster: InProcessC
     assert second - first == 1750
     assert caught.value.fields["key"] == f'"k{first}"'
     assert cluster.databases == {}
+
+
+async def test_unique_index_of_1_6_ignores_null_keys(cluster: InProcessCluster) -> None:
+    """Two records lack the field of the index, and the engine wrote no `nullValuesIgnored`."""
+    assert (
+        await import_database(cluster.async_client, Path(__file__).with_name("null-keys-1.6.json"), "x")
+    ).records == 2
+    await cluster.async_client.write("x", [create({"name": "Edsger"}, class_name="Person")])
+
+
+@pytest.mark.parametrize(
+    ("flag", "nulls_ignored"),
+    [({}, True), ({"nullValuesIgnored": None}, True), ({"nullValuesIgnored": False}, False)],
+    ids=["missing", "null", "false"],
+)
+async def test_composite_index_gets_the_defaults_of_orientdb(
+    cluster: InProcessCluster, tmp_path: Path, flag: dict[str, Any], nulls_ignored: bool
+) -> None:
+    package = "com.orientechnologies.orient.core.index"
+    parts = [{"className": "A", "field": name, "keyType": "STRING", **flag} for name in ("code", "name")]
+    stream = {"className": "A", "indexDefinitions": parts, "indClasses": [f"{package}.OPropertyIndexDefinition"] * 2}
+    definition = {"defClass": f"{package}.OCompositeIndexDefinition", "stream": stream | flag}
+    indexes = '"indexes":' + msgspec.json.encode([{"name": "i", "type": "UNIQUE", "definition": definition}]).decode()
+    schema = SCHEMA.replace('"type":"STRING"', '"type":"STRING","collate":"ci"')
+    path = write_export(tmp_path / "x.json", sections=(CLUSTERS, schema, indexes))
+    await import_database(cluster.async_client, path, "x")
+    [index] = [index for index in (await cluster.async_client.database("x")).indexes if index.name == "i"]
+    assert index.nulls_ignored == nulls_ignored
+    assert [(field.nulls_ignored, field.collate) for field in index.fields] == [(nulls_ignored, "default")] * 2
 
 
 async def test_a_failed_write_leaves_nothing(cluster: InProcessCluster, tmp_path: Path) -> None:
