@@ -106,6 +106,21 @@ def is_loopback(address: str) -> bool:
     return host == "localhost"
 
 
+def expand_address(address: str) -> set[str]:
+    """Return the endpoints that `host:port` can stand for, in a canonical form and without asking DNS.
+
+    Two addresses may name the same daemon if their sets intersect, as for `localhost:7101` and `127.0.0.1:7101`.
+    """
+    host, _, port = strip_spaces(address).rpartition(":")
+    host = host.strip("[]").lower()
+    with contextlib.suppress(ValueError):
+        host = str(ip_address(host))
+    # A connection to a wildcard address also goes to the loopback interface.
+    if host in ("localhost", "0.0.0.0", "::"):  # noqa: S104 - nothing listens here
+        return {f"127.0.0.1:{port}", f"::1:{port}"}
+    return {f"{host}:{port}"}
+
+
 MAX_NODE_ID = (1 << 63) - 1
 _CLUSTER_NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 

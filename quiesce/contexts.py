@@ -107,13 +107,21 @@ def find_context_by_address(addresses: str, preferred_name: str = "") -> tuple[s
 
     The preferred context (default: the current one) comes first, and the built-in `local` last. Raises FileUnusable.
     """
-    contexts, address_set = read_contexts(), set(addresses.split(","))
+    contexts = read_contexts()
+    endpoints = _expand_addresses(addresses)
     preferred_name = preferred_name or contexts.current_name
     for name in sorted(contexts.get_all(), key=lambda name: (name != preferred_name, name not in contexts.contexts)):
         context = contexts.get_all()[name]
-        if not address_set.isdisjoint(f"{context.cluster},{context.coordinator}".split(",")):
+        if not endpoints.isdisjoint(_expand_addresses(f"{context.cluster},{context.coordinator}")):
             return name, context
     return None
+
+
+def _expand_addresses(addresses: str) -> set[str]:
+    # Imported here, because it imports the errors, which take 60 ms.
+    from quiesce.addresses import expand_address
+
+    return {endpoint for address in addresses.split(",") for endpoint in expand_address(address)}
 
 
 def _build_file_error(file: Path, detail: str) -> FileUnusable:

@@ -103,6 +103,34 @@ async def test_one_process_uses_two_clusters(clusters: list[TlsCluster], monkeyp
     assert west.authorizations == {"Bearer for west"}
 
 
+async def test_localhost_uses_the_context_of_its_address(clusters: list[TlsCluster]) -> None:
+    east, _ = clusters
+    write_contexts(Contexts(contexts={"east": ClusterContext(east.address, "db:2", "", str(east.ca), "secret")}))
+    async with AsyncClient(east.address.replace("127.0.0.1", "localhost"), timeout_s=10) as client:
+        assert (await client.admin.members()).cluster_id == "east"
+    assert east.authorizations == {"Bearer secret"}
+
+
+@pytest.mark.parametrize(
+    ("stored", "given", "matches"),
+    [
+        ("localhost:1", "127.0.0.1:1", True),
+        ("[::1]:1", "LocalHost:1", True),
+        ("0.0.0.0:1", "localhost:1", True),
+        ("DB1:1", "db1:1", True),
+        ("[fd00:0::1]:1", "[FD00::1]:1", True),
+        ("127.0.0.1:1", "localhost:3", False),
+        ("127.0.0.2:1", "localhost:1", False),
+    ],
+)
+def test_context_is_found_by_any_spelling_of_its_address(
+    stored: str, given: str, matches: bool, tmp_path: Path
+) -> None:
+    ca = create_authority(tmp_path / "east")
+    write_contexts(Contexts(contexts={"east": ClusterContext(stored, "db:2", "", str(ca), "secret")}))
+    assert AsyncClient(given).credentials["token"] == ("secret" if matches else "")
+
+
 @pytest.mark.parametrize("source", ["environment", "context"])
 def test_default_token_is_not_used_with_another_authority(
     source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
