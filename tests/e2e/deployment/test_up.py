@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -12,10 +14,14 @@ from pathlib import Path
 import pytest
 
 from quiesce import Client, reasons
+from quiesce.contexts import ClusterContext, Contexts, write_contexts
 from quiesce.v1.node_pb2 import NodeStatus
+from quiesce_core.server.certificates import create_authority
+from scripts.harness.cli import quiesce, user_environment
 from scripts.harness.cluster import free_port_range, without_test_certificate
 from scripts.harness.daemon import Daemon
 from scripts.harness.waiting import until
+from tests.compat.upgrade.record import ARCHIVES
 
 READY_WITHIN_S = 60.0
 
@@ -82,3 +88,27 @@ def test_cluster_starts_and_stops_with_up_command(tmp_path: Path, up: Daemon) ->
         assert [database.name for database in client.list_databases()] == ["kept"]
     up.kill()
     until(lambda: all_gone(again["pids"]), 10, "its children are gone")
+
+
+def test_trial_restore_lets_its_operator_in_without_a_password(tmp_path: Path) -> None:
+    """The backup has users but no `admin`, and the current context has the same addresses with another authority."""
+    shutil.unpack_archive(max(ARCHIVES.glob("continuous-*")), tmp_path)
+    environment = user_environment() | {"QUIESCE_KEY_FILE": str(tmp_path / "recovery.key")}
+    data, port = tmp_path / "restored", free_port_range(2)
+    options = (f"--repository={tmp_path / 'repository'}", f"--data={data}", "--nodes=1", f"--first-port={port}")
+    answer = quiesce("restore", "--at=end", *options, environment=environment)
+    assert answer.code == 0, answer.error
+    other_authority = create_authority(tmp_path / "production")
+    production = ClusterContext(f"127.0.0.1:{port + 1}", f"127.0.0.1:{port}", ca=str(other_authority))
+    write_contexts(Contexts("shop", {"shop": production}))
+    daemon = Daemon(["up", f"--data={data}"], tmp_path / "up.log")
+    daemon.start()
+    try:
+        until(lambda: "Press Ctrl-C" in daemon.log.read_text(), READY_WITHIN_S, "the cluster is ready")
+        commands = re.findall(r"(?m)^  quiesce (.*)", daemon.log.read_text())
+        assert commands
+        for command in commands:
+            answer = quiesce(*command.split())
+            assert answer.code == 0, answer.error
+    finally:
+        daemon.kill()

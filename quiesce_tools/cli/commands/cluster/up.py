@@ -15,6 +15,7 @@ import contextlib
 import os
 import secrets
 import signal
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
@@ -25,10 +26,10 @@ from nodes.offline.cluster_layout import ClusterLayout, build_layout, lock_clust
 from quiesce import reasons
 from quiesce.addresses import join_address, split_address, to_client_address, to_internal_address
 from quiesce.client import AsyncClient, AsyncCoordinator
-from quiesce.contexts import LOCAL, ClusterContext, read_contexts, write_contexts
+from quiesce.contexts import LOCAL, ClusterContext, find_context_by_address, read_contexts, write_contexts
 from quiesce.errors import InvalidConfiguration, QuiesceError
 from quiesce.text import format_amount
-from quiesce.v1.access_pb2 import ROLE_ADMIN
+from quiesce.v1.access_pb2 import ROLE_ADMIN, User
 from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
 from quiesce_core.base.network import list_listener_hosts
 from quiesce_core.base.paths import parse_named_repositories
@@ -237,8 +238,7 @@ async def _announce_when_ready(
 async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certificates: Path | None) -> dict[str, str]:
     """Put the addresses, and the token of an administrator, into the user's context for this cluster.
 
-    Return the name of the context. If the administrator is new, also return its name and password. If the users of a
-    restored cluster include no administrator of that name, also return the command to log in.
+    Return the name of the context. If the administrator is new, also return its name and password.
     """
     port, nodes = split_address(layout.coordinator)[1], ",".join(layout.members.values())
     name, contexts = LOCAL if port == _DEFAULT_PORT else f"{LOCAL}-{port}", read_contexts()
@@ -247,24 +247,34 @@ async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certifi
     context = ClusterContext(nodes, layout.coordinator, cluster_id)
     if certificates is not None:
         async with _connect_nodes(layout, READY_TIMEOUT_S) as client:
-            token_ids_by_user = {user.name: {token.id for token in user.tokens} for user in await client.users.list()}
-            if not token_ids_by_user:
-                access |= {"user": _ADMIN_USER, "password": secrets.token_urlsafe(12)}
-                await client.users.create(_ADMIN_USER, password=access["password"], roles=[ROLE_ADMIN])
-                token_ids_by_user[_ADMIN_USER] = set()
+            users = await client.users.list()
             token = previous.token if previous is not None else ""
-            has_valid_token = any(hash_token(token).startswith(tuple(ids)) for ids in token_ids_by_user.values())
-            if not has_valid_token and _ADMIN_USER not in token_ids_by_user:
-                access["login"] = f"quiesce users login NAME --context {name}"
-            elif not has_valid_token:
-                token = (
-                    await client.users.create_token(_ADMIN_USER, description=f"quiesce up, {get_os_user_name()}")
-                ).token
+            token_ids = tuple(info.id for user in users if not user.locked for info in user.tokens)
+            if not hash_token(token).startswith(token_ids):
+                # The users of a restored cluster may all lack passwords. This grants nothing new: whoever runs this
+                # command has the key of the certificate authority, and so all rights.
+                admin_name = _choose_admin_name(users)
+                if all(user.name != admin_name for user in users):
+                    access |= {"user": admin_name, "password": secrets.token_urlsafe(12)}
+                    await client.users.create(admin_name, password=access["password"], roles=[ROLE_ADMIN])
+                description = f"quiesce up, {get_os_user_name()}"
+                token = (await client.users.create_token(admin_name, description=description)).token
         context = msgspec.structs.replace(context, ca=str(certificates / AUTHORITY), token=token)
     if context != previous:
         contexts.contexts[name] = context
         write_contexts(contexts)
     return access
+
+
+def _choose_admin_name(users: Sequence[User]) -> str:
+    """Return the first of `admin`, `admin-2` and so on that is either free or an administrator of all databases."""
+    unsuitable_names = {user.name for user in users if user.locked or user.databases or ROLE_ADMIN not in user.roles}
+    name = _ADMIN_USER
+    number = 1
+    while name in unsuitable_names:
+        number += 1
+        name = f"{_ADMIN_USER}-{number}"
+    return name
 
 
 def _format_welcome(layout: ClusterLayout, leader: int, access: dict[str, str], *, is_new: bool) -> str:
@@ -274,21 +284,21 @@ def _format_welcome(layout: ClusterLayout, leader: int, access: dict[str, str], 
     lines += [f"  {name:11}  {address}" for name, address in layout.repositories.items()] + [""]
     if "password" in access:
         lines += [f"The password of its administrator `{access['user']}`, shown only now: {access['password']}", ""]
-    if "login" in access:
-        lines += [f"It has users, but none is called `{_ADMIN_USER}`. Log in as one of them: {access['login']}", ""]
     lines.append("Next, in another terminal:")
     # This applies to one terminal. The current context may be another cluster, and others may be using it.
     if _resolve_current_addresses("cluster") != (nodes := ",".join(layout.members.values())):
         lines.append(f"  export QUIESCE_CLUSTER={nodes}")
     if _resolve_current_addresses("coordinator") != layout.coordinator:
         lines.append(f"  export QUIESCE_COORDINATOR={layout.coordinator}")
-    lines += [
-        "  quiesce nodes",
-        "  quiesce import examples/world-3.2.49.json.gz --database world" if is_new else "  quiesce databases",
-        *(["  quiesce backup"] if len(layout.members) > 1 else []),
-        "",
-        "Press Ctrl-C here to stop all processes.",
-    ]
+    commands = ["nodes", "import examples/world-3.2.49.json.gz --database world" if is_new else "databases"]
+    if len(layout.members) > 1:
+        commands.append("backup")
+    # After a trial restore, the context of the original cluster may have the same addresses, but other credentials.
+    default_context = find_context_by_address(",".join(layout.addresses))
+    is_shadowed = default_context is not None and default_context[0] != access["context"]
+    option = f" --context {access['context']}" if is_shadowed else ""
+    lines += [f"  quiesce {command}{option}" for command in commands]
+    lines += ["", "Press Ctrl-C here to stop all processes."]
     return "\n".join(lines)
 
 

@@ -17,6 +17,7 @@ from nodes.offline.cluster_layout import ClusterLayout, build_layout, lock_clust
 from quiesce import reasons
 from quiesce.addresses import INTERNAL_PORT_OFFSET
 from quiesce.errors import FileUnusable, InvalidConfiguration
+from quiesce.v1.access_pb2 import ROLE_ADMIN, User
 from quiesce_tools.cli.child_command import ChildCommand
 from quiesce_tools.cli.commands.cluster import up
 from quiesce_tools.cli.commands.cluster.up import build_daemon_commands, check_addresses_free
@@ -261,12 +262,24 @@ def test_existing_cluster_gets_another_repository_and_keeps_it(
         assert "s3://backups/shop" in str(supervisor.call_args.args[0][COORDINATOR])
 
 
-def test_support_bundle_redacts_the_printed_password(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize(
+    ("users", "admin_name"),
+    [
+        ([], "admin"),
+        ([User(name="admin", roles=[ROLE_ADMIN], locked=True)], "admin-2"),
+        ([User(name="admin", roles=[ROLE_ADMIN], databases=["shop"]), User(name="admin-2")], "admin-3"),
+    ],
+)
+def test_new_administrator_gets_a_free_name_and_a_password_that_bundles_redact(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    users: list[User],
+    admin_name: str,
 ) -> None:
     client = AsyncMock()
     client.admin.members.return_value.cluster_id = "c1"
-    client.users.list.return_value = []
+    client.users.list.return_value = users
     client.users.create_token.return_value = Mock(token="")
     monkeypatch.setattr(up, "AsyncClient", lambda *_, **__: nullcontext(client))
     monkeypatch.setattr(up, "Supervisor", lambda *_: Mock(run=lambda: async_until(lambda: client.users.create.called)))
@@ -276,6 +289,7 @@ def test_support_bundle_redacts_the_printed_password(
     monkeypatch.setattr(os, "umask", Mock())
     assert run(["up", "--data", str(tmp_path / "data")]) == 0
     password, output = client.users.create.call_args.kwargs["password"], capsys.readouterr().out
+    assert client.users.create.call_args.args == client.users.create_token.call_args.args == (admin_name,)
     assert password in output
     assert password not in redact_secrets(output)
 
