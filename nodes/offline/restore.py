@@ -47,6 +47,7 @@ from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY, ArchiveCursor, Replicati
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import RestoreExclusions, RestoreProgress, RestoreStep
 from quiesce_core._native import merge_segments
+from quiesce_core.base.cgroups import count_usable_cores
 from quiesce_core.base.durable_files import sync_directory, sync_path
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.window import compute_window
@@ -196,7 +197,7 @@ def load_store(
     index, term = manifest.log_position.index + INDEX_STEP, manifest.log_position.term + 1
     load.progress.node_id = node_id
     accounts = load.accounts if with_users else []
-    max_workers = workers or min(len(os.sched_getaffinity(0)), _MAX_DEFAULT_WORKERS)
+    max_workers = workers or min(count_usable_cores(), _MAX_DEFAULT_WORKERS)
     worker_count = min(max_workers, 1 + snapshot.totals.bytes_raw // BYTES_PER_WORKER)
     with closing(RestoreWorkers(worker_count, load.report_progress)) as pool:
         loader = StoreLoader(data.store, manifest.source.next_database, pool)

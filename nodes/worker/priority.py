@@ -24,6 +24,7 @@ import sys
 import time
 from pathlib import Path
 
+from quiesce_core.base.cgroups import count_usable_cores
 from quiesce_core.base.throttle import Throttle
 
 # Beside one busy process, a worker at this nice value gets a tenth of a processor.
@@ -119,7 +120,7 @@ class YieldingThrottle(Throttle):
         Idle priority does not keep readers from using up the CPU quota of a container, and a serving node may get
         clients at any time.
         """
-        cores = len(os.sched_getaffinity(0))
+        cores = count_usable_cores()
         return cores if self.is_drained else min(cores, 1 if self.has_clients else 2)
 
     def _compute_pause_s(self) -> float:

@@ -147,7 +147,7 @@ def test_only_an_idle_worker_yields_and_only_after_a_large_segment(
 def test_only_a_drained_node_gives_all_cores_to_its_worker(
     monkeypatch: pytest.MonkeyPatch, is_drained: bool, has_clients: bool, cores: int
 ) -> None:
-    monkeypatch.setattr(priority.os, "sched_getaffinity", lambda _: set(range(6)))
+    monkeypatch.setattr(priority, "count_usable_cores", lambda: 6)
     throttle = YieldingThrottle(0)
     throttle.is_drained, throttle.has_clients = is_drained, has_clients
     assert throttle.choose_cores() == cores

@@ -28,6 +28,7 @@ from quiesce import __version__, reasons
 from quiesce.errors import DamagedStore, ErrorKind, LeaseLost, RepositoryMissing, Unavailable, UnknownDatabase
 from quiesce.v1.node_pb2 import ReplicaLease, SnapshotProgress
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
+from quiesce_core.base.cgroups import count_usable_cores
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.snapshot.checksums import digest_definitions
@@ -313,7 +314,7 @@ async def test_with_clients_only_a_drained_node_has_readers(
         readers = await asyncio.to_thread(list_children, pids[0])
         os.kill(pids[0], signal.SIGKILL)
         await workers.stop()
-    assert len(readers) == (0 if keep_serving or len(os.sched_getaffinity(0)) == 1 else 2)
+    assert len(readers) == (0 if keep_serving or count_usable_cores() == 1 else 2)
     until(lambda: all(map(is_dead, readers)))
 
 
