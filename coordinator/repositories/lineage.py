@@ -153,9 +153,13 @@ class LineageChecker:
 
     async def fetch_timeline_id(self) -> str:
         """Return the timeline to which the cluster adds snapshots and changes. Raises ArchiveDiverged."""
-        if location := await self.load_diverged_location():
+        return self._get_usable_timeline_id(await self.load_decisions())
+
+    def _get_usable_timeline_id(self, decisions: LineageDecisions) -> str:
+        timeline_id = decisions.get_timeline_id(self._client.cluster_id or "")
+        if location := decisions.diverged.get(timeline_id):
             raise ArchiveDiverged(repository=location)
-        return (await self.load_decisions()).get_timeline_id(self._client.cluster_id or "")
+        return timeline_id
 
     async def load_diverged_location(self) -> str:
         """Return the address of the repository whose archive is known to have diverged, or an empty text."""
@@ -299,7 +303,7 @@ class LineageChecker:
         lineage, decisions = await self.fetch_lineage(), await self.load_decisions()
         return {
             "cluster_name": lineage.name,
-            "timeline": await self.fetch_timeline_id(),
+            "timeline": self._get_usable_timeline_id(decisions),
             "earlier_timelines": sorted(decisions.earlier_timelines),
             "ancestors": list(lineage.ancestors),
             "unrelated_clusters": sorted(decisions.unrelated_clusters),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import pytest
@@ -13,7 +14,7 @@ from coordinator.repositories.lineage import LineageDecisions, OwnLog, find_conf
 from coordinator.state.cluster_watch import find_replacement_cluster
 from coordinator.upkeep.pruner import CopyConstraints, SnapshotOwner, plan_repository_retention, remove_expired_snapshot
 from quiesce import reasons
-from quiesce.errors import NotAllowed, UnknownSnapshot, is_error
+from quiesce.errors import ArchiveDiverged, NotAllowed, UnknownSnapshot, is_error
 from quiesce.v1.access_pb2 import ROLE_ADMIN
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.node_pb2 import NodeStatus
@@ -177,3 +178,14 @@ async def test_archiver_and_backup_may_record_a_divergence_at_the_same_time() ->
     for timeline_id in ("creates the document", "c1"):
         await asyncio.gather(*(checker.record_divergence(timeline_id, location) for location in ("a", "b")))
     assert await checker.load_diverged_location() in ("a", "b")
+
+
+async def test_manifest_fields_come_from_one_read_and_are_refused_after_a_divergence() -> None:
+    """Each read costs the leader processor time at the end of every backup, while it serves clients."""
+    checker = make_lineage_checker(InProcessCluster())
+    with mock.patch.object(checker, "load_decisions", wraps=checker.load_decisions) as load_decisions:
+        fields = await checker.build_manifest_fields()
+    assert load_decisions.await_count == 1
+    await checker.record_divergence(str(fields["timeline"]), "bucket")
+    with pytest.raises(ArchiveDiverged, match="bucket"):
+        await checker.build_manifest_fields()
