@@ -251,7 +251,7 @@ chart: ## Write the Helm chart to dist/; needs Helm, for example from `make tool
 package: deb sbom ## Write the wheels, the Debian package and the SBOM to dist/
 
 .PHONY: bench
-bench: tools ## Measure beside etcd and PostgreSQL for about 40 minutes, and write docs/benchmarks/results.md; needs Go. CASES="requests" for a part
+bench: tools ## Measure beside etcd and PostgreSQL for about 45 minutes, and write docs/benchmarks/results.md; needs Go and root. CASES="requests" for a part
 	@$(BIN)/python -m benchmarks --publish $(CASES)
 
 .PHONY: format

@@ -31,6 +31,7 @@ from benchmarks import (
     scale,
 )
 from benchmarks.cases import CASES
+from benchmarks.cgroups import LimitsUnavailable
 from benchmarks.etcd.cluster import require_etcd
 from benchmarks.go_programs import build_load_generator
 from benchmarks.measure import (
@@ -93,7 +94,7 @@ def main(
     profile: bool,
     publish: bool,
 ) -> None:
-    """Measure NAMES and print their rows. Without NAMES, measure the main cases, in about 40 minutes.
+    """Measure NAMES and print their rows. Without NAMES, measure the main cases, in about 45 minutes.
 
     Each result is saved when its case ends. Without --publish, the page is written into the directory.
     """
@@ -120,6 +121,9 @@ def main(
             if publish:
                 shutil.copy(result, page.FOLDER)
             page.write_page(page_path.parent)
+        except LimitsUnavailable as error:
+            click.echo(f"{name} cannot run on this machine. {error}", err=True)
+            failed.append(name)
         # The other cases take minutes, and do not depend on this one. The helpers of the tests raise pytest's errors.
         except (Exception, pytest.fail.Exception, pytest.skip.Exception):  # noqa: BLE001
             traceback.print_exc()
@@ -175,7 +179,7 @@ def _measure(name: str, plan: Plan, versions: dict[str, str], directory: Path) -
         "noise": [asdict(noise_before), asdict(machine_noise(directory))],
         "minutes": (time.monotonic() - began_s) / 60,
     }
-    write_json(path, conditions | {"samples": findings.samples, "ratios": findings.ratios})
+    write_json(path, conditions | asdict(findings))
     click.echo(f"{name}: saved in {path}, after {conditions['minutes']:.1f} minutes", err=True)
     return path
 

@@ -10,6 +10,7 @@ from benchmarks import (
     backup_latency,
     backup_speed,
     command_startup,
+    drain,
     index_build,
     orientdb_cases,
     request_rates,
@@ -48,11 +49,12 @@ _BACKUP_SPEED = Case(
 )
 
 
-def _compare_p99(operation: str, kind: str, reference: str, goal: float | None = None, *, control: bool = False) -> Row:
-    names = {"baseline": "no backup", "loop": "idle loop", "undrained": "`--drain never`", "control": "control"}
-    ours, theirs, noise = (f"quiesce {operation} {window} p99_ms" for window in (kind, reference, "control"))
-    text = f"p99 of {operation}" if kind == "backup" else f"p99 of {operation}, {names[kind]}"
-    return Row(text, ours, theirs, names[reference], goal, control=noise if control else None)
+def _list_p99_rows(operation: str) -> list[Row]:
+    backup, baseline, control = (f"quiesce {operation} {kind} p99_ms" for kind in ("backup", "baseline", "control"))
+    return [
+        Row(f"p99 of {operation}", backup, baseline, "no backup", control=control),
+        Row(f"p99 of {operation}, control", control, baseline, "no backup"),
+    ]
 
 
 _BACKUP_LATENCY = Case(
@@ -64,30 +66,48 @@ _BACKUP_LATENCY = Case(
     needs_load_generator=True,
     rows=[
         Row("Backup under load", "quiesce backup_s", "quiesce idle_s", "no clients", 1 / 2.5),
-        _compare_p99("writes", "backup", "baseline", control=True),
-        _compare_p99("writes", "control", "baseline"),
-        _compare_p99("reads", "backup", "baseline", control=True),
-        _compare_p99("reads", "control", "baseline"),
+        *_list_p99_rows("writes"),
+        *_list_p99_rows("reads"),
         _compare_costs("p99 of writes", "writes backup p99_ms", "etcd"),
     ],
 )
 
-_PINNED_BACKUP = Case(
-    "pinned-backup",
-    "A full backup under load, with a core for its node",
-    backup_latency.measure_pinned,
-    minutes=9,
+
+def _list_drain_rows(layout: drain.Layout) -> list[Row]:
+    quiesce = f"{layout.name} quiesce"
+    rows = []
+    for operation in ("reads", "writes"):
+        text = f"{layout.description}: p99 of {operation}"
+        drained = f"{quiesce} {operation} backup p99_ms"
+        undrained = f"{quiesce} {operation} undrained p99_ms"
+        baseline = f"{quiesce} {operation} baseline p99_ms"
+        control = f"{quiesce} {operation} control p99_ms"
+        etcd = f"{layout.name} etcd {operation}"
+        # A quorum does not wait for one slow follower, so writes have little to gain from the drain.
+        gain_goal = 3 if operation == "reads" else None
+        rows += [
+            Row(text, drained, baseline, "no backup", 1 / 1.3, control=control),
+            Row(text, drained, undrained, "`--drain never`", gain_goal),
+            Row(text, drained, f"{etcd} backup p99_ms", "etcd's `snapshot save`"),
+            Row(f"{text}, control", control, baseline, "no backup"),
+            Row(f"{text} without a backup", baseline, f"{etcd} baseline p99_ms", "etcd"),
+        ]
+    text = f"{layout.description}: backup of {{drain_records}} records"
+    return [
+        *rows,
+        Row(text, f"{quiesce} backup_s", f"{quiesce} undrained_s", "`--drain never`"),
+        Row(text, f"{quiesce} backup_s", f"{layout.name} etcd backup_s", "etcd"),
+    ]
+
+
+_DRAIN = Case(
+    "drain",
+    "A full backup under load, with limits for each node",
+    drain.measure,
+    minutes=13,
+    peers=["etcd"],
     needs_load_generator=True,
-    rows=[
-        Row("Backup under load, on its own core", "quiesce backup_s", "quiesce idle_s", "no clients", 1 / 1.7),
-        Row("Backup under load, on its own core", "quiesce backup_s", "quiesce undrained_s", "`--drain never`"),
-        _compare_p99("writes", "backup", "loop", 1 / 1.15, control=True),
-        _compare_p99("writes", "backup", "baseline"),
-        _compare_p99("writes", "backup", "undrained"),
-        _compare_p99("reads", "backup", "loop", 1 / 1.15, control=True),
-        _compare_p99("reads", "backup", "baseline"),
-        _compare_p99("reads", "backup", "undrained"),
-    ],
+    rows=[row for layout in drain.LAYOUTS for row in _list_drain_rows(layout)],
 )
 
 
@@ -236,8 +256,8 @@ _STANDBY = Case(
 # In the order of the table.
 CASES = [
     _BACKUP_SPEED,
+    _DRAIN,
     _BACKUP_LATENCY,
-    _PINNED_BACKUP,
     _SCATTERED_CHANGES,
     _REQUESTS,
     _STARTUP,

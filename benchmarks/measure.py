@@ -35,6 +35,8 @@ class Plan:
     profiles: Path | None = None
     records: int = 1_000_000
     small_records: int = 100_000
+    # Under the limits of the case `drain`, a backup takes several times as long.
+    drain_records: int = 200_000
     rounds: int = 5
     # For rounds that take more than a minute.
     long_rounds: int = 3
@@ -49,9 +51,20 @@ class Plan:
 
 # Shows that the cases run. Its figures mean nothing.
 TRIAL = Plan(
-    records=4_000, small_records=1_000, rounds=2, long_rounds=2, load_s=1, cycles=2, series_backups=2,
-    series_records=3_000,
+    records=4_000, small_records=1_000, drain_records=4_000, rounds=2, long_rounds=2, load_s=1, cycles=2,
+    series_backups=2, series_records=3_000,
 )  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class Timeline:
+    """The latencies before, during and after one backup. Times count from the start of the backup."""
+
+    start_s: float
+    step_s: float
+    backup_s: float
+    # By operation: the latency of the slowest request that was due in each step. None: no request was due.
+    slowest_ms: dict[str, list[float | None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +76,9 @@ class Findings:
 
     samples: dict[str, list[float]] = field(default_factory=dict)
     ratios: dict[str, Estimate] = field(default_factory=dict)
+    timelines: dict[str, Timeline] = field(default_factory=dict)
+    # Facts about the machine that only this case depends on.
+    notes: list[str] = field(default_factory=list)
 
     def add(self, subject: str, **facts: float) -> None:
         """Add the values of one round under the names "SUBJECT FACT", and print them."""

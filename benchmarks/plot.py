@@ -35,30 +35,33 @@ def draw_goals(cases: Sequence[Case], results: Results) -> str:
         if not (result := results.get(case.name)):
             continue
         y += _LINE_HEIGHT
-        parts.append(_draw_text(14, y, case.title + (" (disturbed run)" if is_disturbed(result) else ""), "title"))
+        parts.append(draw_text(14, y, case.title + (" (disturbed run)" if is_disturbed(result) else ""), "title"))
         for row in case.rows:
             if row.goal and (estimate := estimate_row(row, result)):
                 y += _LINE_HEIGHT
                 label = f"{format_sizes(row.text, result)} / {row.reference}".replace("`", "")
-                parts += [_draw_text(26, y, label), *_draw_ratio(estimate, row.goal, y)]
-    height = y + _LINE_HEIGHT
-    size = f'viewBox="0 0 {_WIDTH} {height}" width="{_WIDTH}" height="{height}"'
+                parts += [draw_text(26, y, label), *_draw_ratio(estimate, row.goal, y)]
+    return draw_document(_TITLE, _WIDTH, y + _LINE_HEIGHT, [draw_text(14, 45, _LEGEND), *_draw_axis(y + 10), *parts])
+
+
+def draw_document(title: str, width: int, height: int, parts: Sequence[str], extra_style: str = "") -> str:
+    """Return an SVG document with a background, a title in its first line, and `parts`."""
+    size = f'viewBox="0 0 {width} {height}" width="{width}" height="{height}"'
     head = [
         f'<svg xmlns="http://www.w3.org/2000/svg" {size} role="img">',
-        f"<title>{_TITLE}</title>",
-        f"<style>{_STYLE}</style>",
+        f"<title>{escape(title)}</title>",
+        f"<style>{_STYLE}{extra_style}</style>",
         '<rect class="paper" width="100%" height="100%" rx="8"/>',
-        _draw_text(14, 24, _TITLE, "title"),
-        _draw_text(14, 45, _LEGEND),
+        draw_text(14, 24, title, "title"),
     ]
-    return "\n".join([*head, *_draw_axis(y + 10), *parts, "</svg>\n"])
+    return "\n".join([*head, *parts, "</svg>\n"])
 
 
 def _draw_axis(bottom: int) -> list[str]:
     parts = []
     for tick in _TICKS:
         x = _compute_x(tick)
-        parts.append(_draw_text(x, _TOP - 4, f"{tick:g}", "tick"))
+        parts.append(draw_text(x, _TOP - 4, f"{tick:g}", "tick"))
         parts.append(f'<path class="{"parity" if tick == 1 else "grid"}" d="M{x} {_TOP + 8}V{bottom}"/>')
     return parts
 
@@ -75,7 +78,7 @@ def _draw_ratio(estimate: Estimate, goal: float, y: int) -> list[str]:
     else:
         tip = 6 if estimate.value > 1 else -6
         parts.append(f'<path d="M{x} {y - 5}l{tip} 5l{-tip} 5"/>')
-    return [*parts, _draw_text(_RIGHT + 16, y, f"{format_ratio(estimate.value)} {verdict.value}"), "</g>"]
+    return [*parts, draw_text(_RIGHT + 16, y, f"{format_ratio(estimate.value)} {verdict.value}"), "</g>"]
 
 
 def _is_on_scale(ratio: float) -> bool:
@@ -87,6 +90,7 @@ def _compute_x(ratio: float) -> int:
     return round(_LEFT + (_RIGHT - _LEFT) * min(1, max(0, share)))
 
 
-def _draw_text(x: int, middle_y: int, text: str, style: str = "") -> str:
+def draw_text(x: int, middle_y: int, text: str, style: str = "") -> str:
+    """Return a line of text. `style` names its CSS classes."""
     attribute = f' class="{style}"' if style else ""
     return f'<text{attribute} x="{x}" y="{middle_y + 4}">{escape(text)}</text>'

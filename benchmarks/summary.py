@@ -130,13 +130,13 @@ def _render_row(row: Row, estimate: Estimate | None, result: Result) -> list[str
     goal = format_ratio(row.goal) if row.goal else ""
     if estimate is None:
         return [text, "", row.reference, "", goal, "not measured"]
-    ours, theirs = (_format_median(name, result) for name in (row.ours, row.theirs))
+    ours, theirs = (format_median(name, result) for name in (row.ours, row.theirs))
     interval = " to ".join(map(format_ratio, estimate.interval or ())) or "too few rounds"
     ratio = f"**{format_ratio(estimate.value)}** ({interval})"
     return [text, ours, f"{row.reference}: {theirs}", ratio, goal, _describe_outcome(row, estimate, result)]
 
 
-def _format_median(name: str, result: Result) -> str:
+def format_median(name: str, result: Result) -> str:
     """Return the median of a sample with three digits, and with the unit that ends its name."""
     value = statistics.median(result["samples"][name])
     unit = name.replace(" ", "_").rpartition("_")[2]

@@ -80,6 +80,10 @@ class QuiesceSystem:
     def server_pids(self) -> Sequence[int]:
         return [daemon.pid for daemon in [*self.cluster.nodes.values(), self.cluster.coordinator]]
 
+    def list_data_directories(self) -> dict[int, Path]:
+        """Return the data directory of each node, by the id of its process."""
+        return {daemon.pid: self.cluster.data(node_id) for node_id, daemon in self.cluster.nodes.items()}
+
     def build_target(self) -> Target:
         leader, members = self.cluster.members[self.cluster.leader()], list(self.cluster.members.values())
         return Target("quiesce", leader, members, self.server_pids(), len(self._rids), self._rids[0].cluster)
@@ -163,6 +167,10 @@ class EtcdSystem:
 
     async def write_batch(self, numbers: Sequence[int]) -> None:
         await self.client.put_all([(key(number), body(number)) for number in numbers])
+
+    def list_data_directories(self) -> dict[int, Path]:
+        """Return the data directory of each member, by the id of its process."""
+        return {pid: self.cluster.get_data_directory(member) for member, pid in enumerate(self.cluster.pids)}
 
     def build_target(self) -> Target:
         return Target("etcd", self.cluster.leader_address(), self.cluster.addresses, self.cluster.pids, self._records)

@@ -48,13 +48,16 @@ class EtcdCluster:
     def pids(self) -> Sequence[int]:
         return [process.pid for process in self._processes]
 
+    def get_data_directory(self, member: int) -> Path:
+        return self._directory / f"m{member}"
+
     def _initial(self) -> str:
         return ",".join(f"m{n}=http://127.0.0.1:{port}" for n, port in enumerate(self._peer_ports))
 
     def _identity(self, member: int) -> list[str]:
         return [
             f"--name=m{member}",
-            f"--data-dir={self._directory / f'm{member}'}",
+            f"--data-dir={self.get_data_directory(member)}",
             f"--initial-advertise-peer-urls=http://127.0.0.1:{self._peer_ports[member]}",
             f"--initial-cluster={self._initial()}",
             "--initial-cluster-token=quiesce-benchmark",

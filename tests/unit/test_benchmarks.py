@@ -2,15 +2,18 @@
 
 import json
 import math
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from random import Random
+from xml.etree import ElementTree as ET
 
 import pytest
 
 from benchmarks import page
-from benchmarks.backup_latency import add_p99_ratios
 from benchmarks.cases import CASES
+from benchmarks.cycles import Recording, Window, add_p99_ratios
+from benchmarks.drain import LAYOUTS, build_timeline
+from benchmarks.drain_plot import draw_drain
 from benchmarks.estimates import (
     Estimate,
     Verdict,
@@ -21,7 +24,7 @@ from benchmarks.estimates import (
     judge,
 )
 from benchmarks.load import Request
-from benchmarks.measure import Findings, measure_processor_shares, read_processor_ticks
+from benchmarks.measure import Findings, Timeline, measure_processor_shares, read_processor_ticks
 from benchmarks.plot import draw_goals
 from benchmarks.records import RECORD_BYTES, body, choose_changes
 from benchmarks.summary import Row, render_summary
@@ -101,9 +104,41 @@ def test_noise_of_the_control_counts_in_both_directions(effect: float, is_noise:
 def test_request_belongs_to_the_window_in_which_it_was_due() -> None:
     findings = Findings()
     requests = [Request(0.5, 0.002, True), Request(1.9, 5, False), Request(2.5, 9, True)]
-    add_p99_ratios(findings, "reads", requests, {"baseline": [(0, 1)], "backup": [(1, 2)]})
-    assert findings.ratios == {"reads backup p99_ms / reads baseline p99_ms": (2500, None)}
-    assert findings.samples["reads backup failed"] == [1]
+    recording = Recording({"baseline": [Window(0, 1)], "backup": [Window(1, 2)]}, {"reads": requests})
+    add_p99_ratios(findings, "etcd", recording)
+    assert findings.ratios == {"etcd reads backup p99_ms / etcd reads baseline p99_ms": (2500, None)}
+    assert findings.samples["etcd reads backup failed"] == [1]
+
+
+def test_timeline_shows_the_median_backup_and_not_the_best() -> None:
+    windows = [Window(10, 11), Window(20, 21), Window(30, 32)]
+    latencies_s = {10.5: 0.001, 20.5: 0.9, 29.55: 0.004, 30.52: 0.002, 30.58: 0.05}
+    reads = [Request(due_s, latency_s, True) for due_s, latency_s in latencies_s.items()]
+    timeline = build_timeline(Recording({"backup": windows}, {"reads": reads}), "backup")
+    points = {
+        round(timeline.start_s + step * timeline.step_s, 1): latency_ms
+        for step, latency_ms in enumerate(timeline.slowest_ms["reads"])
+        if latency_ms is not None
+    }
+    assert timeline.backup_s == 2
+    assert points == {-0.5: 4, 0.5: 50}
+
+
+def test_drain_plot_shades_the_backup_and_needs_no_etcd() -> None:
+    timeline = Timeline(start_s=-1, step_s=1, backup_s=1, slowest_ms={"reads": [2, 80, None, 2]})
+    result = {"sizes": {"cycles": 8}, "noise": [], "samples": {}, "timelines": {}}
+    for layout in LAYOUTS:
+        result["timelines"][f"{layout.name} quiesce backup"] = asdict(timeline)
+        for operation in ("reads", "writes"):
+            result["samples"][f"{layout.name} quiesce {operation} backup p99_ms"] = [80]
+            result["samples"][f"{layout.name} quiesce {operation} baseline p99_ms"] = [2]
+    plot = ET.fromstring(draw_drain(result))  # noqa: S314 - our own text
+    shade = plot.findall("*[@class='shade']")[-1].attrib
+    numbers = [int(word) for word in plot.findall("*[@class='line reads']")[-1].attrib["d"][1:].split()]
+    shaded_xs = range(int(shade["x"]), int(shade["x"]) + int(shade["width"]))
+    assert [x in shaded_xs for x in numbers[::2]] == [False, True, False]
+    assert numbers[3] < numbers[1] == numbers[5]
+    assert "p99 80 ms, no backup 2 ms" in plot.itertext()
 
 
 def test_changes_are_scattered_and_have_new_texts() -> None:
@@ -164,4 +199,6 @@ def test_page_shows_the_stored_results() -> None:
     results, text = page.read_results(FOLDER), (FOLDER / page.PAGE_NAME).read_text()
     assert page.render_page(results) == text, "run: .venv/bin/python -m benchmarks.page"
     assert (FOLDER / page.PLOT_NAME).read_text() == draw_goals(CASES, results)
+    if "drain" in results:
+        assert (FOLDER / page.DRAIN_PLOT_NAME).read_text() == draw_drain(results["drain"])
     assert page.render_page({}) != text
