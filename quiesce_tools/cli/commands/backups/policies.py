@@ -138,7 +138,7 @@ _cron_option = partial(_spec_option, metavar="EXPRESSION")
 
 _SPEC_OPTIONS = (
     _cron_option("--cron", "schedule.cron", str, "Schedule, such as '30 2 * * *' or @daily."),
-    _spec_option("--every", "schedule.every_ms", DURATION, "Interval between runs, instead of --cron."),
+    _spec_option("--every", "schedule.every_ms", DURATION, "Run at this interval. The minimum is 1m."),
     _spec_option("--zone", "schedule.zone", str, "Time zone, such as Europe/Berlin.  [default: UTC]", metavar="ZONE"),
     _advanced_option(
         "--jitter", "schedule.jitter_ms", DURATION, "Spread policies with the same schedule over this time."
