@@ -35,7 +35,7 @@ help:
 	@echo '.ci/run        That, lint, guides, OrientDB, the simulation, and the scenarios with faults'
 	@echo 'make test-all  All unit, integration and e2e tests, and 40 deaths; continues after an interruption'
 	@echo
-	@echo 'make demo      Back up a cluster under load, undo a mistake, lose the cluster, restore it'
+	@echo 'make demo      Back up under load through gRPC and on a schedule, undo a mistake, lose the cluster, restore it'
 	@echo 'make build     Build the command .venv/bin/quiesce'
 	@echo 'make lint      Check style, types, structure and generated files; `make format` and `make generate` repair some'
 	@echo 'make docs      Build the documentation site in build/site'
@@ -45,7 +45,7 @@ help-all:
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 .PHONY: demo
-demo: $(BUILT) ## Back up a cluster under load, undo a wrong UPDATE, lose the cluster, restore it, compare
+demo: $(BUILT) ## Back up under load through gRPC and on a schedule, undo a wrong UPDATE, lose the cluster, restore it
 	@$(BIN)/python -m demo
 
 # The scenarios come first, so that the other tests run while they wait.

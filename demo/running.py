@@ -10,10 +10,11 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
+from quiesce.contexts import read_contexts
 from scripts.harness.daemon import Daemon
 
 QUIESCE = (sys.executable, "-m", "quiesce_tools")
@@ -23,9 +24,16 @@ class CommandFailed(Exception):
     """A command of the demo did not do what it should."""
 
 
+def print_command(arguments: Sequence[str], suffix: str = "") -> None:
+    """Print a command as a user would type it."""
+    # For the strings in SQL, shlex.quote would write '"'"' in place of each single quote.
+    words = [f'"{argument}"' if "'" in argument else shlex.quote(argument) for argument in arguments]
+    print(f"$ quiesce {' '.join(words)}{suffix}", flush=True)
+
+
 def run(*arguments: str, shown: Callable[[str], object] = bool) -> str:
     """Run `quiesce ARGUMENTS` to its end, and return its output. Print the lines that `shown` accepts."""
-    print(f"$ quiesce {shlex.join(arguments)}", flush=True)
+    print_command(arguments)
     result = subprocess.run([*QUIESCE, *arguments], check=False, text=True, capture_output=True)
     if result.returncode != 0:
         raise CommandFailed(f"quiesce {arguments[0]} ended with code {result.returncode}: {result.stderr}")
@@ -41,6 +49,9 @@ class UpResult:
     members: dict[int, str]
     coordinator: str
     pids: list[int]
+    # The certificate of the cluster's authority, and the token of its administrator.
+    ca: Path
+    token: str = field(repr=False)
 
     @property
     def addresses(self) -> str:
@@ -51,13 +62,20 @@ class UpResult:
 def run_up(data: str, *options: str) -> Iterator[UpResult]:
     """Run `quiesce up` during the block. Later commands mean this cluster, whatever the user's context says."""
     arguments = ("up", "--data", data, *options)
-    print(f"$ quiesce {shlex.join(arguments)} &", flush=True)
+    print_command(arguments, " &")
     up = Daemon([*arguments, "--output", "json"], Path(f"{data}.log"), directory=Path.cwd())
     up.start()
     try:
         result = up.wait_for_result()
         members = {int(node): address for node, address in result["members"].items()}
-        cluster = UpResult(members, result["coordinator"], [*result["pids"].values(), up.pid])
+        context = read_contexts().find(result["context"])
+        cluster = UpResult(
+            members=members,
+            coordinator=result["coordinator"],
+            pids=[*result["pids"].values(), up.pid],
+            ca=Path(os.path.relpath(context.ca)),
+            token=context.token,
+        )
         os.environ.update(QUIESCE_CLUSTER=cluster.addresses, QUIESCE_COORDINATOR=cluster.coordinator)
         yield cluster
     finally:
@@ -74,10 +92,8 @@ def destroy_cluster(cluster: UpResult, data: str) -> None:
 
 
 @contextlib.contextmanager
-def load_process(
-    cluster: UpResult, journal: Path, seed: int
-) -> Iterator[tuple[subprocess.Popen[str], dict[str, float]]]:
-    """Run demo.load; yields when it has measured what the cluster can do and runs at its pace."""
+def run_load(cluster: UpResult, journal: Path, seed: int) -> Iterator[float]:
+    """Run demo.load during the block. Wait until it has measured the capacity, and yield its requests per second."""
     command = [
         sys.executable, "-m", "demo.load", "--cluster", cluster.addresses, "--database", "world",
         "--journal", str(journal.resolve()), "--seed", str(seed),
@@ -88,7 +104,7 @@ def load_process(
         line = process.stdout.readline()
         if not line:
             raise CommandFailed(f"the load ended with code {process.wait()}")
-        yield process, json.loads(line)
+        yield json.loads(line)["rate"]
         process.send_signal(signal.SIGTERM)
         if process.wait(60) != 0:
             raise CommandFailed(f"the load ended with code {process.returncode}")
