@@ -171,6 +171,8 @@ def main() -> int:
         shutil.rmtree(directory)
     directory.mkdir(parents=True)
     os.chdir(directory)
+    # `quiesce up` stores a context with its token. The user's contexts must neither get it nor be used in its place.
+    os.environ["XDG_CONFIG_HOME"] = str(directory / "config")
     claims = Claims()
     started = time.monotonic()
     try:
