@@ -67,7 +67,7 @@ def issue_daemon_certificates(
 ) -> None:
     """Issue certificates for nodes and coordinators, or renew them.
 
-    $ quiesce certs issue node-1 coordinator-1 --host db1.example.com --host 10.0.0.1
+    $ quiesce certs issue node-1 --host db1.example.com --host 10.0.0.1
 
     Copy each directory to its machine, and set `certificates` in the configuration of the daemon to its path. A running
     daemon uses a renewed certificate for new connections.
