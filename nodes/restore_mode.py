@@ -229,7 +229,7 @@ class RestoringService(node_pb2_grpc.NodeServicer):
     refuse: Any = _refuse_call
     ListMembers = TransferLeadership = AcquireLease = RenewLease = ReleaseLease = refuse
     Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = RecordVerification = ReleaseSpace = refuse
-    GetClientLatency = CheckRepository = WatchDrain = refuse
+    GetClientLatency = GetRequestRate = CheckRepository = WatchDrain = refuse
     AddNode = PromoteNode = RemoveNode = ChangeNodeAddress = HoldLevel = refuse
 
 

@@ -275,6 +275,10 @@ STATUS_CONDITIONS = 500
 STATUS_JOBS = 1_000
 STATUS_SNAPSHOTS = 1_000
 STATUS_POLICIES = 50
+# The backups in its list of jobs.
+STATUS_RECENT_JOBS = 20
+# For its chart, a node remembers the number of requests in each of this many seconds.
+REQUEST_RATE_S = 3_600
 # The rows of a query in it, and the vertices of a graph.
 STATUS_ROWS = 1_000
 STATUS_VERTICES = 300

@@ -9,12 +9,15 @@ import shlex
 import shutil
 import sys
 import tempfile
+import threading
 import time
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from playwright.sync_api import Page, sync_playwright
 
+from quiesce import Client
 from scripts.harness.cli import quiesce
 from scripts.harness.daemon import Daemon
 from scripts.harness.paths import EXAMPLES, ROOT
@@ -35,14 +38,36 @@ def write_for(duration_s: float) -> None:
         time.sleep(3)
 
 
+@contextmanager
+def read_continuously() -> Iterator[None]:
+    """Read about 100 times a second during the block, for the chart of the request rates."""
+    stop = threading.Event()
+
+    def read() -> None:
+        with Client("127.0.0.1:7101") as client:
+            rid = next(iter(client.scan("world", class_name="Airport"))).rid
+            while not stop.wait(0.005):
+                client.get("world", [rid])
+
+    reader = threading.Thread(target=read)
+    reader.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        reader.join()
+
+
 def take_picture(page: Page, name: str, last_element: str) -> None:
     """Take the page down to the end of an element, so that no row is cut."""
+    # Otherwise the link under the pointer is highlighted.
+    page.mouse.move(0, 0)
     for width, folder in _FOLDERS_BY_WIDTH.items():
         page.set_viewport_size({"width": width, "height": 900})
         page.wait_for_timeout(1_000)
         bottom = page.locator(last_element).first.evaluate("element => element.getBoundingClientRect().bottom")
         # The menu needs this height.
-        page.set_viewport_size({"width": width, "height": max(430, int(bottom) + 16)})
+        page.set_viewport_size({"width": width, "height": max(465, int(bottom) + 16)})
         page.screenshot(path=folder / f"status-{name}.png")
 
 
@@ -77,8 +102,14 @@ def main(minutes: float) -> None:
         page.locator(".timeline .line").wait_for()
         take_picture(page, "timeline", ".timeline")
 
+        stack.enter_context(read_continuously())
+        page.get_by_role("link", name="Backups").click()
+        page.wait_for_timeout(35_000)
         # The rate limit keeps the node drained for long enough.
-        start("backup", "--full", "--rate-limit", "100k")
+        start("backup", "--full", "--rate-limit", "400k")
+        page.wait_for_function("() => document.querySelector('progress')?.value >= 40", timeout=120_000)
+        take_picture(page, "backups", "[aria-label=Schedules]")
+
         page.get_by_role("link", name="Nodes").click()
         page.locator("tbody").first.get_by_text("drained").first.wait_for()
         take_picture(page, "nodes", "table >> nth=1")

@@ -278,6 +278,13 @@ class NodeService(node_pb2_grpc.NodeServicer):
         self.calls.check_cluster_id(context)
         return self.latencies.build_latency_response(request.since, time.monotonic())
 
+    async def GetRequestRate(
+        self, request: latency_pb2.GetRequestRateRequest, context: Context
+    ) -> latency_pb2.RequestRate:
+        """Return how many requests of clients this node has served in each of the last seconds."""
+        self.calls.check_cluster_id(context)
+        return self.latencies.build_request_rate(request.seconds, time.monotonic())
+
     async def Restore(
         self, _request: node_pb2.RestoreNodeRequest, _context: Context
     ) -> AsyncIterator[node_pb2.RestoreProgress]:

@@ -380,4 +380,4 @@ class BootstrapNodeService(node_pb2_grpc.NodeServicer):
     ListMembers = TransferLeadership = AcquireLease = RenewLease = ReleaseLease = Restore = refuse
     AddNode = PromoteNode = RemoveNode = ChangeNodeAddress = HoldLevel = refuse
     Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = RecordVerification = ReleaseSpace = refuse
-    GetClientLatency = CheckRepository = WatchDrain = refuse
+    GetClientLatency = GetRequestRate = CheckRepository = WatchDrain = refuse

@@ -24,6 +24,7 @@ from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
 from quiesce.v1 import node_pb2
 from quiesce.v1.access_pb2 import Role, Token, User
 from quiesce.v1.audit_pb2 import AuditChain, AuditChainState, AuditEntry
+from quiesce.v1.latency_pb2 import RequestRate
 from quiesce.v1.node_pb2 import ClusterLevel, Member, MemberList, NodeStatus, ReplicaLease
 
 
@@ -118,6 +119,17 @@ class AsyncAdmin:
                 return error
 
         return list(zip(members, await asyncio.gather(*map(fetch_status, members)), strict=True))
+
+    async def request_rate(self, node_id: int, seconds: int = 60, *, timeout_s: float | None = None) -> RequestRate:
+        """Return the number of reads and writes that a node has served in each of the last `seconds`, oldest first.
+
+        A node remembers one hour, and nothing from before its start.
+
+        Raises:
+            UnknownNode: the cluster has no node with this id.
+            NotAllowed: the caller lacks the right `monitor`.
+        """
+        return await self._call_node(node_id, rpc.Node.GetRequestRate(seconds=seconds), timeout_s)
 
     async def acquire_lease(
         self, node_id: int, owner: str, reason: str, ttl_ms: int, *, keep_serving: bool = False, soft: bool = False

@@ -247,6 +247,7 @@ class Admin(Blocking[AsyncAdmin]):
     acquire_lease = make_blocking_method(AsyncAdmin.acquire_lease)
     renew_lease = make_blocking_method(AsyncAdmin.renew_lease)
     release_lease = make_blocking_method(AsyncAdmin.release_lease)
+    request_rate = make_blocking_method(AsyncAdmin.request_rate)
     release_space = make_blocking_method(AsyncAdmin.release_space)
     transfer_leadership = make_blocking_method(AsyncAdmin.transfer_leadership)
     hold_level = make_blocking_method(AsyncAdmin.hold_level)

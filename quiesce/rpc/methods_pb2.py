@@ -83,6 +83,7 @@ class Node:
     ComputeContentId = RpcMethod("Node.ComputeContentId", verify_pb2.ComputeContentIdRequest, verify_pb2.ContentIdProgress)
     RecordVerification = RpcMethod("Node.RecordVerification", verify_pb2.RecordVerificationRequest, verify_pb2.RecordVerificationResponse)
     GetClientLatency = RpcMethod("Node.GetClientLatency", latency_pb2.GetClientLatencyRequest, latency_pb2.GetClientLatencyResponse)
+    GetRequestRate = RpcMethod("Node.GetRequestRate", latency_pb2.GetRequestRateRequest, latency_pb2.RequestRate)
     Restore = RpcMethod("Node.Restore", node_pb2.RestoreNodeRequest, node_pb2.RestoreProgress)
 
 

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quiesce/v1/latency.proto\x12\nquiesce.v1\"(\n\x17GetClientLatencyRequest\x12\r\n\x05since\x18\x01 \x01(\x04\"\x96\x01\n\x18GetClientLatencyResponse\x12\x0e\n\x06second\x18\x01 \x01(\x04\x12\x0f\n\x07seconds\x18\x02 \x01(\r\x12+\n\x05reads\x18\x03 \x01(\x0b\x32\x1c.quiesce.v1.LatencyHistogram\x12,\n\x06writes\x18\x04 \x01(\x0b\x32\x1c.quiesce.v1.LatencyHistogram\"3\n\x10LatencyHistogram\x12\x10\n\x08upper_us\x18\x01 \x03(\x04\x12\r\n\x05\x63\x61lls\x18\x02 \x03(\x04\"\x8a\x01\n\x0c\x43lientImpact\x12&\n\x06\x62\x65\x66ore\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.ClientWait\x12&\n\x06\x64uring\x18\x03 \x01(\x0b\x32\x16.quiesce.v1.ClientWait\x12*\n\x08timeline\x18\x08 \x03(\x0b\x32\x18.quiesce.v1.LatencyPoint\"J\n\x0cLatencyPoint\x12\r\n\x05\x61t_ms\x18\x01 \x01(\x04\x12\x14\n\x0creads_p99_us\x18\x02 \x01(\x04\x12\x15\n\rwrites_p99_us\x18\x03 \x01(\x04\"\x96\x01\n\nClientWait\x12\x0f\n\x07seconds\x18\x01 \x01(\x04\x12\r\n\x05reads\x18\x02 \x01(\x04\x12\x14\n\x0creads_p50_us\x18\x03 \x01(\x04\x12\x14\n\x0creads_p99_us\x18\x04 \x01(\x04\x12\x0e\n\x06writes\x18\x05 \x01(\x04\x12\x15\n\rwrites_p50_us\x18\x06 \x01(\x04\x12\x15\n\rwrites_p99_us\x18\x07 \x01(\x04\x42\x32\n\nquiesce.v1B\x0cLatencyProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quiesce/v1/latency.proto\x12\nquiesce.v1\"(\n\x15GetRequestRateRequest\x12\x0f\n\x07seconds\x18\x01 \x01(\r\"<\n\x0bRequestRate\x12\r\n\x05reads\x18\x01 \x03(\r\x12\x0e\n\x06writes\x18\x02 \x03(\r\x12\x0e\n\x06\x61ge_ms\x18\x03 \x01(\r\"(\n\x17GetClientLatencyRequest\x12\r\n\x05since\x18\x01 \x01(\x04\"\x96\x01\n\x18GetClientLatencyResponse\x12\x0e\n\x06second\x18\x01 \x01(\x04\x12\x0f\n\x07seconds\x18\x02 \x01(\r\x12+\n\x05reads\x18\x03 \x01(\x0b\x32\x1c.quiesce.v1.LatencyHistogram\x12,\n\x06writes\x18\x04 \x01(\x0b\x32\x1c.quiesce.v1.LatencyHistogram\"3\n\x10LatencyHistogram\x12\x10\n\x08upper_us\x18\x01 \x03(\x04\x12\r\n\x05\x63\x61lls\x18\x02 \x03(\x04\"\x8a\x01\n\x0c\x43lientImpact\x12&\n\x06\x62\x65\x66ore\x18\x02 \x01(\x0b\x32\x16.quiesce.v1.ClientWait\x12&\n\x06\x64uring\x18\x03 \x01(\x0b\x32\x16.quiesce.v1.ClientWait\x12*\n\x08timeline\x18\x08 \x03(\x0b\x32\x18.quiesce.v1.LatencyPoint\"J\n\x0cLatencyPoint\x12\r\n\x05\x61t_ms\x18\x01 \x01(\x04\x12\x14\n\x0creads_p99_us\x18\x02 \x01(\x04\x12\x15\n\rwrites_p99_us\x18\x03 \x01(\x04\"\x96\x01\n\nClientWait\x12\x0f\n\x07seconds\x18\x01 \x01(\x04\x12\r\n\x05reads\x18\x02 \x01(\x04\x12\x14\n\x0creads_p50_us\x18\x03 \x01(\x04\x12\x14\n\x0creads_p99_us\x18\x04 \x01(\x04\x12\x0e\n\x06writes\x18\x05 \x01(\x04\x12\x15\n\rwrites_p50_us\x18\x06 \x01(\x04\x12\x15\n\rwrites_p99_us\x18\x07 \x01(\x04\x42\x32\n\nquiesce.v1B\x0cLatencyProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,16 +32,20 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quiesce.v1.latency_pb2', _g
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\014LatencyProtoP\001Z\024quiesce/v1;quiescev1'
-  _globals['_GETCLIENTLATENCYREQUEST']._serialized_start=40
-  _globals['_GETCLIENTLATENCYREQUEST']._serialized_end=80
-  _globals['_GETCLIENTLATENCYRESPONSE']._serialized_start=83
-  _globals['_GETCLIENTLATENCYRESPONSE']._serialized_end=233
-  _globals['_LATENCYHISTOGRAM']._serialized_start=235
-  _globals['_LATENCYHISTOGRAM']._serialized_end=286
-  _globals['_CLIENTIMPACT']._serialized_start=289
-  _globals['_CLIENTIMPACT']._serialized_end=427
-  _globals['_LATENCYPOINT']._serialized_start=429
-  _globals['_LATENCYPOINT']._serialized_end=503
-  _globals['_CLIENTWAIT']._serialized_start=506
-  _globals['_CLIENTWAIT']._serialized_end=656
+  _globals['_GETREQUESTRATEREQUEST']._serialized_start=40
+  _globals['_GETREQUESTRATEREQUEST']._serialized_end=80
+  _globals['_REQUESTRATE']._serialized_start=82
+  _globals['_REQUESTRATE']._serialized_end=142
+  _globals['_GETCLIENTLATENCYREQUEST']._serialized_start=144
+  _globals['_GETCLIENTLATENCYREQUEST']._serialized_end=184
+  _globals['_GETCLIENTLATENCYRESPONSE']._serialized_start=187
+  _globals['_GETCLIENTLATENCYRESPONSE']._serialized_end=337
+  _globals['_LATENCYHISTOGRAM']._serialized_start=339
+  _globals['_LATENCYHISTOGRAM']._serialized_end=390
+  _globals['_CLIENTIMPACT']._serialized_start=393
+  _globals['_CLIENTIMPACT']._serialized_end=531
+  _globals['_LATENCYPOINT']._serialized_start=533
+  _globals['_LATENCYPOINT']._serialized_end=607
+  _globals['_CLIENTWAIT']._serialized_start=610
+  _globals['_CLIENTWAIT']._serialized_end=760
 # @@protoc_insertion_point(module_scope)

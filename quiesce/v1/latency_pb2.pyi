@@ -19,9 +19,62 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
-class GetClientLatencyRequest(_message.Message):
-    """Latencies of client calls, for the report of what a backup cost clients."""
+class GetRequestRateRequest(_message.Message):
+    """Measurements of client calls: their rate, and their latencies for the report of what a backup cost clients."""
 
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SECONDS_FIELD_NUMBER: _builtins.int
+    seconds: _builtins.int
+    """How many seconds to look back. A node remembers one hour."""
+    def __init__(
+        self,
+        *,
+        seconds: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["seconds", b"seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetRequestRateRequest: _TypeAlias = GetRequestRateRequest  # noqa: Y015
+
+@_typing.final
+class RequestRate(_message.Message):
+    """The requests that clients have sent to the service Records of one node, in each complete second, the oldest second
+    first. Both lists have the same length. They are shorter than requested if the node has started since then.
+    Each part of a combined call is one request. Refused requests and the coordinators' own requests do not count.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    READS_FIELD_NUMBER: _builtins.int
+    WRITES_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
+    age_ms: _builtins.int
+    """How long ago the last of these seconds ended. With it, a caller can compare nodes whose clocks differ."""
+    @_builtins.property
+    def reads(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def writes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        reads: _abc.Iterable[_builtins.int] | None = ...,
+        writes: _abc.Iterable[_builtins.int] | None = ...,
+        age_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "reads", b"reads", "writes", b"writes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RequestRate: _TypeAlias = RequestRate  # noqa: Y015
+
+@_typing.final
+class GetClientLatencyRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SINCE_FIELD_NUMBER: _builtins.int

@@ -142,6 +142,11 @@ class NodeStub:
                 request_serializer=quiesce_dot_v1_dot_latency__pb2.GetClientLatencyRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_latency__pb2.GetClientLatencyResponse.FromString,
                 _registered_method=True)
+        self.GetRequestRate = channel.unary_unary(
+                '/quiesce.v1.Node/GetRequestRate',
+                request_serializer=quiesce_dot_v1_dot_latency__pb2.GetRequestRateRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_latency__pb2.RequestRate.FromString,
+                _registered_method=True)
         self.Restore = channel.unary_stream(
                 '/quiesce.v1.Node/Restore',
                 request_serializer=quiesce_dot_v1_dot_node__pb2.RestoreNodeRequest.SerializeToString,
@@ -306,6 +311,13 @@ class NodeServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetRequestRate(self, request, context):
+        """Returns how many requests of clients this node has served in each of the last seconds.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Restore(self, request, context):
         """Only on a node that waits for a restore. Loads a snapshot. Then the node starts as a member of the new cluster.
         """
@@ -415,6 +427,11 @@ def add_NodeServicer_to_server(servicer, server):
                     servicer.GetClientLatency,
                     request_deserializer=quiesce_dot_v1_dot_latency__pb2.GetClientLatencyRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_latency__pb2.GetClientLatencyResponse.SerializeToString,
+            ),
+            'GetRequestRate': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetRequestRate,
+                    request_deserializer=quiesce_dot_v1_dot_latency__pb2.GetRequestRateRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_latency__pb2.RequestRate.SerializeToString,
             ),
             'Restore': grpc.unary_stream_rpc_method_handler(
                     servicer.Restore,
@@ -968,6 +985,33 @@ class Node:
             '/quiesce.v1.Node/GetClientLatency',
             quiesce_dot_v1_dot_latency__pb2.GetClientLatencyRequest.SerializeToString,
             quiesce_dot_v1_dot_latency__pb2.GetClientLatencyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetRequestRate(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Node/GetRequestRate',
+            quiesce_dot_v1_dot_latency__pb2.GetRequestRateRequest.SerializeToString,
+            quiesce_dot_v1_dot_latency__pb2.RequestRate.FromString,
             options,
             channel_credentials,
             insecure,

@@ -97,6 +97,8 @@ class NodeStub:
     """
     GetClientLatency: _grpc.UnaryUnaryMultiCallable[_latency_pb2.GetClientLatencyRequest, _latency_pb2.GetClientLatencyResponse]
     """Returns the latencies of client calls on this node in the last seconds."""
+    GetRequestRate: _grpc.UnaryUnaryMultiCallable[_latency_pb2.GetRequestRateRequest, _latency_pb2.RequestRate]
+    """Returns how many requests of clients this node has served in each of the last seconds."""
     Restore: _grpc.UnaryStreamMultiCallable[_node_pb2.RestoreNodeRequest, _node_pb2.RestoreProgress]
     """Only on a node that waits for a restore. Loads a snapshot. Then the node starts as a member of the new cluster."""
 
@@ -167,6 +169,8 @@ class NodeAsyncStub(NodeStub):
     """
     GetClientLatency: _aio.UnaryUnaryMultiCallable[_latency_pb2.GetClientLatencyRequest, _latency_pb2.GetClientLatencyResponse]  # type: ignore[assignment]
     """Returns the latencies of client calls on this node in the last seconds."""
+    GetRequestRate: _aio.UnaryUnaryMultiCallable[_latency_pb2.GetRequestRateRequest, _latency_pb2.RequestRate]  # type: ignore[assignment]
+    """Returns how many requests of clients this node has served in each of the last seconds."""
     Restore: _aio.UnaryStreamMultiCallable[_node_pb2.RestoreNodeRequest, _node_pb2.RestoreProgress]  # type: ignore[assignment]
     """Only on a node that waits for a restore. Loads a snapshot. Then the node starts as a member of the new cluster."""
 
@@ -354,6 +358,14 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_latency_pb2.GetClientLatencyResponse, _abc.Awaitable[_latency_pb2.GetClientLatencyResponse]]:
         """Returns the latencies of client calls on this node in the last seconds."""
+
+    @_abc_1.abstractmethod
+    def GetRequestRate(
+        self,
+        request: _latency_pb2.GetRequestRateRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_latency_pb2.RequestRate, _abc.Awaitable[_latency_pb2.RequestRate]]:
+        """Returns how many requests of clients this node has served in each of the last seconds."""
 
     @_abc_1.abstractmethod
     def Restore(

@@ -1,6 +1,7 @@
 """What a server measures: how long calls take, and the number of requests by method and result.
 
 The latencies of clients are histograms, which can be added for several nodes. A backup watches them.
+The number of calls in each second is kept for longer, for the chart of the status page.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from quiesce.v1.latency_pb2 import GetClientLatencyResponse, LatencyHistogram
+from quiesce.limits import REQUEST_RATE_S
+from quiesce.v1.latency_pb2 import GetClientLatencyResponse, LatencyHistogram, RequestRate
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.calls import Context
 
@@ -94,11 +96,14 @@ class RecentLatencies:
         self._counts: dict[int, int] = {}
         # Seconds without calls have no entry.
         self._seconds: deque[tuple[int, dict[int, int]]] = deque(maxlen=RETAINED_S + 1)
+        # The number of calls in the seconds before `_second`, which is kept for longer than their histograms.
+        self._calls_by_second: deque[tuple[int, int]] = deque(maxlen=REQUEST_RATE_S)
 
     def record_latency(self, seconds: float, now_s: float, calls: int = 1) -> None:
         """Count calls that took `seconds` and ended at `now_s`."""
         self.last_call_s, second = now_s, int(now_s)
         if second != self._second:
+            self._calls_by_second.append((self._second, sum(self._counts.values())))
             self._second, self._counts = second, {}
             self._seconds.append((second, self._counts))
         bucket = find_bucket(int(seconds * 1e6))
@@ -114,6 +119,12 @@ class RecentLatencies:
                     total[bound] = total.get(bound, 0) + calls
         return Latencies(total)
 
+    def count_calls(self, seconds: range) -> list[int]:
+        """Return the number of calls that ended in each of these seconds."""
+        calls_by_second = dict(self._calls_by_second)
+        calls_by_second[self._second] = sum(self._counts.values())
+        return [calls_by_second.get(second, 0) for second in seconds]
+
 
 class ClientLatencies:
     """The latencies of client reads and writes. `requests` counts the requests of the server for its metrics."""
@@ -122,6 +133,19 @@ class ClientLatencies:
         self.requests = requests or RequestCounts()
         self.reads = RecentLatencies()
         self.writes = RecentLatencies()
+        self._started_s = _clock()
+
+    def build_request_rate(self, seconds: int, now_s: float) -> RequestRate:
+        """Return the number of calls in each of the last complete seconds, as far as they are known."""
+        current_second = int(now_s)
+        # An earlier process may have served calls, so the time before the start must not look idle.
+        first_second = max(current_second - min(seconds, REQUEST_RATE_S), math.ceil(self._started_s))
+        period = range(first_second, current_second)
+        return RequestRate(
+            reads=self.reads.count_calls(period),
+            writes=self.writes.count_calls(period),
+            age_ms=int(1000 * (now_s - current_second)),
+        )
 
     def build_latency_response(self, since: int, now_s: float) -> GetClientLatencyResponse:
         """Return the latencies of the complete seconds after `since`, as far as they are kept."""

@@ -22,7 +22,7 @@ from quiesce.v1.snapshot_pb2 import RepositoryStatus, SnapshotSummary
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import decode_manifest
-from quiesce_tools.json_forms import format_enum, to_json
+from quiesce_tools.json_forms import to_json
 from quiesce_tools.web.headlines import (
     CALENDAR_DAYS,
     build_calendar,
@@ -38,7 +38,6 @@ _SNAPSHOT_CACHE_S = 60.0
 _DUE_TIMES_CACHE_S = 600.0
 # The maximum of one answer.
 _MAX_DUE_TIMES = 1_000
-_JOBS_IN_MENU = 50
 
 
 @dataclass(slots=True)
@@ -138,7 +137,7 @@ class BackupReader:
     async def read_overview(
         self, lineage: Lineage | None, zone: ZoneInfo, fetch_report: Callable[[], Awaitable[HealthReport]]
     ) -> dict[str, Any]:
-        """Return the policies with their calendars, the time line, the snapshots, and the latest backups."""
+        """Return the policies with their calendars, the time line, and the snapshots."""
         now_ms = clock_ms()
         policies, jobs = await asyncio.gather(
             self.coordinator.policies.list(), self.coordinator.backups.list(limit=STATUS_JOBS)
@@ -196,7 +195,6 @@ class BackupReader:
             "hidden": len(policies) - len(visible_policies),
             "snapshots": list(map(inventory.describe_snapshot, snapshots[:STATUS_SNAPSHOTS])),
             "older": max(len(snapshots) - STATUS_SNAPSHOTS, 0),
-            "jobs": [{"id": job.id, "state": format_enum(job, "state")} for job in jobs[:_JOBS_IN_MENU]],
         }
 
     async def read_repositories(self, lineage: Lineage | None) -> dict[str, Any]:
@@ -212,12 +210,13 @@ class BackupReader:
         }
 
     async def read_job(self, job_id: str) -> dict[str, Any]:
-        """Return one backup, or the latest one if the id is empty."""
+        """Return one backup, or the latest one that has ended if the id is empty."""
         if not job_id:
-            latest = await self.coordinator.backups.list(limit=1)
-            if not latest:
+            # Only one backup runs at a time.
+            ended = [job for job in await self.coordinator.backups.list(limit=2) if job.ended_ms]
+            if not ended:
                 return {"answer": build_impact_headline(None), "job": None}
-            job_id = latest[0].id
+            job_id = ended[0].id
         job = await self.coordinator.backups.get(job_id)
         return {"answer": build_impact_headline(job), "job": job}
 

@@ -20,6 +20,7 @@ from quiesce.v1.health_pb2 import CONDITION_SEVERITY_ERROR, ArchivePeriod, Healt
 from quiesce.v1.job_pb2 import Job, JobState
 from quiesce.v1.latency_pb2 import ClientWait
 from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
+from quiesce.v1.policy_pb2 import Policy
 from quiesce.v1.retention_pb2 import RetentionDecision
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_core.base.log_time import compute_lease_end_ms
@@ -225,6 +226,27 @@ def _snapshot_to_calendar_run(snapshot: SnapshotSummary, job: Job | None = None)
     return CalendarRun(at_ms, state, job_id, snapshot.id, snapshot.verified_ms)
 
 
+# --- Is a backup running, and when is the next one?
+
+
+def build_jobs_headline(jobs: Sequence[Job], policies: Sequence[Policy]) -> Headline:
+    """Return whether a backup is running, and when the next one is due. `jobs` are the backups, the newest first."""
+    next_ms = min((policy.next_ms for policy in policies if policy.next_ms and not policy.paused), default=0)
+    next_run = ("The next backup is due ", next_ms, ".") if next_ms else ("No backup is scheduled.",)
+    if any(job.state == JobState.JOB_STATE_RUNNING for job in jobs):
+        return Headline(Urgency.NOTE, ("Yes, a backup is running.",), (next_run,))
+    if not jobs:
+        return Headline(Urgency.NOTE, ("No. There was no backup yet.",), (next_run,))
+    last = jobs[0]
+    if last.state == JobState.JOB_STATE_FAILED:
+        parts = ("No. The last backup failed ", last.ended_ms, ".")
+        return Headline(Urgency.WARN, parts, (next_run,), last.error.message)
+    if last.state == JobState.JOB_STATE_CANCELLED:
+        return Headline(Urgency.NOTE, ("No. The last backup was cancelled ", last.ended_ms, "."), (next_run,))
+    level = Urgency.GOOD if next_ms else Urgency.NOTE
+    return Headline(level, ("No. The last backup succeeded ", last.ended_ms, "."), (next_run,))
+
+
 # --- Which node is out of service, and why?
 
 
@@ -322,8 +344,9 @@ def build_repositories_headline(repositories: Sequence[str]) -> Headline:
 def build_impact_headline(job: Job | None) -> Headline:
     """Return how a backup changed the latencies of client calls."""
     if job is None:
-        return Headline(Urgency.NOTE, ("There was no backup yet.",))
-    running = job.state == JobState.JOB_STATE_RUNNING
+        return Headline(Urgency.NOTE, ("No backup has ended yet.",))
+    if job.state == JobState.JOB_STATE_RUNNING:
+        return Headline(Urgency.NOTE, ("This backup is still running.",))
     during, before = job.backup.clients.during, job.backup.clients.before
     calls = [
         f"{kind} took {format_duration(_get_p99_us(during, kind) / 1e6)}"
@@ -331,21 +354,17 @@ def build_impact_headline(job: Job | None) -> Headline:
         for kind in ("writes", "reads")
         if getattr(during, kind)
     ]
-    if running:
-        nothing = "No calls of clients were measured yet."
-    else:
-        nothing = (
-            "Nothing: clients made no calls." if job.backup.clients.HasField("during") else "No calls were measured."
-        )
+    nothing = "Nothing: clients made no calls." if job.backup.clients.HasField("during") else "No calls were measured."
     parts: list[tuple[str | int, ...]] = [(f"{', '.join(calls).capitalize()} (p99)." if calls else nothing,)]
     if calls:
         parts.append(
             (f"Measured: {format_amount(during.writes, 'writes')} and {format_amount(during.reads, 'reads')}.",)
         )
-    level = Urgency.NOTE if running else Urgency.GOOD
+    level = Urgency.GOOD
     if job.error.message:
-        parts.insert(0, ("The backup failed.",))
-        level = Urgency.WARN
+        was_cancelled = job.state == JobState.JOB_STATE_CANCELLED
+        parts.insert(0, ("The backup was cancelled." if was_cancelled else "The backup failed.",))
+        level = Urgency.NOTE if was_cancelled else Urgency.WARN
     return Headline(level, parts[0], tuple(parts[1:]), job.error.message)
 
 

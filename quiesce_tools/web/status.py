@@ -1,6 +1,7 @@
 """The status page at `/`: its files, and the paths below `/status/` from which it reads JSON.
 
-The page only reads. Each request has the rights of the user who has logged in.
+Each request has the rights of the user who has logged in. The page changes no data; it can only start and cancel
+backups.
 """
 
 from __future__ import annotations
@@ -39,10 +40,12 @@ from quiesce_tools.web.backups import BackupReader
 from quiesce_tools.web.databases import describe_database
 from quiesce_tools.web.headlines import Headline, Urgency, build_database_headline, build_nodes_headline
 from quiesce_tools.web.history import fetch_history
+from quiesce_tools.web.jobs import cancel_backup, fetch_jobs, start_backup
 from quiesce_tools.web.record_json import decode_submitted_json, graph_element_to_json
 from quiesce_tools.web.requests import JSON, WebRequest, build_json_response
 from quiesce_tools.web.snapshots import SnapshotExecution, SnapshotPath, compare_with_now, list_readable_snapshots
 from quiesce_tools.web.statements import StatementExecution, SubmittedStatement
+from quiesce_tools.web.traffic import fetch_traffic
 
 # Nothing may be loaded from another host, and no other page may show this one in a frame.
 _CONTENT_SECURITY_POLICY = (
@@ -53,7 +56,8 @@ _PAGE_DIRECTORY = Path(__file__).with_name("page")
 # What the page gets if `quiesce web` has no address of a coordinator.
 _NO_COORDINATOR_HEADLINE = Headline(Urgency.NOTE, ("Unknown: `quiesce web` was started without --coordinator.",))
 _NO_BACKUPS: dict[str, dict[str, Any]] = {
-    "backups": {"policies": [], "snapshots": [], "jobs": []},
+    "backups": {"policies": [], "snapshots": []},
+    "jobs": {"schedules": [], "jobs": []},
     "repositories": {"repositories": []},
     "job": {"job": None},
     "history": {},
@@ -119,7 +123,11 @@ class StatusPage:
             ("GET", "nodes"): self._read_nodes,
             ("GET", "backups"): self._read_backups,
             ("GET", "repositories"): self._read_repositories,
+            ("GET", "jobs"): self._read_jobs,
             ("GET", "job"): self._read_job,
+            ("GET", "traffic"): self._read_traffic,
+            ("POST", "start-backup"): self._start_backup,
+            ("POST", "cancel-backup"): self._cancel_backup,
             ("GET", "retention"): self._read_retention,
             ("GET", "snapshot"): self._read_snapshot,
             ("GET", "history"): self._read_history,
@@ -140,7 +148,7 @@ class StatusPage:
         if handler is None:
             return _build_error_response(HTTPStatus.NOT_FOUND, "NOT_FOUND", "The status page has no such path.")
         try:
-            # A statement has a limit of its own.
+            # Statements and the buttons have limits of their own.
             async with asyncio.timeout(STATUS_REQUEST_S if request.method == "GET" else None):
                 result = await handler(request)
             return result if isinstance(result, Response) else build_json_response(result)
@@ -187,6 +195,18 @@ class StatusPage:
                 self._lineage = Lineage.from_member_list(members)
         return self._lineage
 
+    async def _read_jobs(self, request: WebRequest) -> dict[str, Any]:
+        return await fetch_jobs(request.session.client, self._get_coordinator(request))
+
+    async def _read_traffic(self, request: WebRequest) -> dict[str, Any]:
+        return await fetch_traffic(request.session.client, request.options)
+
+    async def _start_backup(self, request: WebRequest) -> dict[str, Any]:
+        return await start_backup(request, self._get_coordinator(request))
+
+    async def _cancel_backup(self, request: WebRequest) -> dict[str, Any]:
+        return await cancel_backup(request, self._get_coordinator(request))
+
     async def _read_job(self, request: WebRequest) -> dict[str, Any]:
         return await self._get_backup_reader(request).read_job(request.get_path_argument(1))
 
@@ -202,10 +222,16 @@ class StatusPage:
         return await fetch_history(self._get_snapshot_client(request), request.get_path_argument(1), request.options)
 
     def _get_backup_reader(self, request: WebRequest) -> BackupReader:
+        if not self._coordinator:
+            raise InvalidRequest(detail="`quiesce web` was started without --coordinator, so it has no backups")
         client = request.session.client
         if client not in self._readers:
             self._readers[client] = BackupReader(AsyncCoordinator(self._coordinator, **client.credentials))
         return self._readers[client]
+
+    def _get_coordinator(self, request: WebRequest) -> AsyncCoordinator:
+        """Return the client for the coordinator that has the token of the request's user."""
+        return self._get_backup_reader(request).coordinator
 
     # --- the views Data and Query. The second argument of a path is a live database, or a `SnapshotPath`.
 
@@ -255,14 +281,12 @@ class StatusPage:
         return await compare_with_now(request, path, opened, lineage, request.get_path_argument(2))
 
     async def _open_snapshot(self, request: WebRequest, path: SnapshotPath) -> AsyncServedDatabase:
-        if not self._coordinator:
-            raise InvalidRequest(detail="`quiesce web` was started without --coordinator, so it cannot read snapshots")
         return await self._get_snapshot_client(request).open(
             path.snapshot_id, path.database, repository=path.repository, at=path.at or None
         )
 
     def _get_snapshot_client(self, request: WebRequest) -> AsyncSnapshotRecords:
-        return self._get_backup_reader(request).coordinator.snapshot_records
+        return self._get_coordinator(request).snapshot_records
 
 
 def _build_error_response(status: HTTPStatus, reason: str, message: str) -> Response:

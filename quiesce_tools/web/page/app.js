@@ -4,15 +4,17 @@ import { html, render, useEffect, useLayoutEffect, useState } from "./vendor/pre
 import {
   CopyableCommand, Message, StatusIcon, Time, fetchJson, formatDuration, getLevel, timeZone, usePolling,
 } from "./common.js";
-import { RestoreView, SnapshotsView } from "./backups.js";
+import { BackupsView } from "./backups.js";
 import { CostView } from "./cost.js";
 import { DatabaseView, QueryView } from "./data.js";
 import { HistoryView } from "./history.js";
 import { NodesView } from "./nodes.js";
 import { RepositoriesView } from "./repositories.js";
+import { RestoreView, SnapshotsView } from "./restore.js";
 
 const VIEWS = {
   restore: { title: "Restore", view: RestoreView },
+  backups: { title: "Backups", view: BackupsView },
   history: { title: "History", view: HistoryView },
   nodes: { title: "Nodes", view: NodesView },
   cost: { title: "Backup cost", view: CostView },
@@ -61,7 +63,7 @@ function LoginForm({ onLogIn }) {
     <label>User<input name="user" autocomplete="username" autocapitalize="off" required autofocus /></label>
     <label>Password<input name="password" type="password" autocomplete="current-password" required /></label>
     ${error && html`<p role="alert"><${Message} text=${error} /></p>`}
-    <button type="submit" disabled=${busy}>Log in</button>
+    <button class="primary" type="submit" disabled=${busy}>Log in</button>
   </form></main>`;
 }
 
@@ -93,6 +95,10 @@ function Layout({ session, onLogOut }) {
   const health = usePolling("health", 5);
   const nodes = usePolling("nodes", 2);
   const backups = usePolling(`backups?zone=${encodeURIComponent(timeZone)}`, 15);
+  const jobs = usePolling("jobs", activeView === "backups" ? 3 : 15);
+  // The views Restore and Snapshots must have a new snapshot as soon as the view Backups names it.
+  const lastEndedJobId = jobs.data?.jobs.find((job) => job.ended_ms)?.id;
+  useEffect(() => { if (backups.data) backups.reload(); }, [lastEndedJobId]);
   const sessionExpired = [nodes, backups].some((resource) => resource.error?.status === 401);
   useEffect(() => { if (sessionExpired) onLogOut(); }, [sessionExpired]);
   // The name stays while no node answers.
@@ -103,7 +109,7 @@ function Layout({ session, onLogOut }) {
     document.title = [clusterName, VIEWS[activeView].title, "Quiesce"].filter(Boolean).join(" – ");
   }, [activeView, clusterName]);
   const resourcesByView = { restore: backups, nodes };
-  const backupRunning = backups.data?.jobs[0]?.state === "running";
+  const backupRunning = !jobs.error && jobs.data?.jobs.some((job) => job.state === "running");
   const urgentViews = Object.keys(resourcesByView).filter((key) => getLevel(resourcesByView[key]) === "bad");
   async function logOut() {
     await fetchJson("session", undefined, "DELETE").catch(() => null);
@@ -115,7 +121,7 @@ function Layout({ session, onLogOut }) {
       ${clusterName && html`<p class="cluster"><small>Cluster</small> <strong>${clusterName}</strong></p>`}
       <ul>${Object.entries(VIEWS).map(([key, { title }]) => html`<li>
         <a href=${`#/${key}`} aria-current=${key === activeView ? "page" : null}>${title}
-          ${key === "cost" && backupRunning &&
+          ${key === "backups" && backupRunning &&
             html`<${StatusIcon} status="running" /><span class="visually-hidden">a backup is running</span>`}
           ${getLevel(resourcesByView[key]) && html`<${StatusIcon} status=${getLevel(resourcesByView[key])} />
             <span class="visually-hidden">${{ good: "", note: "" }[getLevel(resourcesByView[key])]
@@ -130,7 +136,8 @@ function Layout({ session, onLogOut }) {
     <p class="visually-hidden" role="status">${urgentViews.map((key) =>
       `${VIEWS[key].title} needs attention now. `)}</p>
     <main><${Conditions} health=${health} /><${StandbyNote} report=${health.data} />
-      <${VIEWS[activeView].view} route=${routeArguments} health=${health} nodes=${nodes} backups=${backups} /></main>`;
+      <${VIEWS[activeView].view} route=${routeArguments} health=${health} nodes=${nodes} backups=${backups}
+        jobs=${jobs} /></main>`;
 }
 
 function App() {

@@ -1,137 +1,190 @@
-// Can I restore, and to when? What is in a snapshot, and what will be deleted next?
+// Is a backup running, and when is the next one?
 
-import { html, useState } from "./vendor/preact.js";
+import { html, useEffect, useRef, useState } from "./vendor/preact.js";
+import { TimeChart } from "./chart.js";
 import {
-  CopyableCommand, Details, Headline, Message, StatusIcon, TableHead, Time, formatDate, formatMonth, formatNumber,
-  formatSize, usePolling,
+  Details, Headline, JobState, Message, StatusIcon, TableHead, Time, fetchJson, formatDuration, formatNumber,
+  getServerTime, usePolling,
 } from "./common.js";
-import { ArchiveTimeline } from "./timeline.js";
 
-const STATE_LABELS = {
-  verified: "verified by a test restore",
-  made: "backup made",
-  running: "backup is running",
-  unknown: "backup made, but not found in a readable repository",
-  deleted: "backup made, deleted since by retention",
-  failed: "backup failed",
-  missed: "backup missed",
-  none: "no backup",
+// The steps of `BackupReport` in backup.proto. A newer coordinator may have others, which are shown by name only.
+const STEP_TEXTS = {
+  check: "checking the repository",
+  choose: "choosing a replica",
+  leadership: "transferring the leadership to another node",
+  acquire: "acquiring the lease on the replica",
+  drain: "draining the replica",
+  propose: "fixing the log position of the snapshot",
+  checkpoint: "waiting for the replica's checkpoint",
+  snapshot: "uploading pages and verifying the replicas",
+  fence: "renewing the lease",
+  publish: "writing the manifest",
+  settle: "checking whether the manifest was written",
+  release: "releasing the lease",
+  return: "returning the replica to service",
 };
-const describeDay = (day) => `${formatDate(day.date)}: ${STATE_LABELS[day.state]}`;
+// The style sheet has this many colours for nodes.
+const NODE_COLOURS = 5;
+// Nodes often have the same rate, and one solid line would hide the others.
+const LINE_STYLES = ["solid", "dashed", "dotted"];
+// The chart begins this long before a backup, and includes the backup until it has been over for RECENT_MS.
+const LEAD_IN_MS = 30_000;
+const RECENT_MS = 600_000;
 
-/** The encryption and the locks of a snapshot's repository. */
-const describeProtection = ({ protection }) => !protection ? "unknown"
-  : [protection.encrypted ? "encrypted" : "not encrypted",
-    protection.lock_days ? `locked for ${protection.lock_days} d` : "not locked"].join(", ");
+const formatWholeSeconds = (ms) => formatDuration(Math.max(1000, 1000 * Math.round(ms / 1000)));
 
-const BackupRun = ({ run, commands }) => html`<li>
-  <p><${StatusIcon} status=${run.state} /> <${Time} unixMs=${run.at_ms} />, ${STATE_LABELS[run.state]}
-    ${run.job_id && html` <a href=${`#/cost/${encodeURIComponent(run.job_id)}`}>steps and cost</a>`}</p>
-  <${Details} text=${run.error} />
-  <${CopyableCommand} text=${commands[run.snapshot_id]} />
-</li>`;
+/** The state of a button that sends a request. `run` ignores further clicks until that request is answered. */
+function useAction(path, onAnswer) {
+  const [state, setState] = useState({});
+  // Two clicks can arrive before the button is drawn as disabled.
+  const isSending = useRef(false);
+  async function run(event) {
+    // The second click of a double click does not count, even if the first one has been answered already.
+    if (isSending.current || event.detail > 1) return;
+    isSending.current = true;
+    setState({ busy: true });
+    const error = await fetchJson(path, {}).then(() => undefined, (requestError) => requestError);
+    setState({ error, answeredMs: getServerTime() });
+    isSending.current = false;
+    onAnswer();
+  }
+  return { ...state, run };
+}
 
-function PolicyRow({ policy, commands }) {
-  const [selectedDate, setSelectedDate] = useState("");
-  const selectedDay = policy.days.find(({ date }) => date === selectedDate);
-  const name = policy.name || "Manual backups";
-  return html`<section class="policy">
-    <h2>${name}${policy.name && html`<small>
-      ${policy.paused ? "paused" : html`next run <${Time} unixMs=${policy.next_ms} />`}
-      ${policy.drill.next_ms > 0 && html`, next test restore <${Time} unixMs=${policy.drill.next_ms} />`}</small>`}</h2>
-    <fieldset class="days"><legend class="visually-hidden">${name}: choose a day</legend>
-      ${policy.days.map((day, index) => html`<label data-status=${day.state} title=${describeDay(day)}>
-        ${(index === 0 || day.date.endsWith("-01")) && html`<b aria-hidden="true">${formatMonth(day.date)}</b>`}
-        <input type="radio" name=${`day-${policy.name}`} checked=${day === selectedDay} aria-label=${describeDay(day)}
-          onChange=${() => setSelectedDate(day.date)} />
-        <span aria-hidden="true">${Number(day.date.slice(8))}</span><${StatusIcon} status=${day.state} /></label>`)}
-    </fieldset>
-    ${selectedDay && html`<div class="day"><h3>${formatDate(selectedDay.date)}</h3>
-      ${selectedDay.runs.length > 0
-        ? html`<ul>${selectedDay.runs.toReversed().slice(0, 24).map((run) =>
-            html`<${BackupRun} run=${run} commands=${commands} />`)}</ul>`
-        : html`<p>${STATE_LABELS[selectedDay.state]}</p>`}
-    </div>`}
+const Alert = ({ error }) => error && html`<p role="alert"><${Message} text=${error.message} /></p>`;
+
+/** The error of an action. It stays until the next click, so it says when it happened. */
+const Refusal = ({ action: { error, answeredMs } }) => error && html`<p role="alert">
+  <${Message} text=${error.message} /> <small><${Time} unixMs=${answeredMs} withSeconds withoutAge /></small></p>`;
+
+function StartButton({ jobs, isRunning }) {
+  const start = useAction("start-backup", jobs.reload);
+  // Between the answer and the next list of jobs, the page does not show the new backup yet.
+  const awaitsList = !start.error && jobs.fetchedMs < start.answeredMs;
+  return html`<div class="next">
+    <p class="start"><button type="button" class="primary" disabled=${start.busy || awaitsList || isRunning}
+      onClick=${start.run}>Back up now</button>
+      <small>All databases, into the default repository. The snapshot stays until you delete it.</small></p>
+    <${Refusal} action=${start} />
+  </div>`;
+}
+
+/** The coordinator's own figures. A step that it cannot measure has no bar. */
+const StepProgress = ({ progress }) => progress && html`
+  <p class="amount"><strong>${progress.percent} %</strong>
+    <span>${progress.remaining_ms === null
+      ? "time left not known yet" : `about ${formatWholeSeconds(progress.remaining_ms)} left`}</span>
+    <small>${formatNumber(progress.done)} of ${formatNumber(progress.total)} ${progress.unit}</small></p>
+  <progress max="100" value=${progress.percent} aria-label="Progress of this step"></progress>`;
+
+function RunningBackup({ jobId, jobs }) {
+  // The coordinator has a running job in memory, whereas it reads the list of jobs from the cluster.
+  const { data, error, fetchedMs } = usePolling(`job/${encodeURIComponent(jobId)}`, 1);
+  const cancel = useAction(`cancel-backup/${encodeURIComponent(jobId)}`, jobs.reload);
+  const job = data?.job;
+  useEffect(() => { if (job?.ended_ms) jobs.reload(); }, [job?.ended_ms]);
+  if (!job) return html`<${Alert} error=${error} />`;
+  const { node_id, drained, drain_reason } = job.backup;
+  const isCancelling = cancel.busy || job.cancelling;
+  return html`<section class="running" aria-label="Running backup">
+    <header><h2>${job.policy ? `Backup of policy ${job.policy}` : "Manual backup"}<small>${job.id}</small></h2>
+      ${jobs.data.may_cancel && html`<button type="button" disabled=${isCancelling || job.ended_ms > 0}
+        onClick=${cancel.run}>${isCancelling ? "Cancelling …" : "Cancel"}</button>`}</header>
+    <p class="step">Step <strong>${job.step}</strong>${STEP_TEXTS[job.step] && `: ${STEP_TEXTS[job.step]}`}</p>
+    ${error
+      ? html`<p role="alert">This state is from <${Time} unixMs=${fetchedMs} withSeconds />.
+        ${" "}<${Message} text=${error.message} /></p>`
+      : html`<${StepProgress} progress=${job.progress} />`}
+    <small>Began <${Time} unixMs=${job.started_ms} withSeconds />.
+      ${job.attempts > 1 && ` This is attempt ${job.attempts}.`}
+      ${node_id > 0 && ` It reads node ${node_id}`}
+      ${node_id > 0 && (drained ? ", and drains it meanwhile." : `, which keeps serving: ${drain_reason}.`)}</small>
+    <${Refusal} action=${cancel} />
   </section>`;
 }
 
-export function RestoreView({ backups }) {
-  const data = backups.data;
-  const commands = data?.restore_commands;
+const LineLabel = ({ label, colour, style }) =>
+  html`<span class="swatch" style=${{ borderTop: `3px ${style} var(${colour})` }}></span>${label}`;
+
+function Traffic({ jobs, nodes }) {
+  const [latestJob] = jobs;
+  const isRecent = latestJob && (!latestJob.ended_ms || latestJob.ended_ms > getServerTime() - RECENT_MS);
+  const resource = usePolling(isRecent ? `traffic?since_ms=${latestJob.started_ms - LEAD_IN_MS}` : "traffic", 2);
+  // The chart stays while a new backup changes the path.
+  const shown = useRef();
+  shown.current = resource.data ?? shown.current;
+  const traffic = shown.current;
+  // The headline already says that the user lacks the right.
+  if (!traffic) return resource.error?.status !== 403 && html`<${Alert} error=${resource.error} />`;
+  const endMs = traffic.times_ms.at(-1);
+  const lines = traffic.nodes.map(({ node_id, rates }, index) => ({
+    label: `Node ${node_id}`,
+    colour: `--node-${index % NODE_COLOURS}`,
+    style: LINE_STYLES[index % LINE_STYLES.length],
+    values: rates,
+  }));
+  const backupPeriods = jobs.map((job) => ({ startMs: job.started_ms, endMs: job.ended_ms || endMs }));
+  const getState = (nodeId) => nodes.data?.nodes.find(({ node_id }) => node_id === nodeId)?.serving;
+  const formatRate = (rate) => (rate === null || resource.error ? "–" : formatNumber(rate));
+  // This table is narrow enough for a phone, so it has no TableHead, which would wrap its rows there.
+  return html`<section class="traffic" aria-label="Requests per second">
+    <h2>Requests per second<small>reads and writes of clients, on each node</small></h2>
+    <${TimeChart} label="Requests per second of each node over time" lines=${lines} timesMs=${traffic.times_ms}
+      startMs=${traffic.times_ms[0]} endMs=${endMs} shadedPeriods=${backupPeriods} />
+    <div><table>
+      <thead><tr><th>Now</th><th>State</th><th class="number">Reads</th><th class="number">Writes</th></tr></thead>
+      <tbody>${traffic.nodes.map(({ node_id, reads, writes }, index) => html`<tr key=${node_id}>
+        <th scope="row"><${LineLabel} ...${lines[index]} /></th>
+        <td class="nowrap">${getState(node_id)}</td>
+        <td class="number">${formatRate(reads)}</td><td class="number">${formatRate(writes)}</td></tr>`)}</tbody>
+    </table>
+    <p class="legend"><span><span class="swatch shade"></span>time of a backup</span></p></div>
+    <${Alert} error=${resource.error} />
+  </section>`;
+}
+
+const Schedules = ({ schedules, hidden }) => html`
+  <h2>Schedules</h2>
+  ${schedules.length === 0
+    ? html`<p>There is no schedule. To create one, see <code>quiesce policies create --help</code>.</p>`
+    : html`<div class="scroll"><table class="wide" aria-label="Schedules">
+      <${TableHead} names=${["Policy", "Schedule", "Next run", "Last success"]} />
+      <tbody>${schedules.map((schedule) => html`<tr key=${schedule.name}>
+        <th scope="row">${schedule.name}</th>
+        <td>${schedule.timing}</td>
+        <td>${schedule.paused
+          ? html`<${StatusIcon} status="warn" /> paused` : html`<${Time} unixMs=${schedule.next_ms} />`}</td>
+        <td>${schedule.last_success_ms ? html`<${Time} unixMs=${schedule.last_success_ms} />` : "never"}
+          ${schedule.failures > 0 && html`<small class="reason">failed attempts: ${schedule.failures}</small>`}</td>
+      </tr>`)}</tbody></table></div>`}
+  ${hidden > 0 && html`<p class="facts">${hidden} more policies: <code>quiesce policies</code></p>`}`;
+
+const JobRow = ({ job }) => html`<tr>
+  <th scope="row">${job.ended_ms
+    ? html`<a href=${`#/cost/${encodeURIComponent(job.id)}`} title="Steps and cost">
+      <${Time} unixMs=${job.started_ms} withSeconds withoutAge /></a>`
+    : html`<${Time} unixMs=${job.started_ms} withSeconds withoutAge />`}${" "}<small>${job.policy || "manual"}</small>
+    <code class="id">${job.id}</code></th>
+  <td><${JobState} state=${job.state} />${job.state === "failed" && html`<${Details} text=${job.error} />`}</td>
+  <td class="number">${job.ended_ms ? formatDuration(job.ended_ms - job.started_ms) : "–"}</td>
+  <td class="nowrap">${job.node_id ? `node ${job.node_id}, ${job.drained ? "drained" : "not drained"}` : "–"}</td>
+  <td>${job.state === "succeeded" ? html`<code>${job.snapshot_id}</code>` : "–"}</td></tr>`;
+
+const Jobs = ({ jobs }) => jobs.length > 0 && html`
+  <h2>Jobs<small>the latest backups; <code>quiesce jobs</code> lists more</small></h2>
+  <div class="scroll"><table class="wide" aria-label="Jobs">
+    <${TableHead} names=${["Began", "State", ">Duration", "Replica", "Snapshot"]} />
+    <tbody>${jobs.map((job) => html`<${JobRow} key=${job.id} job=${job} />`)}</tbody></table></div>`;
+
+export function BackupsView({ jobs, nodes }) {
+  const { data } = jobs;
+  const runningJob = data?.jobs.find(({ state }) => state === "running");
+  // The two buttons are in different places, so that the second of two clicks cannot hit the other button.
   return html`
-    <${Headline} question="Can I restore, and to when?" resource=${backups}>
-      ${data?.newest && html`<div class="next">
-        <${CopyableCommand} text=${data.archive?.restore_command || commands[data.newest]} />
-        ${data.snapshots.some(({ protection }) => protection?.encrypted) &&
-          html`<small>The shell needs the key: set <code>QUIESCE_KEY_FILE</code> to your recovery kit.</small>`}</div>`}
+    <${Headline} question="Is a backup running, and when is the next one?" resource=${jobs}>
+      ${data?.may_start && html`<${StartButton} jobs=${jobs} isRunning=${Boolean(runningJob)} />`}
     <//>
-    ${backups.error && html`<p class="hint">A repository can be read without the cluster:</p>
-      ${(data?.list_commands?.length ? data.list_commands : ["quiesce snapshots list --help"]).map((command) =>
-        html`<${CopyableCommand} text=${command} />`)}`}
-    ${data?.archive && html`<${ArchiveTimeline} archive=${data.archive} />`}
-    ${data?.policies.filter(({ name, days }) => name || days.some((day) => day.state !== "none")).map((policy) =>
-      html`<${PolicyRow} key=${policy.name} policy=${policy} commands=${commands} />`)}
-    ${data?.hidden > 0 && html`<p>${data.hidden} more policies: <code>quiesce policies</code></p>`}
-    ${data && html`<p class="hint">Choose a day to see its backups, and the command that restores each of them.</p>
-      <ul class="legend" aria-label="Signs in the calendar">
-      ${Object.entries(STATE_LABELS).filter(([state]) => state !== "none").map(([state, text]) =>
-        html`<li><${StatusIcon} status=${state} /> ${text}</li>`)}</ul>`}`;
-}
-
-// --- What is in a snapshot, and what will be deleted next?
-
-function SnapshotContent({ snapshot, command }) {
-  const path = `snapshot/${encodeURIComponent(snapshot.id)}?repository=${encodeURIComponent(snapshot.repository)}`;
-  const { data, error } = usePolling(path, 0);
-  if (error) return html`<p role="alert"><${Message} text=${error.message} /></p>`;
-  if (!data) return html`<p>Reading the manifest …</p>`;
-  return html`<table><${TableHead} names=${["Database", ">Records", ">Size"]} />
-    <tbody>${data.databases.map((database) => html`<tr><th scope="row">${database.name}</th>
-      <td class="number">${formatNumber(database.records)}</td>
-      <td class="number">${formatSize(database.bytes_raw)}</td></tr>`)}
-    </tbody></table>
-    <p class="facts">${data.nodes.length > 0 && html`Nodes ${data.nodes.join(", ")} had the same content. `}
-      It was ${formatSize(snapshot.bytes_uploaded)} to store, because
-      ${" "}${formatNumber(snapshot.pages - snapshot.pages_uploaded)} of
-      ${" "}${formatNumber(snapshot.pages)} pages were in the repository already.</p>
-    <${CopyableCommand} text=${command} />`;
-}
-
-function describeRetention(snapshot, decision) {
-  if (snapshot.damage) return ["bad", snapshot.damage];
-  if (snapshot.pinned) return ["good", `pinned: ${snapshot.pinned}`];
-  if (!decision) return ["good", "kept until you delete it"];
-  return [decision.keep ? "good" : "warn", decision.keep ? decision.reasons.join("; ") : "will be deleted"];
-}
-
-export function SnapshotsView({ route, backups }) {
-  const plan = usePolling("retention", 120);
-  return html`
-    <${Headline} question="What is in a snapshot, and what will be deleted next?" resource=${plan} />
-    ${backups.data && html`<div class="scroll"><table class="wide">
-      <${TableHead} names=${[
-        "Taken", "Databases", ">Records", ">Size", "Repositories", "Protection", "Test restore",
-        "After the next backup",
-      ]} />
-      <tbody>${backups.data.snapshots.map((snapshot) => {
-        const expanded = route[0] === snapshot.id;
-        const [status, reason] = describeRetention(snapshot, plan.data?.decisions[snapshot.id]);
-        return html`<tr key=${snapshot.id}>
-          <th scope="row"><a href=${expanded ? "#/snapshots" : `#/snapshots/${snapshot.id}`} aria-expanded=${expanded}>
-            <${Time} unixMs=${snapshot.log_position.time_ms} withoutAge /></a>${" "}
-              <small>${snapshot.policy || "manual"}</small></th>
-          <td>${snapshot.complete ? "all" : snapshot.databases.join(", ")}</td>
-          <td class="number">${formatNumber(snapshot.records)}</td>
-          <td class="number">${formatSize(snapshot.bytes_raw)}</td>
-          <td>${snapshot.copies.join(", ") || "none"}</td>
-          <td>${describeProtection(snapshot)}</td>
-          <td class="nowrap">${snapshot.verified_ms === 0 ? "never"
-            : html`<${StatusIcon} status="verified" /> <${Time} unixMs=${snapshot.verified_ms} withoutAge />`}</td>
-          <td>${plan.data && html`<${StatusIcon} status=${status} /> <${Message} text=${reason} />`}</td></tr>
-          ${expanded && html`<tr key=${`${snapshot.id} content`}>
-            <td colspan="8" class="inside"><${SnapshotContent} snapshot=${snapshot}
-              command=${backups.data.restore_commands[snapshot.id]} /></td></tr>`}`;
-      })}</tbody></table></div>
-      ${backups.data.older > 0 && html`<p class="hint">${formatNumber(backups.data.older)} older snapshots:
-        <code>quiesce snapshots</code></p>`}`}`;
+    ${runningJob && html`<${RunningBackup} key=${runningJob.id} jobId=${runningJob.id} jobs=${jobs} />`}
+    <${Traffic} key="traffic" jobs=${data?.jobs ?? []} nodes=${nodes} />
+    ${data && html`<${Schedules} schedules=${data.schedules} hidden=${data.hidden} /><${Jobs} jobs=${data.jobs} />`}`;
 }

@@ -19,7 +19,8 @@ export const getServerTime = () => Date.now() + clockOffsetMs;
 export async function fetchJson(path, body, method = body === undefined ? "GET" : "POST") {
   let response;
   try {
-    response = await fetch(`status/${path}`, { method, body: body && JSON.stringify(body) });
+    const headers = body ? { "Content-Type": "application/json" } : {};
+    response = await fetch(`status/${path}`, { method, headers, body: body && JSON.stringify(body) });
   } catch {
     throw new RequestError(0, "`quiesce web` does not answer.");
   }
@@ -34,11 +35,12 @@ export async function fetchJson(path, body, method = body === undefined ? "GET" 
 }
 
 /**
- * Fetch a path while the page is visible; with an interval of 0, once. Return a resource: `{ data, error, fetchedMs }`.
- * After an error, `data` is the last good response.
+ * Fetch a path while the page is visible; with an interval of 0, once. Return a resource:
+ * `{ data, error, fetchedMs, reload }`. After an error, `data` is the last good response. `reload` fetches it at once.
  */
 export function usePolling(path, intervalSeconds) {
   const [resource, setResource] = useState({ path });
+  const [reloads, setReloads] = useState(0);
   useEffect(() => {
     let timer = 0;
     let cancelled = false;
@@ -63,8 +65,9 @@ export function usePolling(path, intervalSeconds) {
       clearTimeout(timer);
       document.removeEventListener("visibilitychange", loadIfVisible);
     };
-  }, [path, intervalSeconds]);
-  return resource.path === path ? resource : {};
+  }, [path, intervalSeconds, reloads]);
+  const reload = () => setReloads((count) => count + 1);
+  return resource.path === path ? { ...resource, reload } : { reload };
 }
 
 // --- text
@@ -174,6 +177,10 @@ const ICON_PATHS = {
 export const StatusIcon = ({ status }) =>
   html`<svg class="status-icon" data-status=${status} viewBox="0 0 12 12" aria-hidden="true">
     <path d=${ICON_PATHS[status]} /></svg>`;
+
+const ICON_BY_JOB_STATE = { running: "running", succeeded: "verified", failed: "failed", cancelled: "deleted" };
+export const JobState = ({ state }) =>
+  html`<span class="nowrap"><${StatusIcon} status=${ICON_BY_JOB_STATE[state]} /> ${state}</span>`;
 
 /** A text from the server. What stands between backticks is shown as code. */
 export const Message = ({ text }) =>

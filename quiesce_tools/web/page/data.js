@@ -209,7 +209,7 @@ export function QueryView({ route: [source, mode = "table", statement = ""] }) {
         <fieldset><legend class="visually-hidden">Result</legend>${Object.entries(MODES).map(([key, title]) => html`
           <label><input type="radio" name="mode" value=${key} checked=${key === mode}
             onChange=${submitQuery} /><span>${title}</span></label>`)}</fieldset>
-        <button type="submit">Run</button></div>
+        <button class="primary" type="submit">Run</button></div>
     </form>
     ${statement && name &&
       html`<${QueryResult} key=${runKey} database=${name} statement=${statement} mode=${mode}

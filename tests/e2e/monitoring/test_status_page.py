@@ -93,6 +93,7 @@ def test_every_control_works_and_each_fault_appears_once(site: Production, page:
     use_repositories_view(page, site)
     use_snapshots_view(page, snapshot_id)
     use_restore_and_cost_views(page, site, offsite_job["id"])
+    use_backups_view(page, site)
     use_conditions(page, site)
     page.get_by_role("button", name="Log out").click()
     log_in(page)
@@ -323,6 +324,21 @@ def use_restore_and_cost_views(page: Page, site: Production, offsite_job_id: str
     expect(page.get_by_text(re.compile("^p99"))).to_have_count(0)
     expect(page.locator(".chart")).to_have_count(0)
     take_screenshot(page, site, "cost")
+
+
+def use_backups_view(page: Page, site: Production) -> None:
+    open_view(page, "Backups")
+    expect(page.get_by_role("table", name="Schedules").get_by_role("rowheader")).to_have_text([POLICY, SECOND_POLICY])
+    jobs = page.get_by_role("table", name="Jobs")
+    slow_job = site.run_json("backup", "--full", "--rate-limit", "10", "--detach")
+    page.get_by_role("button", name="Cancel").click()
+    expect(jobs.get_by_role("row", name=slow_job["id"])).to_contain_text("cancelled")
+    with page.expect_response("**/status/start-backup") as answer:
+        page.get_by_role("button", name="Back up now").click()
+    job_id = answer.value.json()["job_id"]
+    expect(jobs.get_by_role("row", name=job_id)).to_contain_text("succeeded")
+    jobs.get_by_role("row", name=job_id).get_by_role("link").click()
+    expect(page.get_by_role("combobox")).to_have_value(job_id)
 
 
 def use_conditions(page: Page, site: Production) -> None:

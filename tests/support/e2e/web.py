@@ -6,10 +6,12 @@ import base64
 import http.client
 import json
 from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
-from playwright.sync_api import Page, expect, sync_playwright
+from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from quiesce import reasons
 from scripts.harness.cli import quiesce
@@ -68,32 +70,52 @@ for (const type of ["click", "input"]) {
 """
 
 
-@pytest.fixture
-def page(site: Production) -> Iterator[Page]:
-    """The page before the log-in. An error in a script fails the test."""
-    # Browsers offer the clipboard to every loopback address.
-    address = f"{site.subnet}.1:2480"
-    web = Daemon(["web", "--listen", address], site.operator / "web.log", environment=dict(site.environment))
+@contextmanager
+def running_web(address: str, log: Path, *options: str, environment: dict[str, str] | None = None) -> Iterator[None]:
+    web = Daemon(["web", "--listen", address, *options], log, environment=environment)
     web.start()
     try:
-        with sync_playwright() as playwright:
-            chromium = program("chromium", "Debian's package chromium")
-            browser = playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
-            page = browser.new_page(
-                viewport={"width": 1280, "height": 720}, permissions=["clipboard-read", "clipboard-write"]
-            )
-            page.set_default_timeout(WAIT_MS)
-            expect.set_options(timeout=WAIT_MS)
-            script_errors: list[str] = []
-            page.on("pageerror", lambda error: script_errors.append(str(error)))
-            page.add_init_script(_TRACK_CONTROLS)
-            until(lambda: "status page" in web.tail(), 60, "the web server starts")
-            page.goto(f"http://{address}/")
-            yield page
-            take_screenshot(page, site, "last")
-            assert script_errors == []
+        until(lambda: "status page" in web.tail(), 60, "the web server starts")
+        yield
     finally:
         web.kill()
+
+
+@contextmanager
+def open_browser() -> Iterator[Browser]:
+    with sync_playwright() as playwright:
+        chromium = program("chromium", "Debian's package chromium")
+        yield playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
+
+
+@contextmanager
+def open_page(browser: Browser, url: str) -> Iterator[Page]:
+    """Open a page with cookies of its own. An error in a script fails the test."""
+    with browser.new_page(
+        viewport={"width": 1280, "height": 720}, permissions=["clipboard-read", "clipboard-write"]
+    ) as page:
+        page.set_default_timeout(WAIT_MS)
+        expect.set_options(timeout=WAIT_MS)
+        script_errors: list[str] = []
+        page.on("pageerror", lambda error: script_errors.append(str(error)))
+        page.add_init_script(_TRACK_CONTROLS)
+        page.goto(url)
+        yield page
+        assert script_errors == []
+
+
+@pytest.fixture
+def page(site: Production) -> Iterator[Page]:
+    """The page before the log-in."""
+    # Browsers offer the clipboard to every loopback address.
+    address = f"{site.subnet}.1:2480"
+    with (
+        running_web(address, site.operator / "web.log", environment=dict(site.environment)),
+        open_browser() as browser,
+        open_page(browser, f"http://{address}/") as page,
+    ):
+        yield page
+        take_screenshot(page, site, "last")
 
 
 def create_user(site: Production, name: str, *options: str) -> None:

@@ -49,6 +49,7 @@ from quiesce_tools.cli.options import (
 )
 from quiesce_tools.cli.output import Column, Output, pass_output
 from quiesce_tools.json_forms import parse_enum_value
+from quiesce_tools.schedule_text import format_schedule
 
 _POLL_INTERVAL_S = 0.2
 _SHOWN_RUNS = 3
@@ -434,13 +435,6 @@ def _describe_policy_loss(policy: Policy) -> str:
         "Its snapshots are kept, and no rule deletes them any more."
         + (" Continuous backup ends, and so does each watch." if policy.spec.continuous_ms else "")
     )
-
-
-def format_schedule(schedule: policy_pb2.Schedule, *, with_zone: bool = True) -> str:
-    """Return the timing of a schedule, such as `30 2 * * * Europe/Berlin` or `every 6 h`."""
-    if schedule.WhichOneof("timing") == "cron":
-        return f"{schedule.cron} {schedule.zone}" if with_zone else schedule.cron
-    return f"every {format_exact_duration(schedule.every_ms)}"
 
 
 def _get_zone(policy: Policy) -> tzinfo | None:

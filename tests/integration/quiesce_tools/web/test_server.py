@@ -125,8 +125,11 @@ async def test_status_page_has_a_strict_content_security_policy(server: WebServe
 
 
 async def test_the_status_page_works_without_a_coordinator(server: WebServer) -> None:
-    for path in ("backups", "job", "retention"):
+    for path in ("backups", "jobs", "job", "retention"):
         assert "--coordinator" in (await send_request(server, "GET", f"/status/{path}")).json["answer"]["parts"][0]
+    start = await send_request(server, "POST", "/status/start-backup", {"Content-Type": "application/json"})
+    assert start.status == 400
+    assert "--coordinator" in start.json["message"]
     assert (await send_request(server, "GET", "/status/database/d")).status == 200
     assert (await send_request(server, "GET", "/status/unknown")).status == 404
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import random
+import time
 
 from hypothesis import given
 from hypothesis import strategies as st
 
+from quiesce.limits import REQUEST_RATE_S
 from quiesce.v1.latency_pb2 import LatencyHistogram
 from quiesce_core.server.measurements import (
     RETAINED_S,
@@ -93,3 +95,23 @@ def test_histograms_of_several_nodes_add_up() -> None:
     assert Latencies().compute_quantile_us(0.99) == 0
     # A limit without a count is ignored.
     assert Latencies.from_proto(LatencyHistogram(upper_us=[1, 2], calls=[3])).counts == {1: 3}
+
+
+def test_request_rate_has_the_complete_seconds_of_the_last_hour() -> None:
+    latencies = ClientLatencies()
+    start_s = int(time.monotonic()) + 1
+    for second in range(2 * REQUEST_RATE_S):
+        latencies.reads.record_latency(0.001, start_s + second, calls=second)
+    now_s = start_s + 2 * REQUEST_RATE_S - 0.75
+    latencies.writes.record_latency(0.001, now_s - 2)
+    latencies.writes.record_latency(0.5, now_s - 2)
+
+    rate = latencies.build_request_rate(1 << 31, now_s)
+    assert rate.reads == list(range(REQUEST_RATE_S - 1, 2 * REQUEST_RATE_S - 1))
+    assert rate.age_ms == 250
+    assert latencies.build_request_rate(3, now_s).writes == [0, 2, 0]
+
+
+def test_request_rate_leaves_out_the_time_before_the_start() -> None:
+    before_start_s = time.monotonic()
+    assert len(ClientLatencies().build_request_rate(60, before_start_s + 3).reads) <= 3

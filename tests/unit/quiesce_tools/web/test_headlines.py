@@ -12,6 +12,7 @@ from quiesce.text import DAY_MS
 from quiesce.v1.job_pb2 import Job, JobState
 from quiesce.v1.latency_pb2 import ClientImpact, ClientWait
 from quiesce.v1.node_pb2 import CheckpointPosition, Member, NodeRole, NodeStatus, ReplicaLease, ServingState
+from quiesce.v1.policy_pb2 import Policy
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_tools.web.headlines import (
     CALENDAR_DAYS,
@@ -20,6 +21,7 @@ from quiesce_tools.web.headlines import (
     Urgency,
     build_calendar,
     build_impact_headline,
+    build_jobs_headline,
     build_nodes_headline,
     build_restore_headline,
     extend_due_times,
@@ -144,7 +146,7 @@ def test_nodes_headline() -> None:
 
 
 def test_impact_headline() -> None:
-    assert build_impact_headline(None).parts == ("There was no backup yet.",)
+    assert build_impact_headline(None).parts == ("No backup has ended yet.",)
     clients = ClientImpact(
         before=ClientWait(writes=9, writes_p99_us=8_000), during=ClientWait(writes=9, writes_p99_us=9_000)
     )
@@ -154,3 +156,26 @@ def test_impact_headline() -> None:
     broken = build_impact_headline(make_job(NOW, JobState.JOB_STATE_FAILED, error={"message": "the disk is full"}))
     assert (broken.level, broken.parts) == (Urgency.WARN, ("The backup failed.",))
     assert broken.detail == "the disk is full"
+
+
+@pytest.mark.parametrize(
+    ("state", "level", "beginning"),
+    [
+        (JobState.JOB_STATE_RUNNING, Urgency.NOTE, "Yes, a backup is running."),
+        (JobState.JOB_STATE_SUCCEEDED, Urgency.GOOD, "No. The last backup succeeded "),
+        (JobState.JOB_STATE_CANCELLED, Urgency.NOTE, "No. The last backup was cancelled "),
+        (JobState.JOB_STATE_FAILED, Urgency.WARN, "No. The last backup failed "),
+    ],
+)
+def test_jobs_headline_has_the_last_job_and_the_next_run(
+    state: JobState.ValueType, level: Urgency, beginning: str
+) -> None:
+    policies = [Policy(next_ms=NOW + DAY_MS), Policy(next_ms=NOW + HOUR), Policy(next_ms=NOW + 1, paused=True)]
+    headline = build_jobs_headline([make_job(NOW, state), make_job(NOW - HOUR)], policies)
+    assert (headline.level, headline.parts[0]) == (level, beginning)
+    assert headline.notes == (("The next backup is due ", NOW + HOUR, "."),)
+
+
+def test_jobs_headline_is_not_green_without_a_schedule() -> None:
+    headline = build_jobs_headline([make_job(NOW)], [Policy(paused=True)])
+    assert (headline.level, headline.notes) == (Urgency.NOTE, (("No backup is scheduled.",),))

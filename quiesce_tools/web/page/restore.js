@@ -1,0 +1,139 @@
+// Can I restore, and to when? What is in a snapshot, and what will be deleted next?
+
+import { html, useState } from "./vendor/preact.js";
+import {
+  CopyableCommand, Details, Headline, Message, StatusIcon, TableHead, Time, formatDate, formatMonth, formatNumber,
+  formatSize, usePolling,
+} from "./common.js";
+import { ArchiveTimeline } from "./timeline.js";
+
+const STATE_LABELS = {
+  verified: "verified by a test restore",
+  made: "backup made",
+  running: "backup is running",
+  unknown: "backup made, but not found in a readable repository",
+  deleted: "backup made, deleted since by retention",
+  failed: "backup failed",
+  missed: "backup missed",
+  none: "no backup",
+};
+const describeDay = (day) => `${formatDate(day.date)}: ${STATE_LABELS[day.state]}`;
+
+/** The encryption and the locks of a snapshot's repository. */
+const describeProtection = ({ protection }) => !protection ? "unknown"
+  : [protection.encrypted ? "encrypted" : "not encrypted",
+    protection.lock_days ? `locked for ${protection.lock_days} d` : "not locked"].join(", ");
+
+const BackupRun = ({ run, commands }) => html`<li>
+  <p><${StatusIcon} status=${run.state} /> <${Time} unixMs=${run.at_ms} />, ${STATE_LABELS[run.state]}
+    ${run.state === "running" ? html` <a href="#/backups">progress</a>`
+      : run.job_id && html` <a href=${`#/cost/${encodeURIComponent(run.job_id)}`}>steps and cost</a>`}</p>
+  <${Details} text=${run.error} />
+  <${CopyableCommand} text=${commands[run.snapshot_id]} />
+</li>`;
+
+function PolicyRow({ policy, commands }) {
+  const [selectedDate, setSelectedDate] = useState("");
+  const selectedDay = policy.days.find(({ date }) => date === selectedDate);
+  const name = policy.name || "Manual backups";
+  return html`<section class="policy">
+    <h2>${name}${policy.name && html`<small>
+      ${policy.paused ? "paused" : html`next run <${Time} unixMs=${policy.next_ms} />`}
+      ${policy.drill.next_ms > 0 && html`, next test restore <${Time} unixMs=${policy.drill.next_ms} />`}</small>`}</h2>
+    <fieldset class="days"><legend class="visually-hidden">${name}: choose a day</legend>
+      ${policy.days.map((day, index) => html`<label data-status=${day.state} title=${describeDay(day)}>
+        ${(index === 0 || day.date.endsWith("-01")) && html`<b aria-hidden="true">${formatMonth(day.date)}</b>`}
+        <input type="radio" name=${`day-${policy.name}`} checked=${day === selectedDay} aria-label=${describeDay(day)}
+          onChange=${() => setSelectedDate(day.date)} />
+        <span aria-hidden="true">${Number(day.date.slice(8))}</span><${StatusIcon} status=${day.state} /></label>`)}
+    </fieldset>
+    ${selectedDay && html`<div class="day"><h3>${formatDate(selectedDay.date)}</h3>
+      ${selectedDay.runs.length > 0
+        ? html`<ul>${selectedDay.runs.toReversed().slice(0, 24).map((run) =>
+            html`<${BackupRun} run=${run} commands=${commands} />`)}</ul>`
+        : html`<p>${STATE_LABELS[selectedDay.state]}</p>`}
+    </div>`}
+  </section>`;
+}
+
+export function RestoreView({ backups }) {
+  const data = backups.data;
+  const commands = data?.restore_commands;
+  return html`
+    <${Headline} question="Can I restore, and to when?" resource=${backups}>
+      ${data?.newest && html`<div class="next">
+        <${CopyableCommand} text=${data.archive?.restore_command || commands[data.newest]} />
+        ${data.snapshots.some(({ protection }) => protection?.encrypted) &&
+          html`<small>The shell needs the key: set <code>QUIESCE_KEY_FILE</code> to your recovery kit.</small>`}</div>`}
+    <//>
+    ${backups.error && html`<p class="hint">A repository can be read without the cluster:</p>
+      ${(data?.list_commands?.length ? data.list_commands : ["quiesce snapshots list --help"]).map((command) =>
+        html`<${CopyableCommand} text=${command} />`)}`}
+    ${data?.archive && html`<${ArchiveTimeline} archive=${data.archive} />`}
+    ${data?.policies.filter(({ name, days }) => name || days.some((day) => day.state !== "none")).map((policy) =>
+      html`<${PolicyRow} key=${policy.name} policy=${policy} commands=${commands} />`)}
+    ${data?.hidden > 0 && html`<p>${data.hidden} more policies: <code>quiesce policies</code></p>`}
+    ${data && html`<p class="hint">Choose a day to see its backups, and the command that restores each of them.</p>
+      <ul class="legend" aria-label="Signs in the calendar">
+      ${Object.entries(STATE_LABELS).filter(([state]) => state !== "none").map(([state, text]) =>
+        html`<li><${StatusIcon} status=${state} /> ${text}</li>`)}</ul>`}`;
+}
+
+// --- What is in a snapshot, and what will be deleted next?
+
+function SnapshotContent({ snapshot, command }) {
+  const path = `snapshot/${encodeURIComponent(snapshot.id)}?repository=${encodeURIComponent(snapshot.repository)}`;
+  const { data, error } = usePolling(path, 0);
+  if (error) return html`<p role="alert"><${Message} text=${error.message} /></p>`;
+  if (!data) return html`<p>Reading the manifest …</p>`;
+  return html`<table><${TableHead} names=${["Database", ">Records", ">Size"]} />
+    <tbody>${data.databases.map((database) => html`<tr><th scope="row">${database.name}</th>
+      <td class="number">${formatNumber(database.records)}</td>
+      <td class="number">${formatSize(database.bytes_raw)}</td></tr>`)}
+    </tbody></table>
+    <p class="facts">${data.nodes.length > 0 && html`Nodes ${data.nodes.join(", ")} had the same content. `}
+      It was ${formatSize(snapshot.bytes_uploaded)} to store, because
+      ${" "}${formatNumber(snapshot.pages - snapshot.pages_uploaded)} of
+      ${" "}${formatNumber(snapshot.pages)} pages were in the repository already.</p>
+    <${CopyableCommand} text=${command} />`;
+}
+
+function describeRetention(snapshot, decision) {
+  if (snapshot.damage) return ["bad", snapshot.damage];
+  if (snapshot.pinned) return ["good", `pinned: ${snapshot.pinned}`];
+  if (!decision) return ["good", "kept until you delete it"];
+  return [decision.keep ? "good" : "warn", decision.keep ? decision.reasons.join("; ") : "will be deleted"];
+}
+
+export function SnapshotsView({ route, backups }) {
+  const plan = usePolling("retention", 120);
+  return html`
+    <${Headline} question="What is in a snapshot, and what will be deleted next?" resource=${plan} />
+    ${backups.data && html`<div class="scroll"><table class="wide">
+      <${TableHead} names=${[
+        "Taken", "Databases", ">Records", ">Size", "Repositories", "Protection", "Test restore",
+        "After the next backup",
+      ]} />
+      <tbody>${backups.data.snapshots.map((snapshot) => {
+        const expanded = route[0] === snapshot.id;
+        const [status, reason] = describeRetention(snapshot, plan.data?.decisions[snapshot.id]);
+        return html`<tr key=${snapshot.id}>
+          <th scope="row"><a href=${expanded ? "#/snapshots" : `#/snapshots/${snapshot.id}`} aria-expanded=${expanded}>
+            <${Time} unixMs=${snapshot.log_position.time_ms} withoutAge /></a>${" "}
+              <small>${snapshot.policy || "manual"}</small>
+            <code class="id">${snapshot.id}</code></th>
+          <td>${snapshot.complete ? "all" : snapshot.databases.join(", ")}</td>
+          <td class="number">${formatNumber(snapshot.records)}</td>
+          <td class="number">${formatSize(snapshot.bytes_raw)}</td>
+          <td>${snapshot.copies.join(", ") || "none"}</td>
+          <td>${describeProtection(snapshot)}</td>
+          <td class="nowrap">${snapshot.verified_ms === 0 ? "never"
+            : html`<${StatusIcon} status="verified" /> <${Time} unixMs=${snapshot.verified_ms} withoutAge />`}</td>
+          <td>${plan.data && html`<${StatusIcon} status=${status} /> <${Message} text=${reason} />`}</td></tr>
+          ${expanded && html`<tr key=${`${snapshot.id} content`}>
+            <td colspan="8" class="inside"><${SnapshotContent} snapshot=${snapshot}
+              command=${backups.data.restore_commands[snapshot.id]} /></td></tr>`}`;
+      })}</tbody></table></div>
+      ${backups.data.older > 0 && html`<p class="hint">${formatNumber(backups.data.older)} older snapshots:
+        <code>quiesce snapshots</code></p>`}`}`;
+}

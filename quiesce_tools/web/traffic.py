@@ -1,0 +1,91 @@
+"""The chart of the view Backups: the request rate of each node over time.
+
+The nodes remember their own rates. So the chart is complete even if the page is opened in the middle of a backup.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Mapping
+from statistics import fmean
+from typing import Any
+
+from coordinator.health.state import NODE_STATUS_TIMEOUT_S
+from quiesce.client import AsyncClient
+from quiesce.errors import InvalidRequest, NotAllowed, NotAuthenticated, QuiesceError
+from quiesce.limits import REQUEST_RATE_S
+from quiesce.text import clock_ms
+from quiesce.v1.latency_pb2 import RequestRate
+
+_MIN_PERIOD_S = 60
+# In a longer period, each point is the average of several seconds.
+_MAX_POINTS = 240
+
+
+async def fetch_traffic(client: AsyncClient, options: Mapping[str, str]) -> dict[str, Any]:
+    """Return the request rates of the last minute. With the option `since_ms`, they begin earlier.
+
+    Raises:
+        NotAllowed: the user lacks the right `monitor`.
+    """
+    try:
+        since_ms = int(options.get("since_ms") or clock_ms())
+    except ValueError:
+        raise InvalidRequest(detail="`since_ms` must be a whole number") from None
+    period_s = min(max((clock_ms() - since_ms) // 1000, _MIN_PERIOD_S), REQUEST_RATE_S)
+
+    async def fetch_rate(node_id: int) -> tuple[RequestRate, int]:
+        try:
+            rate = await client.admin.request_rate(node_id, period_s, timeout_s=NODE_STATUS_TIMEOUT_S)
+        except (NotAllowed, NotAuthenticated):
+            raise
+        except QuiesceError:
+            # A node that is down has no line. The conditions at the top of the page say why.
+            rate = RequestRate()
+        return rate, clock_ms()
+
+    node_ids = sorted(member.node_id for member in (await client.admin.members()).members)
+    now_ms = clock_ms()
+    answers = await asyncio.gather(*map(fetch_rate, node_ids))
+    return build_traffic_chart(dict(zip(node_ids, answers, strict=True)), period_s, now_ms)
+
+
+def build_traffic_chart(answers: Mapping[int, tuple[RequestRate, int]], period_s: int, now_ms: int) -> dict[str, Any]:
+    """Put the rates of all nodes on one time axis.
+
+    Args:
+        answers: by node id, the answer of the node and the time of its arrival, in Unix milliseconds.
+        period_s: the length of the axis.
+        now_ms: the end of the axis, in Unix milliseconds.
+
+    Returns:
+        The middle of each point's period in `times_ms`. For each node, the requests per second at each point, and its
+        reads and writes in the last second. None stands for an unknown rate.
+    """
+    step_s = math.ceil(period_s / _MAX_POINTS)
+    now_s = now_ms // 1000
+    # Points end at multiples of the step, so that they keep their values while the chart moves.
+    point_ends_s = [end_s for end_s in range(now_s - period_s + 1, now_s + 1) if end_s % step_s == 0]
+
+    def describe_node(node_id: int, rate: RequestRate, arrived_ms: int) -> dict[str, Any]:
+        # The seconds of a node begin at any moment of ours. Rounding up gives every node a value for `now_s`.
+        last_end_s = math.ceil((arrived_ms - rate.age_ms) / 1000)
+        totals = [reads + writes for reads, writes in zip(rate.reads, rate.writes, strict=True)]
+        totals_by_end_s = dict(enumerate(totals, start=last_end_s - len(totals) + 1))
+        return {
+            "node_id": node_id,
+            "rates": [_average_rate(totals_by_end_s, end_s, step_s) for end_s in point_ends_s],
+            "reads": rate.reads[-1] if rate.reads else None,
+            "writes": rate.writes[-1] if rate.writes else None,
+        }
+
+    return {
+        "times_ms": [1000 * end_s - 500 * step_s for end_s in point_ends_s],
+        "nodes": [describe_node(node_id, *answer) for node_id, answer in answers.items()],
+    }
+
+
+def _average_rate(totals_by_end_s: Mapping[int, int], end_s: int, step_s: int) -> float | None:
+    known = [totals_by_end_s[second] for second in range(end_s - step_s + 1, end_s + 1) if second in totals_by_end_s]
+    return round(fmean(known), 1) if known else None
