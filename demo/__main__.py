@@ -18,7 +18,7 @@ import grpc
 from demo.backup import take_backup
 from demo.expected import Content, differences, index_differences, play, read_content
 from demo.journal import Acknowledged, Request, read_journal
-from demo.latency import count_failures, report_latency
+from demo.latency import count_failures, print_errors, report_latency
 from demo.report import Claims, console, print_line, print_title
 from demo.rotation import report_rotation, sample_counters
 from demo.running import CommandFailed, UpResult, destroy_cluster, run, run_load, run_up
@@ -115,6 +115,7 @@ def check_restored_cluster(cluster: UpResult, before: Content, claims: Claims) -
     requests = [entry for entry in journal if isinstance(entry, Request)]
     failures = count_failures(requests)
     claims.check("no client request failed at any step", failures == 0, f"{failures} of {len(requests):,}")
+    print_errors(requests)
     if any(request.error and request.kind == "write" for request in requests):
         print_line("The records are not compared, because a write that timed out may have been applied.")
         return

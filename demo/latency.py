@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 
 from rich.table import Table
@@ -28,6 +29,13 @@ def compute_latency(requests: Sequence[Request], quantile: float) -> float:
 
 def count_failures(requests: Sequence[Request]) -> int:
     return sum(bool(request.error) for request in requests)
+
+
+def print_errors(requests: Sequence[Request]) -> None:
+    """Print the most frequent errors of the requests, if any have failed."""
+    errors = Counter(request.error for request in requests if request.error)
+    for error, count in errors.most_common(3):
+        print_line(f"{count:,} x {error}", style="red")
 
 
 def print_chart(requests: Sequence[Request], backup: Backup) -> None:
@@ -75,8 +83,7 @@ def report_latency(requests: Sequence[Request], backup: Backup, rate: float, cla
     print_line(f"During the backup, the p99 was {ratio:.2f} times the p99 before and after it.")
     print_chart(requests, backup)
 
-    for error in sorted({request.error for request in requests if request.error})[:5]:
-        print_line(error, style="red")
+    print_errors(requests)
     failures = count_failures(inside)
     claims.check(
         "no client request failed during the backup", bool(inside) and failures == 0, f"{failures} of {len(inside):,}"
