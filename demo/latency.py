@@ -81,6 +81,7 @@ def report_latency(requests: Sequence[Request], backup: Backup, rate: float, cla
     print_table(table)
     ratio = compute_latency(inside, 0.99) / compute_latency(outside, 0.99)
     print_line(f"During the backup, the p99 was {ratio:.2f} times the p99 before and after it.")
+    print_line("Here the backup shares the processors with all nodes. For separate nodes, see docs/benchmarks.md.")
     print_chart(requests, backup)
 
     print_errors(requests)
