@@ -12,6 +12,7 @@ import structlog
 from prometheus_client import Metric
 
 from coordinator.api.callers import CallerCache
+from coordinator.api.forwarding import LeaderForwarder
 from coordinator.api.jobs import (
     BACKUPS_SERVICE,
     DRILLS_SERVICE,
@@ -73,11 +74,13 @@ from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_KIND_RECOVERY, Job
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
 from quiesce_core.daemon.process import notify_systemd, report_ready_to_systemd, schedule_forced_exit
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.server import RpcServer
 
 log = structlog.get_logger()
 
+# Some of their calls need the leader. Other coordinators forward those.
 SERVICES = [
     JOBS_SERVICE,
     BACKUPS_SERVICE,
@@ -156,6 +159,8 @@ class RunningCoordinator:
         self._build_upkeep(context, heartbeats)
         list_backups = partial(self._jobs.list_jobs, JOB_KIND_BACKUP)
         self._monitor = HealthMonitor(config, context, self._leadership, self._queue, self._checks, list_backups)
+        self._forwarder = LeaderForwarder(self._leadership, self._jobs, get_daemon_credentials())
+        self._server.intake.wrap_handler = self._forwarder.wrap_handler
         self._add_services(context)
 
     def _build_jobs(self, context: UpkeepContext, backups: JobStore) -> None:
@@ -272,6 +277,7 @@ class RunningCoordinator:
             for task in (members_task, *tasks):
                 task.cancel()
             await server.stop(STOP_CALLS_S)
+            await self._forwarder.close()
             await self._orientdb_files.stop(STOP_IMPORTS_S)
             audit_task.cancel()
             await asyncio.wait([audit_task])
@@ -312,7 +318,9 @@ class RunningCoordinator:
 
     def _compute_service_health(self) -> dict[str, bool]:
         """Return for each name of gRPC's health service whether it is serving."""
-        health = dict.fromkeys(("", *LEADERLESS_SERVICES), True) | dict.fromkeys(SERVICES, self._jobs.ready.is_set())
+        can_forward = self._leadership.is_follower and self._leadership.error is None
+        health = dict.fromkeys(("", *LEADERLESS_SERVICES), True)
+        health |= dict.fromkeys(SERVICES, self._jobs.ready.is_set() or can_forward)
         if self._monitor.refreshed.is_set():
             health[VERIFICATION_SERVICE] = not self._monitor.state.diverged_nodes
         return health

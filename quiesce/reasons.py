@@ -17,6 +17,7 @@ from quiesce.errors import (
     ERROR_KINDS,
     EXIT_CODES,
     BatchTooLarge,
+    CoordinatorNotLeader,
     DamagedObject,
     DamagedStore,
     DatabaseExists,
@@ -746,6 +747,15 @@ def unknown_job(*, job_id: object) -> None:
     """There is no job `{job_id}`.
 
     `quiesce jobs` lists the latest jobs.
+    """
+
+
+@_row(CoordinatorNotLeader)
+def leading_coordinator_unreachable(*, leader_address: object, detail: object) -> None:
+    """This coordinator cannot forward the call to the leading coordinator at {leader_address}: {detail}.
+
+    If the leader is running, check its setting `advertise`, and the network between the coordinators. A job that has
+    started continues, so repeat a request for a job with the same request id.
     """
 
 

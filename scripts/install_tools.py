@@ -40,6 +40,7 @@ PACKAGES_BY_GROUP = {
         Package("github.com/fsouza/fake-gcs-server", "v1.56.1", ("fake-gcs-server",), "go"),
         Package("kubernetes-helm", "4.2.0", ("helm",)),
         Package("kubernetes-client", "1.34.3", ("kubectl",)),
+        Package("grpcurl", "1.9.3", ("grpcurl",)),
         Package("fish", "4.6.0", ("fish",)),
         Package("zsh", "5.9", ("zsh",)),
         Package("haproxy", DEBIAN, ("haproxy",)),

@@ -88,6 +88,7 @@ class PoliciesService(PoliciesServicer):
 
     async def Create(self, request: policy_pb2.CreatePolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
         """Store a new policy. Its first run starts when it is next due."""
+        self._scheduler.check_can_wake()
         now_ms = self._clock()
         spec = normalize_spec(request.spec)
         await self._validate_spec(spec)
@@ -99,6 +100,7 @@ class PoliciesService(PoliciesServicer):
 
     async def Update(self, request: policy_pb2.UpdatePolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
         """Change some settings of a policy."""
+        self._scheduler.check_can_wake()
         old_spec = (await self._policies.find_policy(request.name)).value.spec
         spec = apply_spec_update(old_spec, request)
         await self._validate_spec(spec)
@@ -181,6 +183,7 @@ class PoliciesService(PoliciesServicer):
 
     async def Pause(self, request: policy_pb2.PausePolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
         """Start no further runs of a policy."""
+        self._scheduler.check_can_wake()
 
         def pause_policy(policy: BackupPolicy) -> BackupPolicy:
             return policy.with_runs(RunKind.BACKUP, table=policy.backups.table.pause()).with_event(
@@ -192,6 +195,7 @@ class PoliciesService(PoliciesServicer):
 
     async def Resume(self, request: policy_pb2.ResumePolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
         """Start the runs of a paused policy again. After a restore, its repositories may be missing."""
+        self._scheduler.check_can_wake()
         for repository in (await self._policies.find_policy(request.name)).value.repositories:
             self._repositories.get(repository)
         results = await self._queue.load_results()
@@ -210,6 +214,7 @@ class PoliciesService(PoliciesServicer):
         context: Context,  # noqa: ARG002
     ) -> policy_pb2.DeletePolicyResponse:
         """Delete a policy."""
+        self._scheduler.check_can_wake()
         await self._policies.delete_policy(request.name)
         return policy_pb2.DeletePolicyResponse()
 

@@ -233,32 +233,35 @@ class JobManager:
         """Wait a moment until jobs can run: the coordinator and the cluster may have been started together.
 
         Raises:
-            CoordinatorNotLeader: another coordinator runs the jobs.
-            Unavailable, WrongCluster, ClusterAwaitsRestore: the coordinator is stopping, or cannot use the cluster.
+            CoordinatorNotLeader: another coordinator runs the jobs, or this one is stopping.
+            Unavailable, WrongCluster, ClusterAwaitsRestore: the coordinator cannot use the cluster.
         """
-        if self._leadership.is_follower:
-            self.check_is_leader()
+        self.check_no_other_leader()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(0 if self._is_stopping else READY_TIMEOUT_S):
                 await self.ready.wait()
         error = self._leadership.error or self._not_ready_error
         if self._is_stopping:
-            detail = "the coordinator is being stopped"
-        elif self.ready.is_set():
+            raise self._leadership.build_not_leading_error()
+        if self.ready.is_set():
             self.check_is_leader()
             return
-        elif error is None:
+        if error is None:
             raise self._leadership.build_not_leading_error()
-        elif is_error(error, WrongCluster, reasons.cluster_awaits_restore):
+        if is_error(error, WrongCluster, reasons.cluster_awaits_restore):
             raise error
-        else:
-            # The rest of the inner error would only repeat the address and the operation.
-            detail = error.fields.get("detail", error.message())
+        # The rest of the inner error would only repeat the address and the operation.
+        detail = error.fields.get("detail", error.message())
         raise Unavailable(addresses=self._addresses, seconds=f"{READY_TIMEOUT_S:g}", detail=detail)
 
     def check_is_leader(self) -> None:
         """Raise CoordinatorNotLeader if another coordinator runs the jobs."""
         self._leadership.check_is_leader()
+
+    def check_no_other_leader(self) -> None:
+        """Raise CoordinatorNotLeader if another coordinator is known to lead. Having no leader at all is no error."""
+        if self._leadership.is_follower:
+            self.check_is_leader()
 
     def find_runner(self, job_id: str) -> JobRunner | None:
         """Return the runner of a job that runs here."""

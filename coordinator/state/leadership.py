@@ -125,10 +125,19 @@ class Leadership:
         """Whether another coordinator is the leader, as far as this one knows."""
         return not self.is_leader and self._leader is not None and self._leader.holder not in ("", self._holder)
 
+    @property
+    def other_leader(self) -> LeaderLease | None:
+        """The lease as this coordinator has last seen it, if another coordinator holds it. That one may be dead."""
+        return self._leader if self.is_follower else None
+
+    def has_successor(self, leader: LeaderLease) -> bool:
+        """Return whether any coordinator has acquired the lease since `leader` held it."""
+        return self._leader is not None and self._leader.term > leader.term
+
     def build_not_leading_error(self) -> CoordinatorNotLeader:
         """Return the error that names the leader, if it is known."""
-        leader = self._leader.address if self._leader is not None and self.is_follower else None
-        return CoordinatorNotLeader(address=self._address, leader_address=leader)
+        leader = self.other_leader
+        return CoordinatorNotLeader(address=self._address, leader_address=leader.address if leader else None)
 
     async def run(self) -> None:
         """Acquire the lease whenever it is free, and renew it. Runs until cancelled."""

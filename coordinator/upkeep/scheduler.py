@@ -99,6 +99,14 @@ class Scheduler:
                     break
         return max(0.0, wait_s)
 
+    def check_can_wake(self) -> None:
+        """Check that `wake` reaches the scheduler that runs. Another one would notice a changed policy only later.
+
+        Raises:
+            CoordinatorNotLeader: another coordinator leads, and should make the change.
+        """
+        self._jobs.check_no_other_leader()
+
     async def start_manual_backup(self, policy_name: str, reason: str = "") -> BackupPolicy:
         """Start a manual backup. If a backup of the policy is running, the new one waits for its end.
 

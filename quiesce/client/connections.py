@@ -116,7 +116,13 @@ class ConnectionPool:
     ) -> ResponseT:
         """Send a call to one daemon, without retries."""
         return await self.call_unary(
-            address, build_selector(call), call.request, call.method.operation, timeout_s, any_cluster=any_cluster
+            address,
+            build_selector(call),
+            call.request,
+            call.method.operation,
+            timeout_s,
+            any_cluster=any_cluster,
+            metadata=call.metadata,
         )
 
     def stream(self, address: str, call: RpcCall[ResponseT], idle_s: float) -> AsyncGenerator[ResponseT, None]:
@@ -128,6 +134,7 @@ class ConnectionPool:
             call.method.operation,
             first_timeout_s=idle_s,
             idle_timeout_s=idle_s,
+            metadata=call.metadata,
         )
 
     async def call_unary(
@@ -139,11 +146,13 @@ class ConnectionPool:
         timeout_s: float,
         *,
         any_cluster: bool = False,
+        metadata: Metadata = (),
     ) -> Response:
         """Send a request and return the answer. With `any_cluster`, a node of another cluster may answer, too."""
         method = select_method(self.get_connection(address))
+        metadata += self._build_metadata(any_cluster=any_cluster)
         try:
-            return await method(request, timeout=timeout_s, metadata=self._build_metadata(any_cluster=any_cluster))
+            return await method(request, timeout=timeout_s, metadata=metadata)
         except grpc.aio.AioRpcError as rpc_error:
             raise _to_typed_error(rpc_error, address, operation, timeout_s, self.credentials) from None
 
@@ -156,11 +165,12 @@ class ConnectionPool:
         *,
         first_timeout_s: float,
         idle_timeout_s: float,
+        metadata: Metadata = (),
     ) -> AsyncGenerator[Response, None]:
         """Yield the responses. The first may take `first_timeout_s`, each further one `idle_timeout_s`."""
         method = select_method(self.get_connection(address))
         # The stream as a whole has no deadline: it may last as long as answers arrive, and the caller may be slow.
-        stream = method(request, metadata=self._build_metadata())
+        stream = method(request, metadata=metadata + self._build_metadata())
         timeout_s = first_timeout_s
         try:
             while True:

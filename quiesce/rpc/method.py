@@ -41,6 +41,8 @@ class RpcCall(Generic[ResponseT]):
     request: Any
     # That of the method. Change it if it depends on the request.
     idempotency: Idempotency
+    # Sent in addition to the metadata of the connection.
+    metadata: tuple[tuple[str, str], ...] = ()
 
 
 class RpcMethod(Generic[Fields, RequestT, ResponseT]):
@@ -53,6 +55,7 @@ class RpcMethod(Generic[Fields, RequestT, ResponseT]):
         # For error messages.
         self.operation = f"the call {name}"
         self.is_stream: bool = self._descriptor.server_streaming
+        self.is_upload: bool = self._descriptor.client_streaming
         self.idempotency = Idempotency(self._descriptor.GetOptions().idempotency_level)
 
     def __call__(self, /, *args: Fields.args, **fields: Fields.kwargs) -> RpcCall[ResponseT]:
@@ -66,7 +69,7 @@ class RpcMethod(Generic[Fields, RequestT, ResponseT]):
     def bind(self, channel: grpc.aio.Channel) -> Any:
         """Return gRPC's callable for this method on a channel, as a stub has it."""
         create_callable: Any = channel.unary_stream if self.is_stream else channel.unary_unary
-        if self._descriptor.client_streaming:
+        if self.is_upload:
             create_callable = channel.stream_stream
         return create_callable(
             f"/{self._descriptor.containing_service.full_name}/{self._descriptor.name}",

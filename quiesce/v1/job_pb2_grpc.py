@@ -29,9 +29,12 @@ if _version_not_supported:
 
 
 class JobsStub:
-    """Backups, recoveries, undos and restore drills are jobs. Offered by the coordinator that leads. If a call needs it,
-    other coordinators refuse with COORDINATOR_NOT_LEADER, which has its address as `leader_address`. A message to the
-    client has at most 4 MiB, unless the request allows more. It is safe to repeat each call.
+    """Backups, recoveries, undos and restore drills are jobs. A message to the client has at most 4 MiB, unless the request
+    allows more. It is safe to repeat each call.
+
+    Every coordinator accepts every call of this and its other services. If a call needs the leading coordinator, another
+    one forwards it there, with the caller's token. During a takeover, the call waits until its deadline, or for 30
+    seconds if it has none. Then it fails with COORDINATOR_NOT_LEADER or LEADING_COORDINATOR_UNREACHABLE.
 
     Callers see only the recoveries of their databases. Without RIGHT_READ, they see neither `where` nor values of
     records in errors.
@@ -66,9 +69,12 @@ class JobsStub:
 
 
 class JobsServicer:
-    """Backups, recoveries, undos and restore drills are jobs. Offered by the coordinator that leads. If a call needs it,
-    other coordinators refuse with COORDINATOR_NOT_LEADER, which has its address as `leader_address`. A message to the
-    client has at most 4 MiB, unless the request allows more. It is safe to repeat each call.
+    """Backups, recoveries, undos and restore drills are jobs. A message to the client has at most 4 MiB, unless the request
+    allows more. It is safe to repeat each call.
+
+    Every coordinator accepts every call of this and its other services. If a call needs the leading coordinator, another
+    one forwards it there, with the caller's token. During a takeover, the call waits until its deadline, or for 30
+    seconds if it has none. Then it fails with COORDINATOR_NOT_LEADER or LEADING_COORDINATOR_UNREACHABLE.
 
     Callers see only the recoveries of their databases. Without RIGHT_READ, they see neither `where` nor values of
     records in errors.
@@ -78,8 +84,9 @@ class JobsServicer:
         """Follows a job from its current state to its end. The last message contains the job in its final state. After
         SUCCEEDED the stream ends with status OK, otherwise with the job's error.
 
-        If the coordinator stops leading, the stream ends earlier, with JOB_TAKEN_OVER, COORDINATOR_NOT_LEADER or
-        UNAVAILABLE. The job still runs. Follow it at the coordinator that leads.
+        If another coordinator takes the job over, the stream begins again with the job's current state and all its events.
+        If the coordinator that you have called fails, the stream ends with UNAVAILABLE. The job still runs, so follow it
+        at another coordinator.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -139,9 +146,12 @@ def add_JobsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Jobs:
-    """Backups, recoveries, undos and restore drills are jobs. Offered by the coordinator that leads. If a call needs it,
-    other coordinators refuse with COORDINATOR_NOT_LEADER, which has its address as `leader_address`. A message to the
-    client has at most 4 MiB, unless the request allows more. It is safe to repeat each call.
+    """Backups, recoveries, undos and restore drills are jobs. A message to the client has at most 4 MiB, unless the request
+    allows more. It is safe to repeat each call.
+
+    Every coordinator accepts every call of this and its other services. If a call needs the leading coordinator, another
+    one forwards it there, with the caller's token. During a takeover, the call waits until its deadline, or for 30
+    seconds if it has none. Then it fails with COORDINATOR_NOT_LEADER or LEADING_COORDINATOR_UNREACHABLE.
 
     Callers see only the recoveries of their databases. Without RIGHT_READ, they see neither `where` nor values of
     records in errors.
@@ -257,7 +267,7 @@ class Jobs:
 
 
 class BackupsStub:
-    """Starts backups. Offered by the coordinator that leads. A message to the client has at most 4 MiB.
+    """Starts backups. Offered by every coordinator. A message to the client has at most 4 MiB.
 
     Errors are as in `Records`. After a call without an ErrorInfo, it is safe to repeat Create with a
     `request_id`, and all calls that only read.
@@ -282,7 +292,7 @@ class BackupsStub:
 
 
 class BackupsServicer:
-    """Starts backups. Offered by the coordinator that leads. A message to the client has at most 4 MiB.
+    """Starts backups. Offered by every coordinator. A message to the client has at most 4 MiB.
 
     Errors are as in `Records`. After a call without an ErrorInfo, it is safe to repeat Create with a
     `request_id`, and all calls that only read.
@@ -325,7 +335,7 @@ def add_BackupsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Backups:
-    """Starts backups. Offered by the coordinator that leads. A message to the client has at most 4 MiB.
+    """Starts backups. Offered by every coordinator. A message to the client has at most 4 MiB.
 
     Errors are as in `Records`. After a call without an ErrorInfo, it is safe to repeat Create with a
     `request_id`, and all calls that only read.
@@ -387,8 +397,8 @@ class Backups:
 
 
 class RecoveriesStub:
-    """Recoveries. A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by the
-    coordinator that leads. A message to the client has at most 4 MiB, unless the request allows more.
+    """Recoveries. A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
+    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel):
@@ -410,8 +420,8 @@ class RecoveriesStub:
 
 
 class RecoveriesServicer:
-    """Recoveries. A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by the
-    coordinator that leads. A message to the client has at most 4 MiB, unless the request allows more.
+    """Recoveries. A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
+    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
     """
 
     def Run(self, request, context):
@@ -432,7 +442,7 @@ class RecoveriesServicer:
         caller has closed its side, the last answer has the id.
 
         The file stays while this call is open, for an hour at most. A job that starts with the file takes it over, and then
-        this call ends. Only this coordinator has the file. So the job fails if another coordinator takes it over.
+        this call ends. Only the leading coordinator has the file. So the job fails if another coordinator takes it over.
 
         The caller chooses what the file contains, and so also needs RIGHT_WRITE.
         """
@@ -462,8 +472,8 @@ def add_RecoveriesServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Recoveries:
-    """Recoveries. A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by the
-    coordinator that leads. A message to the client has at most 4 MiB, unless the request allows more.
+    """Recoveries. A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
+    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
     """
 
     @staticmethod
@@ -523,7 +533,7 @@ class Recoveries:
 
 class DrillsStub:
     """Restore drills. A drill restores a snapshot into a temporary cluster of one node, and checks the result. Offered by
-    the coordinator that leads. A message to the client has at most 4 MiB, unless the request allows more.
+    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel):
@@ -541,7 +551,7 @@ class DrillsStub:
 
 class DrillsServicer:
     """Restore drills. A drill restores a snapshot into a temporary cluster of one node, and checks the result. Offered by
-    the coordinator that leads. A message to the client has at most 4 MiB, unless the request allows more.
+    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
     """
 
     def Run(self, request, context):
@@ -570,7 +580,7 @@ def add_DrillsServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class Drills:
     """Restore drills. A drill restores a snapshot into a temporary cluster of one node, and checks the result. Offered by
-    the coordinator that leads. A message to the client has at most 4 MiB, unless the request allows more.
+    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
     """
 
     @staticmethod

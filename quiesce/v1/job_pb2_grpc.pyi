@@ -30,9 +30,12 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class JobsStub:
-    """Backups, recoveries, undos and restore drills are jobs. Offered by the coordinator that leads. If a call needs it,
-    other coordinators refuse with COORDINATOR_NOT_LEADER, which has its address as `leader_address`. A message to the
-    client has at most 4 MiB, unless the request allows more. It is safe to repeat each call.
+    """Backups, recoveries, undos and restore drills are jobs. A message to the client has at most 4 MiB, unless the request
+    allows more. It is safe to repeat each call.
+
+    Every coordinator accepts every call of this and its other services. If a call needs the leading coordinator, another
+    one forwards it there, with the caller's token. During a takeover, the call waits until its deadline, or for 30
+    seconds if it has none. Then it fails with COORDINATOR_NOT_LEADER or LEADING_COORDINATOR_UNREACHABLE.
 
     Callers see only the recoveries of their databases. Without RIGHT_READ, they see neither `where` nor values of
     records in errors.
@@ -46,8 +49,9 @@ class JobsStub:
     """Follows a job from its current state to its end. The last message contains the job in its final state. After
     SUCCEEDED the stream ends with status OK, otherwise with the job's error.
 
-    If the coordinator stops leading, the stream ends earlier, with JOB_TAKEN_OVER, COORDINATOR_NOT_LEADER or
-    UNAVAILABLE. The job still runs. Follow it at the coordinator that leads.
+    If another coordinator takes the job over, the stream begins again with the job's current state and all its events.
+    If the coordinator that you have called fails, the stream ends with UNAVAILABLE. The job still runs, so follow it
+    at another coordinator.
     """
     Cancel: _grpc.UnaryUnaryMultiCallable[_job_pb2.JobRequest, _job_pb2.Job]
     """Cancels a job, and answers after it has ended. It may still succeed. A backup also needs RIGHT_BACKUP, and a
@@ -60,9 +64,12 @@ class JobsStub:
 
 @_typing.type_check_only
 class JobsAsyncStub(JobsStub):
-    """Backups, recoveries, undos and restore drills are jobs. Offered by the coordinator that leads. If a call needs it,
-    other coordinators refuse with COORDINATOR_NOT_LEADER, which has its address as `leader_address`. A message to the
-    client has at most 4 MiB, unless the request allows more. It is safe to repeat each call.
+    """Backups, recoveries, undos and restore drills are jobs. A message to the client has at most 4 MiB, unless the request
+    allows more. It is safe to repeat each call.
+
+    Every coordinator accepts every call of this and its other services. If a call needs the leading coordinator, another
+    one forwards it there, with the caller's token. During a takeover, the call waits until its deadline, or for 30
+    seconds if it has none. Then it fails with COORDINATOR_NOT_LEADER or LEADING_COORDINATOR_UNREACHABLE.
 
     Callers see only the recoveries of their databases. Without RIGHT_READ, they see neither `where` nor values of
     records in errors.
@@ -73,8 +80,9 @@ class JobsAsyncStub(JobsStub):
     """Follows a job from its current state to its end. The last message contains the job in its final state. After
     SUCCEEDED the stream ends with status OK, otherwise with the job's error.
 
-    If the coordinator stops leading, the stream ends earlier, with JOB_TAKEN_OVER, COORDINATOR_NOT_LEADER or
-    UNAVAILABLE. The job still runs. Follow it at the coordinator that leads.
+    If another coordinator takes the job over, the stream begins again with the job's current state and all its events.
+    If the coordinator that you have called fails, the stream ends with UNAVAILABLE. The job still runs, so follow it
+    at another coordinator.
     """
     Cancel: _aio.UnaryUnaryMultiCallable[_job_pb2.JobRequest, _job_pb2.Job]  # type: ignore[assignment]
     """Cancels a job, and answers after it has ended. It may still succeed. A backup also needs RIGHT_BACKUP, and a
@@ -86,9 +94,12 @@ class JobsAsyncStub(JobsStub):
     """Returns the jobs, newest first: those that run, and the last 1,000 backups, 100 recoveries and 200 restore drills."""
 
 class JobsServicer(metaclass=_abc_1.ABCMeta):
-    """Backups, recoveries, undos and restore drills are jobs. Offered by the coordinator that leads. If a call needs it,
-    other coordinators refuse with COORDINATOR_NOT_LEADER, which has its address as `leader_address`. A message to the
-    client has at most 4 MiB, unless the request allows more. It is safe to repeat each call.
+    """Backups, recoveries, undos and restore drills are jobs. A message to the client has at most 4 MiB, unless the request
+    allows more. It is safe to repeat each call.
+
+    Every coordinator accepts every call of this and its other services. If a call needs the leading coordinator, another
+    one forwards it there, with the caller's token. During a takeover, the call waits until its deadline, or for 30
+    seconds if it has none. Then it fails with COORDINATOR_NOT_LEADER or LEADING_COORDINATOR_UNREACHABLE.
 
     Callers see only the recoveries of their databases. Without RIGHT_READ, they see neither `where` nor values of
     records in errors.
@@ -103,8 +114,9 @@ class JobsServicer(metaclass=_abc_1.ABCMeta):
         """Follows a job from its current state to its end. The last message contains the job in its final state. After
         SUCCEEDED the stream ends with status OK, otherwise with the job's error.
 
-        If the coordinator stops leading, the stream ends earlier, with JOB_TAKEN_OVER, COORDINATOR_NOT_LEADER or
-        UNAVAILABLE. The job still runs. Follow it at the coordinator that leads.
+        If another coordinator takes the job over, the stream begins again with the job's current state and all its events.
+        If the coordinator that you have called fails, the stream ends with UNAVAILABLE. The job still runs, so follow it
+        at another coordinator.
         """
 
     @_abc_1.abstractmethod
@@ -136,7 +148,7 @@ class JobsServicer(metaclass=_abc_1.ABCMeta):
 def add_JobsServicer_to_server(servicer: JobsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class BackupsStub:
-    """Starts backups. Offered by the coordinator that leads. A message to the client has at most 4 MiB.
+    """Starts backups. Offered by every coordinator. A message to the client has at most 4 MiB.
 
     Errors are as in `Records`. After a call without an ErrorInfo, it is safe to repeat Create with a
     `request_id`, and all calls that only read.
@@ -155,7 +167,7 @@ class BackupsStub:
 
 @_typing.type_check_only
 class BackupsAsyncStub(BackupsStub):
-    """Starts backups. Offered by the coordinator that leads. A message to the client has at most 4 MiB.
+    """Starts backups. Offered by every coordinator. A message to the client has at most 4 MiB.
 
     Errors are as in `Records`. After a call without an ErrorInfo, it is safe to repeat Create with a
     `request_id`, and all calls that only read.
@@ -170,7 +182,7 @@ class BackupsAsyncStub(BackupsStub):
     """Returns the replica that a backup would read now, and the reasons. Fails if the backup would be refused."""
 
 class BackupsServicer(metaclass=_abc_1.ABCMeta):
-    """Starts backups. Offered by the coordinator that leads. A message to the client has at most 4 MiB.
+    """Starts backups. Offered by every coordinator. A message to the client has at most 4 MiB.
 
     Errors are as in `Records`. After a call without an ErrorInfo, it is safe to repeat Create with a
     `request_id`, and all calls that only read.
@@ -197,8 +209,8 @@ class BackupsServicer(metaclass=_abc_1.ABCMeta):
 def add_BackupsServicer_to_server(servicer: BackupsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class RecoveriesStub:
-    """Recoveries. A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by the
-    coordinator that leads. A message to the client has at most 4 MiB, unless the request allows more.
+    """Recoveries. A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
+    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
     """
 
     @_typing.overload
@@ -219,15 +231,15 @@ class RecoveriesStub:
     caller has closed its side, the last answer has the id.
 
     The file stays while this call is open, for an hour at most. A job that starts with the file takes it over, and then
-    this call ends. Only this coordinator has the file. So the job fails if another coordinator takes it over.
+    this call ends. Only the leading coordinator has the file. So the job fails if another coordinator takes it over.
 
     The caller chooses what the file contains, and so also needs RIGHT_WRITE.
     """
 
 @_typing.type_check_only
 class RecoveriesAsyncStub(RecoveriesStub):
-    """Recoveries. A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by the
-    coordinator that leads. A message to the client has at most 4 MiB, unless the request allows more.
+    """Recoveries. A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
+    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -245,14 +257,14 @@ class RecoveriesAsyncStub(RecoveriesStub):
     caller has closed its side, the last answer has the id.
 
     The file stays while this call is open, for an hour at most. A job that starts with the file takes it over, and then
-    this call ends. Only this coordinator has the file. So the job fails if another coordinator takes it over.
+    this call ends. Only the leading coordinator has the file. So the job fails if another coordinator takes it over.
 
     The caller chooses what the file contains, and so also needs RIGHT_WRITE.
     """
 
 class RecoveriesServicer(metaclass=_abc_1.ABCMeta):
-    """Recoveries. A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by the
-    coordinator that leads. A message to the client has at most 4 MiB, unless the request allows more.
+    """Recoveries. A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
+    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
     """
 
     @_abc_1.abstractmethod
@@ -280,7 +292,7 @@ class RecoveriesServicer(metaclass=_abc_1.ABCMeta):
         caller has closed its side, the last answer has the id.
 
         The file stays while this call is open, for an hour at most. A job that starts with the file takes it over, and then
-        this call ends. Only this coordinator has the file. So the job fails if another coordinator takes it over.
+        this call ends. Only the leading coordinator has the file. So the job fails if another coordinator takes it over.
 
         The caller chooses what the file contains, and so also needs RIGHT_WRITE.
         """
@@ -289,7 +301,7 @@ def add_RecoveriesServicer_to_server(servicer: RecoveriesServicer, server: _typi
 
 class DrillsStub:
     """Restore drills. A drill restores a snapshot into a temporary cluster of one node, and checks the result. Offered by
-    the coordinator that leads. A message to the client has at most 4 MiB, unless the request allows more.
+    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
     """
 
     @_typing.overload
@@ -304,7 +316,7 @@ class DrillsStub:
 @_typing.type_check_only
 class DrillsAsyncStub(DrillsStub):
     """Restore drills. A drill restores a snapshot into a temporary cluster of one node, and checks the result. Offered by
-    the coordinator that leads. A message to the client has at most 4 MiB, unless the request allows more.
+    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -315,7 +327,7 @@ class DrillsAsyncStub(DrillsStub):
 
 class DrillsServicer(metaclass=_abc_1.ABCMeta):
     """Restore drills. A drill restores a snapshot into a temporary cluster of one node, and checks the result. Offered by
-    the coordinator that leads. A message to the client has at most 4 MiB, unless the request allows more.
+    every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
     """
 
     @_abc_1.abstractmethod

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class PoliciesStub:
-    """Scheduled backups. The cluster stores the policies. Offered by the coordinator that leads, which starts the backups.
+    """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the backups.
     An answer has at most 4 MiB, unless the request allows more.
     """
 
@@ -84,7 +84,7 @@ class PoliciesStub:
 
 
 class PoliciesServicer:
-    """Scheduled backups. The cluster stores the policies. Offered by the coordinator that leads, which starts the backups.
+    """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the backups.
     An answer has at most 4 MiB, unless the request allows more.
     """
 
@@ -208,7 +208,7 @@ def add_PoliciesServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Policies:
-    """Scheduled backups. The cluster stores the policies. Offered by the coordinator that leads, which starts the backups.
+    """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the backups.
     An answer has at most 4 MiB, unless the request allows more.
     """
 

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class PoliciesStub:
-    """Scheduled backups. The cluster stores the policies. Offered by the coordinator that leads, which starts the backups.
+    """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the backups.
     An answer has at most 4 MiB, unless the request allows more.
     """
 
@@ -56,7 +56,7 @@ class PoliciesStub:
 
 @_typing.type_check_only
 class PoliciesAsyncStub(PoliciesStub):
-    """Scheduled backups. The cluster stores the policies. Offered by the coordinator that leads, which starts the backups.
+    """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the backups.
     An answer has at most 4 MiB, unless the request allows more.
     """
 
@@ -81,7 +81,7 @@ class PoliciesAsyncStub(PoliciesStub):
     """Returns the times at which backups are due, of all policies or of one, earliest first. Usually the next ones."""
 
 class PoliciesServicer(metaclass=_abc_1.ABCMeta):
-    """Scheduled backups. The cluster stores the policies. Offered by the coordinator that leads, which starts the backups.
+    """Scheduled backups. The cluster stores the policies. Offered by every coordinator; the leading one starts the backups.
     An answer has at most 4 MiB, unless the request allows more.
     """
 

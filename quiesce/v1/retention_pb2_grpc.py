@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class RetentionStub:
-    """Decides which snapshots of a policy to keep, and deletes the others. `RetentionRules` has the rules. Offered by the
-    coordinator that leads. An answer has at most 4 MiB, unless the request allows more.
+    """Decides which snapshots of a policy to keep, and deletes the others. `RetentionRules` has the rules. Offered by
+    every coordinator. An answer has at most 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel):
@@ -54,8 +54,8 @@ class RetentionStub:
 
 
 class RetentionServicer:
-    """Decides which snapshots of a policy to keep, and deletes the others. `RetentionRules` has the rules. Offered by the
-    coordinator that leads. An answer has at most 4 MiB, unless the request allows more.
+    """Decides which snapshots of a policy to keep, and deletes the others. `RetentionRules` has the rules. Offered by
+    every coordinator. An answer has at most 4 MiB, unless the request allows more.
     """
 
     def Plan(self, request, context):
@@ -106,8 +106,8 @@ def add_RetentionServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Retention:
-    """Decides which snapshots of a policy to keep, and deletes the others. `RetentionRules` has the rules. Offered by the
-    coordinator that leads. An answer has at most 4 MiB, unless the request allows more.
+    """Decides which snapshots of a policy to keep, and deletes the others. `RetentionRules` has the rules. Offered by
+    every coordinator. An answer has at most 4 MiB, unless the request allows more.
     """
 
     @staticmethod

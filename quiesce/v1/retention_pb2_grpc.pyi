@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class RetentionStub:
-    """Decides which snapshots of a policy to keep, and deletes the others. `RetentionRules` has the rules. Offered by the
-    coordinator that leads. An answer has at most 4 MiB, unless the request allows more.
+    """Decides which snapshots of a policy to keep, and deletes the others. `RetentionRules` has the rules. Offered by
+    every coordinator. An answer has at most 4 MiB, unless the request allows more.
     """
 
     @_typing.overload
@@ -44,8 +44,8 @@ class RetentionStub:
 
 @_typing.type_check_only
 class RetentionAsyncStub(RetentionStub):
-    """Decides which snapshots of a policy to keep, and deletes the others. `RetentionRules` has the rules. Offered by the
-    coordinator that leads. An answer has at most 4 MiB, unless the request allows more.
+    """Decides which snapshots of a policy to keep, and deletes the others. `RetentionRules` has the rules. Offered by
+    every coordinator. An answer has at most 4 MiB, unless the request allows more.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -57,8 +57,8 @@ class RetentionAsyncStub(RetentionStub):
     """Finds the objects that no snapshot needs, and deletes those whose grace period is over."""
 
 class RetentionServicer(metaclass=_abc_1.ABCMeta):
-    """Decides which snapshots of a policy to keep, and deletes the others. `RetentionRules` has the rules. Offered by the
-    coordinator that leads. An answer has at most 4 MiB, unless the request allows more.
+    """Decides which snapshots of a policy to keep, and deletes the others. `RetentionRules` has the rules. Offered by
+    every coordinator. An answer has at most 4 MiB, unless the request allows more.
     """
 
     @_abc_1.abstractmethod

@@ -27,7 +27,8 @@ if _version_not_supported:
 
 
 class SnapshotsStub:
-    """The snapshots in repositories. Offered by the coordinator that leads.
+    """The snapshots in repositories. Offered by every coordinator.
+    To take a snapshot, call Backups.Create, which is in job.proto.
 
     An answer has at most 4 MiB, which gRPC clients accept by default. To read a larger manifest, set
     `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
@@ -110,7 +111,8 @@ class SnapshotsStub:
 
 
 class SnapshotsServicer:
-    """The snapshots in repositories. Offered by the coordinator that leads.
+    """The snapshots in repositories. Offered by every coordinator.
+    To take a snapshot, call Backups.Create, which is in job.proto.
 
     An answer has at most 4 MiB, which gRPC clients accept by default. To read a larger manifest, set
     `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
@@ -290,7 +292,8 @@ def add_SnapshotsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Snapshots:
-    """The snapshots in repositories. Offered by the coordinator that leads.
+    """The snapshots in repositories. Offered by every coordinator.
+    To take a snapshot, call Backups.Create, which is in job.proto.
 
     An answer has at most 4 MiB, which gRPC clients accept by default. To read a larger manifest, set
     `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.

@@ -28,7 +28,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class SnapshotsStub:
-    """The snapshots in repositories. Offered by the coordinator that leads.
+    """The snapshots in repositories. Offered by every coordinator.
+    To take a snapshot, call Backups.Create, which is in job.proto.
 
     An answer has at most 4 MiB, which gRPC clients accept by default. To read a larger manifest, set
     `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
@@ -76,7 +77,8 @@ class SnapshotsStub:
 
 @_typing.type_check_only
 class SnapshotsAsyncStub(SnapshotsStub):
-    """The snapshots in repositories. Offered by the coordinator that leads.
+    """The snapshots in repositories. Offered by every coordinator.
+    To take a snapshot, call Backups.Create, which is in job.proto.
 
     An answer has at most 4 MiB, which gRPC clients accept by default. To read a larger manifest, set
     `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
@@ -120,7 +122,8 @@ class SnapshotsAsyncStub(SnapshotsStub):
     """Makes the cluster remember the repository that is now at an address. Until then, calls fail with REPOSITORY_CHANGED."""
 
 class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
-    """The snapshots in repositories. Offered by the coordinator that leads.
+    """The snapshots in repositories. Offered by every coordinator.
+    To take a snapshot, call Backups.Create, which is in job.proto.
 
     An answer has at most 4 MiB, which gRPC clients accept by default. To read a larger manifest, set
     `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.

@@ -27,6 +27,8 @@ from google.protobuf.descriptor_pb2 import MethodOptions
 from google.protobuf.message import Message
 
 from quiesce.errors import (
+    CoordinatorNotLeader,
+    JobTakenOver,
     NoLeader,
     NotAllowed,
     NotAuthenticated,
@@ -538,13 +540,16 @@ class MethodAccess:
             # A log-in has no caller.
             entry.user = entry.user or entry.subject.get("name", "")
         except QuiesceError as error:
-            entry.result, failure = error.reason, error
+            # The job of this call continues on the next leader.
+            if not (entry.result == "STARTED" and isinstance(error, CoordinatorNotLeader | JobTakenOver)):
+                entry.result = error.reason
+                failure = error
             raise
         finally:
             if entry.user and not (failure is not None and denies_change(failure)):
                 self._record_call(audit, entry, AUDIT_CHAIN_CALLS if is_administrative else AUDIT_CHAIN_ACCESS)
-            # The client repeats a redirected call at another node, which records it.
-            elif not isinstance(failure, NotLeader | NoLeader):
+            # A redirected or forwarded call is recorded by the daemon that runs it.
+            elif not isinstance(failure, NotLeader | NoLeader | CoordinatorNotLeader):
                 # Lines with the event AUDIT_EVENT are never dropped. So strangers must not be able to cause them.
                 self._log_entry("call refused", entry)
                 audit.count_refusal(entry)

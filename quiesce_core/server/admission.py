@@ -91,6 +91,7 @@ class ServerPools:
 
 
 ErrorTranslator = Callable[[QuiesceError], Awaitable[QuiesceError]]
+HandlerWrapper = Callable[[str, Callable[..., Any]], Callable[..., Any]]
 
 
 class Intake:
@@ -108,6 +109,9 @@ class Intake:
             from the arrival of the call until its first answer, or until the caller gave up or the deadline passed.
         requests: counts the calls for the metrics.
         translate_error: returns the error that the caller gets instead of the one that was raised.
+
+    Attributes:
+        wrap_handler: gets the full name of each method and its handler, and returns the handler for admitted calls.
     """
 
     def __init__(
@@ -132,6 +136,7 @@ class Intake:
         self._latencies = dict(latencies or {})
         self._requests = requests or RequestCounts()
         self._translate_error = translate_error
+        self.wrap_handler: HandlerWrapper = lambda _, handler: handler
 
     @property
     def as_server(self) -> grpc.aio.Server:
@@ -165,6 +170,7 @@ class Intake:
         call = access.wrap_with_audit(
             handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
         )
+        call = self.wrap_handler(method, call)
         counts = self._requests.get_method_counts(method.rpartition(".")[2]) if access.exists else MethodCounts()
         if handler.unary_unary is not None:
             unary = counts.wrap_with_metrics(self._wrap_unary_handler(call, access, admit), self._latencies.get(method))

@@ -11,6 +11,8 @@ import grpc.aio
 from quiesce.rpc.credentials import FORWARDED_FOR
 
 Context = grpc.aio.ServicerContext[Any, Any]
+# A browser calls `quiesce web`, which calls a coordinator, which forwards the call to the leader.
+_MAX_FORWARDED_HOSTS = 2
 
 
 def get_peer_host(context: Context) -> str:
@@ -24,17 +26,27 @@ def get_forwarded_host(context: Context) -> str:
 
     Any caller can say this. So it may only tell apart the clients of one caller, and never replace `get_peer_host`.
     """
+    return next(iter(_list_forwarded_hosts(context)), "")
+
+
+def _list_forwarded_hosts(context: Context) -> list[str]:
+    """Return the addresses through which a call claims to have come, beginning with the client."""
     for key, value in context.invocation_metadata() or ():
         if key == FORWARDED_FOR:
             try:
                 # The zone of an IPv6 address could be any text.
-                return str(ip_address(str(value).partition("%")[0]))
+                hosts = str(value).split(",")[-_MAX_FORWARDED_HOSTS:]
+                return [str(ip_address(host.strip().partition("%")[0])) for host in hosts]
             except ValueError:
                 break
-    return ""
+    return []
+
+
+def build_forwarded_for(context: Context) -> str:
+    """Return the value of `x-forwarded-for` for a call that is passed on. It ends with the address of the caller."""
+    return ", ".join([*_list_forwarded_hosts(context), get_peer_host(context)])
 
 
 def format_source(context: Context) -> str:
-    """Return where a call comes from: `10.0.0.7`, or `192.0.2.1 via 10.0.0.7` for a client of `quiesce web`."""
-    peer, forwarded = get_peer_host(context), get_forwarded_host(context)
-    return f"{forwarded} via {peer}" if forwarded else peer
+    """Return where a call comes from: `10.0.0.7`, or `192.0.2.1 via 10.0.0.7` if it was forwarded."""
+    return " via ".join([*_list_forwarded_hosts(context), get_peer_host(context)])

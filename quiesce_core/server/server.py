@@ -82,7 +82,8 @@ class RpcServer:
         self.admission = AdmissionController(address)
         self.pools = ServerPools(self.admission)
         calls = self.admission.create_pool("calls", OPEN_CALLS)
-        self.grpc = self.create_intake(calls, translate_error=translate_error).as_server
+        self.intake = self.create_intake(calls, translate_error=translate_error)
+        self.grpc = self.intake.as_server
         self._port: int | None = None
         self._reauthorize_task: asyncio.Task[None] | None = None
         self._health = HealthServicer()

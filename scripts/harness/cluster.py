@@ -94,6 +94,15 @@ def free_port_range(count: int) -> int:
     raise RuntimeError(f"this process has no {count} free ports in a row")
 
 
+def reserve_loopback_subnet() -> str:
+    """Return the first three numbers of loopback addresses that no other test uses, such as `127.46.225`.
+
+    All of 127.0.0.0/8 is this machine, so daemons at these addresses can use the default ports. The subnet is derived
+    from a port, because no other caller gets the same port.
+    """
+    return "127.{}.{}".format(*divmod(free_port_range(1), 256))
+
+
 @functools.cache
 def _reserve_ports() -> Iterator[int]:
     """Yield, in a cycle, ports that no other process of the harness hands out.

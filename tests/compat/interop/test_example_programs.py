@@ -16,6 +16,7 @@ from scripts.harness.cluster import Cluster, free_ports
 from scripts.harness.daemon import Daemon
 from scripts.harness.paths import ROOT, skip_for_missing_tool
 from scripts.harness.waiting import until
+from tests.support.pages.readers import open_local_reader
 
 BUILD_S = 600
 RUN_S = 90
@@ -93,7 +94,18 @@ def start(*command: str, directory: Path) -> subprocess.Popen[str]:
     return subprocess.Popen(limited, cwd=directory, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
 
-@pytest.mark.timeout(BUILD_S + 3 * RUN_S)
+def check_backup_in_go(executable: Path, directory: Path) -> None:
+    """Run the program of docs/guide/grpc.md against `quiesce up`, with TLS and a token."""
+    directory.mkdir()
+    with open_local_reader(directory, up=True) as reader:
+        reader.run("quiesce users create script --role backup --no-password")
+        reader.run("export QUIESCE_TOKEN=$(quiesce users tokens create script)")
+        printed = reader.run(f"{executable} quiesce-data/certs/ca.crt 127.0.0.1:7100")
+        [snapshot_id] = re.findall(r"(?m)^snapshot: (\d{8}T\S+)$", printed)
+        assert snapshot_id in reader.run("quiesce snapshots")
+
+
+@pytest.mark.timeout(BUILD_S + 4 * RUN_S)
 def test_programs_in_go(cluster: Cluster, tmp_path: Path) -> None:
     workshop = ExampleProject(tmp_path, "go", "go")
     workshop.fetch("go", "mod", "download")
@@ -105,6 +117,8 @@ def test_programs_in_go(cluster: Cluster, tmp_path: Path) -> None:
     workshop.build("bash", "-e", "-c", commands("go", until="go run"))
     workshop.build("go", "vet", "./...")
     workshop.build("go", "install", "./...")
+
+    check_backup_in_go(tools / "backup", tmp_path / "default-cluster")
 
     first = start(str(tools / "first"), cluster.members[1], directory=tmp_path)
     assert list(output(first)) == ['#6:0 {"@class": "Person", "name": "Ada"}']

@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections.abc import Iterator
 
-import grpc
 import pytest
-from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from quiesce.v1 import job_pb2
 from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.daemon import Daemon
 from scripts.harness.waiting import until
-from tests.support.e2e.backup import PEOPLE, SLOW, Backup, serving
+from tests.support.e2e.backup import PEOPLE, SLOW, Backup, find_leading_coordinator, serving
 from tests.support.e2e.people import make_database
-from tests.support.e2e.raw import blocking_channel
 
 # Longer than a coordinator needs to notice that the leading one has failed.
 OPTIONS = {"lease": "60s"}
@@ -39,18 +34,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
-def leading(cluster: Cluster) -> Daemon:
-    """Return the coordinator that leads: the one whose service is healthy."""
-    for address, daemon in zip(cluster.coordinator_address.split(","), cluster.coordinators, strict=True):
-        # One that was just started may not listen yet.
-        with blocking_channel(address) as channel, contextlib.suppress(grpc.RpcError):
-            health = health_pb2_grpc.HealthStub(channel)
-            found = health.Check(health_pb2.HealthCheckRequest(service="quiesce.v1.Backups"), timeout=30)
-            if found.status == health_pb2.HealthCheckResponse.SERVING:
-                return daemon
-    raise AssertionError("nobody leads")
-
-
 def facts(cluster: Cluster, job_id: str, repository: str) -> tuple[list[str], job_pb2.Job, bool]:
     """Return all that a late coordinator could change: the snapshots, the job, and whether there is a lease."""
     with cluster.backups() as backups, cluster.snapshots() as snapshots, cluster.client() as client:
@@ -65,7 +48,7 @@ def facts(cluster: Cluster, job_id: str, repository: str) -> tuple[list[str], jo
 def test_standby_coordinator_resumes_job(cluster: Cluster) -> None:
     backup = Backup(cluster, rate_limit=SLOW * 4, repository="one")
     job = backup.recorded()
-    leading(cluster).kill()
+    cluster.coordinators[find_leading_coordinator(cluster)].kill()
     last = backup.end(90)
     assert last.id == job.id
     assert last.state == job_pb2.JOB_STATE_SUCCEEDED, last
@@ -79,7 +62,7 @@ def test_standby_coordinator_resumes_job(cluster: Cluster) -> None:
 def test_paused_coordinator_is_fenced(cluster: Cluster) -> None:
     backup = Backup(cluster, rate_limit=SLOW * 4, repository="other")
     job = backup.recorded()
-    stopped = leading(cluster)
+    stopped = cluster.coordinators[find_leading_coordinator(cluster)]
     stopped.pause()
     # The client that waits for the backup finds the coordinator that continues it.
     ended = backup.end(60)

@@ -11,12 +11,13 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.paths import ROOT
-from tests.support.pages.readers import Reader, open_local_reader, open_site_reader
+from tests.support.pages.readers import Reader, open_local_reader, open_loopback_reader, open_site_reader
 from tests.support.pages.steps import program
 
 pytestmark = pytest.mark.timeout(600)
 FIXTURES: dict[str, Callable[[Path], AbstractContextManager[Reader]]] = {
     "local": open_local_reader,
+    "loopback": open_loopback_reader,
     "up": partial(open_local_reader, up=True),
     "s3": partial(open_local_reader, s3=True),
     "site": partial(open_site_reader, installed=False),

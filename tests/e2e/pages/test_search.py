@@ -19,6 +19,7 @@ _QUERIES_BY_PAGE = {
     "runbooks/repository-damaged": ["bit rot S3", "corrupt backup"],
     "runbooks/site-lost": ["server room burnt down", "lost all servers and admin workstation"],
     "runbooks/wrong-data": ["undo bad migration"],
+    "guide/grpc": ["trigger snapshot grpc"],
     "guide/kubernetes": ["helm chart"],
     "guide/restore": ["point-in-time restore"],
     "guide/retention": ["retention"],

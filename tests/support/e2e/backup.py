@@ -9,7 +9,10 @@ from typing import Any
 
 from coordinator.state.jobs import decode_job
 from quiesce import Client
+from quiesce.client.blocking import run_coroutine
+from quiesce.client.connections import ConnectionPool
 from quiesce.errors import QuiesceError
+from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1 import backup_pb2, job_pb2, node_pb2
 from quiesce.v1.job_pb2 import JobProgress
 from quiesce_core.schema.system import SYSTEM
@@ -80,6 +83,20 @@ class Backup(threading.Thread):
         self.join(PATIENCE * timeout_s)
         assert not self.is_alive(), "the backup hangs"
         return self.job
+
+
+def find_leading_coordinator(cluster: RunningCluster) -> int:
+    """Wait until a coordinator says that it leads, and return its index in `cluster.coordinators`."""
+
+    async def leads(address: str) -> bool:
+        async with ConnectionPool(cluster.credentials) as connections:
+            with contextlib.suppress(QuiesceError):
+                return (await connections.call(address, rpc.Conditions.GetHealth(), 10)).leads
+        return False
+
+    addresses = cluster.coordinator_address.split(",")
+    leaders = until(lambda: [address for address in addresses if run_coroutine(leads(address))], 60, "one leads")
+    return addresses.index(leaders[0])
 
 
 def serving(cluster: RunningCluster, node: int) -> Callable[[], bool]:

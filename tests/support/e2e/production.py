@@ -20,7 +20,7 @@ from quiesce import Client
 from quiesce.rpc.credentials import Credentials
 from quiesce_core.server.daemon_certificate import DaemonCertificate
 from scripts.harness.cli import Answer, quiesce
-from scripts.harness.cluster import RunningCluster, free_port_range
+from scripts.harness.cluster import RunningCluster, reserve_loopback_subnet
 from scripts.harness.daemon import Daemon
 from scripts.harness.s3_server import LOCKED_BUCKET, S3Server, running_s3
 from scripts.harness.waiting import until
@@ -85,9 +85,7 @@ class Production(RunningCluster):
             directory / "ca.crt",
             "",
         )
-        # All of 127.0.0.0/8 is this machine, so the hosts can use the default ports. The subnet is derived from a
-        # port, because no other site gets the same one.
-        self.subnet = "127.{}.{}".format(*divmod(free_port_range(1), 256))
+        self.subnet = reserve_loopback_subnet()
         credentials = directory / "credentials"
         credentials.write_text(s3.format_profile("default") + offsite_s3.format_profile("offsite"))
         self.environment = {

@@ -30,7 +30,7 @@ from pathlib import Path
 from quiesce import reasons
 from quiesce.errors import ExitCode
 from quiesce_core.base.paths import is_bucket_address, parse_repository_address, strip_profile
-from scripts.harness.cluster import CREDENTIAL_VARIABLES, STABLE_LEADER, free_port_range
+from scripts.harness.cluster import CREDENTIAL_VARIABLES, STABLE_LEADER, free_port_range, reserve_loopback_subnet
 from scripts.harness.daemon import SMALL_BALLAST, Daemon
 from scripts.harness.paths import ROOT
 from scripts.harness.s3_server import running_s3
@@ -48,6 +48,8 @@ _READ_ONLY = re.compile(
     r"|(status|doctor|history|repository window)\b[^;]*)"
 )
 _DAEMON = re.compile(r"quiesce (up|node|coordinator|web)( [^;]*)?")
+# The end of a command that starts a daemon in the background. The reader gives each daemon a log file anyway.
+_IN_BACKGROUND = re.compile(r" 2> \S+ &$")
 _HOME = "/home/ada"
 
 
@@ -63,7 +65,7 @@ class Reader:
         self.problems: list[str] = []
         self._directory = directory
         self._background: list[Daemon] = []
-        for name in ("examples", "deploy"):
+        for name in ("examples", "deploy", "proto"):
             (directory / name).symlink_to(ROOT / name)
         self._exported = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", **SMALL_BALLAST}
         # A reader has no certificate of the tests.
@@ -219,7 +221,9 @@ class Reader:
     def _execute(self, text: str) -> tuple[int, str]:
         """Return the exit code and the output. Only what needs a shell gets one, because a forked start is quicker."""
         if export := re.match(r"export (\w+)=", text):
-            code, self._exported[export[1]] = self._run_program(["bash", "-c", f'{text}; printf %s "${export[1]}"'])
+            # Messages on standard error are not part of the value.
+            script = f'exec 2> export.log; {text}; printf %s "${export[1]}"'
+            code, self._exported[export[1]] = self._run_program(["bash", "-c", script])
             return code, ""
         if text.startswith("unset "):
             del self._exported[text.split()[1]]
@@ -247,7 +251,7 @@ class Reader:
         return process
 
     def _start_daemon(self, text: str) -> Daemon:
-        arguments = _split_arguments(text)
+        arguments = _split_arguments(_IN_BACKGROUND.sub("", text))
         assert arguments, text
         daemon = self._start(arguments, f"terminal-{len(self._background)}.log")
         self._background.append(daemon)
@@ -267,6 +271,23 @@ class Reader:
     def kill(self) -> None:
         for daemon in self._background:
             daemon.kill()
+
+
+class LoopbackReader(Reader):
+    """Types a page on which 127.0.0.1, 127.0.0.2 and so on are hosts with the default ports, as `quiesce init` sets."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self._subnet = reserve_loopback_subnet()
+        # The page's commands find the cluster through the context that `quiesce init` writes.
+        del self._environment["QUIESCE_CLUSTER"]
+        del self._environment["QUIESCE_COORDINATOR"]
+
+    def _localize(self, text: str) -> str:
+        return text.replace("127.0.0.", f"{self._subnet}.")
+
+    def _list_shown_values(self) -> dict[str, str]:
+        return {str(self._directory): f"{_HOME}/quiesce", f"{self._subnet}.": "127.0.0."}
 
 
 class ProductionReader(Reader):
@@ -374,6 +395,17 @@ def open_local_reader(directory: Path, *, up: bool = False, s3: bool = False) ->
             reader.run("quiesce up")
         yield reader
         reader.finish()
+
+
+@contextmanager
+def open_loopback_reader(directory: Path) -> Iterator[Reader]:
+    """Yield a reader who runs the daemons of several hosts on one machine."""
+    reader = LoopbackReader(directory)
+    try:
+        yield reader
+        reader.finish()
+    finally:
+        reader.kill()
 
 
 @contextmanager

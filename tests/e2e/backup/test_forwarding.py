@@ -1,0 +1,167 @@
+"""Every coordinator accepts every call. The client is grpcurl, which knows one address and never retries."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coordinator.api.forwarding import FORWARDED_KEY
+from quiesce import Coordinator
+from quiesce.v1.access_pb2 import ROLE_BACKUP, ROLE_MONITOR, Role
+from quiesce.v1.audit_pb2 import AuditEntry
+from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
+from scripts.harness.cli import quiesce
+from scripts.harness.cluster import STABLE_LEADER, Cluster, free_ports
+from scripts.harness.paths import program
+from scripts.harness.waiting import until
+from tests.support.e2e.backup import PEOPLE, SLOW, find_leading_coordinator
+from tests.support.e2e.people import DATABASE, make_database
+
+CREATE = "quiesce.v1.Backups/Create"
+# The snapshot takes a few seconds, so that the test can act while it runs.
+SLOW_BACKUP = {"full": True, "rate_limit": 4 * SLOW}
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    exit_code: int
+    messages: list[Any]
+    error: str
+
+
+class GrpcurlCall:
+    """One run of grpcurl, with TLS and a token, and without a name override."""
+
+    def __init__(self, cluster: Cluster, address: str, token: str, method: str, request: Any, *options: str) -> None:
+        command = [program("grpcurl", "conda-forge's package grpcurl"), "-cacert", str(cluster.credentials["ca"])]
+        command += ["-H", f"authorization: Bearer {token}", "-d", json.dumps(request), *options, address, method]
+        self._process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+
+    def finish(self) -> Reply:
+        try:
+            output, error = self._process.communicate(timeout=120)
+        finally:
+            self._process.kill()
+        messages = json.loads("[" + output.replace("\n}\n{", "\n},{") + "]")
+        return Reply(self._process.returncode, messages, error)
+
+    def wait_for_success(self) -> Any:
+        """Return the job in the last message."""
+        reply = self.finish()
+        assert reply.exit_code == 0, reply.error
+        job = reply.messages[-1]["job"]
+        assert job["state"] == "JOB_STATE_SUCCEEDED"
+        return job
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(tmp_path_factory.mktemp("cluster"), coordinators=2, node_options=STABLE_LEADER) as running:
+        with running.client() as client:
+            make_database(client, PEOPLE)
+        yield running
+
+
+def create_token(cluster: Cluster, name: str, role: Role.ValueType) -> str:
+    with cluster.client() as client:
+        client.users.create(name, roles=[role])
+        return client.users.create_token(name).token
+
+
+def find_follower_address(cluster: Cluster) -> str:
+    return cluster.coordinator_address.split(",")[1 - find_leading_coordinator(cluster)]
+
+
+def wait_for_percentage(cluster: Cluster, address: str) -> Job:
+    """Return the running backup as soon as the coordinator at `address` reports its progress."""
+    with Coordinator(address, **cluster.credentials) as coordinator:
+        [job] = until(
+            lambda: [job for job in coordinator.backups.list(limit=1) if job.progress.total], 60, "the percentage"
+        )
+    return job
+
+
+def test_same_line_works_on_both_coordinators_with_the_rights_of_the_caller(cluster: Cluster) -> None:
+    allowed = create_token(cluster, "cron", ROLE_BACKUP)
+    refused = create_token(cluster, "watcher", ROLE_MONITOR)
+    job_ids = []
+    for address in cluster.coordinator_address.split(","):
+        job_ids.append(GrpcurlCall(cluster, address, allowed, CREATE, {}).wait_for_success()["id"])
+        reply = GrpcurlCall(cluster, address, refused, CREATE, {}).finish()
+        assert (reply.messages, "Code: PermissionDenied" in reply.error) == ([], True), reply.error
+
+    def list_audited_backups() -> list[AuditEntry]:
+        with cluster.client() as client:
+            entries = [entry for entry in client.audit.list_entries() if entry.user == "cron"]
+        return entries if len(entries) >= len(job_ids) else []
+
+    # The leader sees the user, and not the daemon that has forwarded the call.
+    entries = until(list_audited_backups, 30, "the audit log has the backups")
+    assert sorted((entry.subject["job_id"], entry.result) for entry in entries) == [
+        (job_id, "OK") for job_id in sorted(job_ids)
+    ]
+    assert sorted(entry.source for entry in entries) == ["127.0.0.1", "127.0.0.1 via 127.0.0.1"]
+
+
+def test_forwarded_call_is_not_forwarded_again(cluster: Cluster) -> None:
+    token = create_token(cluster, "hop", ROLE_BACKUP)
+    follower = find_follower_address(cluster)
+    reply = GrpcurlCall(cluster, follower, token, CREATE, {}, "-H", f"{FORWARDED_KEY}: 1").finish()
+    assert "COORDINATOR_NOT_LEADER" in reply.error
+
+
+def test_file_is_uploaded_and_recovered_through_the_follower(cluster: Cluster, tmp_path: Path) -> None:
+    file = tmp_path / "people.snapshot"
+    with Coordinator(find_follower_address(cluster), **cluster.credentials) as coordinator:
+        snapshot_id = coordinator.backups.create().wait().snapshot_id
+        saved = quiesce("snapshots", "save", snapshot_id, str(file), "--repository", str(cluster.repository))
+        assert saved.code == 0, saved.error
+        responses = coordinator.recoveries.upload(file)
+        upload_id = next(response.upload_id for response in responses if response.upload_id)
+        job = coordinator.recoveries.run("", DATABASE, upload_id=upload_id, target_database="copy").wait()
+    assert job.recovery.report.records == PEOPLE
+
+
+@pytest.mark.parametrize("fault", ["killed", pytest.param("suspended", marks=pytest.mark.long)])
+def test_calls_to_the_follower_survive_the_loss_of_the_leader(cluster: Cluster, fault: str) -> None:
+    token = create_token(cluster, fault, ROLE_BACKUP)
+    leader = cluster.coordinators[find_leading_coordinator(cluster)]
+    follower = find_follower_address(cluster)
+    running = GrpcurlCall(cluster, follower, token, CREATE, SLOW_BACKUP)
+    job = wait_for_percentage(cluster, follower)
+    if fault == "killed":
+        leader.kill()
+    else:
+        leader.pause()
+    # It arrives during the takeover. The follower has given the first request this id.
+    repeated = GrpcurlCall(cluster, follower, token, CREATE, SLOW_BACKUP | {"request_id": job.request_id})
+    ended = running.wait_for_success()
+    assert (ended["id"], ended["attempts"]) == (job.id, 2)
+    assert repeated.wait_for_success()["id"] == job.id
+    assert GrpcurlCall(cluster, follower, token, CREATE, {}).wait_for_success()["id"] != job.id
+    leader.kill()
+    cluster.start()
+
+
+def test_error_names_a_leader_that_runs_but_cannot_be_reached(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, size=1, coordinators=2)
+    addresses = cluster.coordinator_address.split(",")
+    wrong_addresses = [f"127.0.0.1:{port}" for port in free_ports(2)]
+    for daemon, wrong_address in zip(cluster.coordinators, wrong_addresses, strict=True):
+        daemon.arguments = [*daemon.arguments, "--advertise", wrong_address]
+    with cluster:
+        token = create_token(cluster, "cron", ROLE_BACKUP)
+        leader = find_leading_coordinator(cluster)
+        # The deadline is far away, but the call must not wait for it: no takeover will come.
+        reply = GrpcurlCall(cluster, addresses[1 - leader], token, CREATE, {}, "-max-time", "3600").finish()
+        assert "LEADING_COORDINATOR_UNREACHABLE" in reply.error
+        assert wrong_addresses[leader] in reply.error
+        with Coordinator(addresses[leader], **cluster.credentials) as coordinator:
+            assert coordinator.backups.list() == []
+            assert coordinator.backups.create().wait().state == JOB_STATE_SUCCEEDED
