@@ -139,8 +139,7 @@ def _restore_quiesce(new: Cluster, snapshot_id: str) -> None:
     new.wait_for_coordinators()
     new.wait_until_awaiting_restore()
     with new.snapshots() as snapshots:
-        for _ in snapshots.restore(snapshot_id, new.members):
-            pass
+        snapshots.restore(snapshot_id, new.members)
     new.wait_until_serving()
 
 

@@ -61,8 +61,8 @@ LEADER_WAIT_S = 3 * TTL_MS / 1000
 # The wait ends this much before the deadline, so that the caller gets the cause instead of a bare DEADLINE_EXCEEDED.
 _DEADLINE_MARGIN_S = 0.5
 _POLL_S = 0.2
-# A leader whose lease is seen in this many states while it is unreachable is alive, so no takeover will come. The lease
-# of a dead leader can be seen in three: as it was last read, in the answer to a read that was under way, and at its end.
+# A leader whose lease is seen in this many states while it is unreachable is alive, so no takeover will come. The
+# lease of a dead leader can be seen in three: as last read, in the answer to a read that was under way, and at its end.
 _LEASE_STATES_OF_LIVE_LEADER = 4
 # The handlers on the leader have their own, shorter time limits. An upload is silent for the longest time.
 _SILENCE_S = 2 * UPLOAD_S

@@ -467,8 +467,8 @@ class Snapshots(Blocking[AsyncSnapshots]):
     get = make_blocking_method(AsyncSnapshots.get)
     list_repositories = make_blocking_method(AsyncSnapshots.list_repositories)
     accept_repository = make_blocking_method(AsyncSnapshots.accept_repository)
-    verify = make_blocking_iterator(AsyncSnapshots.verify)
-    restore = make_blocking_iterator(AsyncSnapshots.restore)
+    verify = make_blocking_method(AsyncSnapshots.verify)
+    restore = make_blocking_method(AsyncSnapshots.restore)
     plan_restore = make_blocking_method(AsyncSnapshots.plan_restore)
     delete = make_blocking_method(AsyncSnapshots.delete)
     pin = make_blocking_method(AsyncSnapshots.pin)
@@ -548,7 +548,7 @@ class Retention(Blocking[AsyncRetention]):
 class OrientDbFiles(Blocking[AsyncOrientDbFiles]):
     """The blocking form of AsyncOrientDbFiles."""
 
-    import_file = make_blocking_iterator(AsyncOrientDbFiles.import_file)
+    import_file = make_blocking_method(AsyncOrientDbFiles.import_file)
     export = make_blocking_iterator(AsyncOrientDbFiles.export)
 
 

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+import contextlib
+import json
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
+from quiesce import reasons
 from quiesce.client.calls import fetch_pages
 from quiesce.client.coordinator.calls import ServiceClient
 from quiesce.client.coordinator.jobs import AsyncJobClient, AsyncJobHandle
@@ -16,7 +20,7 @@ from quiesce.records import arguments
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.records.recovery_target import to_target
 from quiesce.rpc import methods_pb2 as rpc
-from quiesce.rpc.method import Idempotency
+from quiesce.rpc.method import Idempotency, ResponseT
 from quiesce.v1 import drill_pb2, snapshot_pb2
 from quiesce.v1.backup_pb2 import DRAIN_AUTO, BackupCandidate, Drain
 from quiesce.v1.change_pb2 import Replication
@@ -136,11 +140,20 @@ class AsyncSnapshots(ServiceClient):
         )
         return await self._call(call)
 
-    def verify(self, snapshot_id: str, *, repository: str = "") -> AsyncIterator[VerifyProgress]:
-        """Read and check every object of a snapshot. DamagedObject names the first damaged one."""
-        return self._stream(rpc.Snapshots.Verify(repository=repository, snapshot_id=snapshot_id))
+    async def verify(
+        self, snapshot_id: str, *, repository: str = "", on_progress: Callable[[VerifyProgress], None] | None = None
+    ) -> VerifyProgress:
+        """Read and check every object of a snapshot, and return the totals.
 
-    def restore(
+        `on_progress` is called with each report. It runs in the event loop of the client, and must not block.
+
+        Raises:
+            DamagedObject: it names the first damaged object.
+        """
+        call = rpc.Snapshots.Verify(repository=repository, snapshot_id=snapshot_id)
+        return await _read_to_end(self._stream(call), on_progress)
+
+    async def restore(
         self,
         snapshot_id: str,
         members: Mapping[int, str],
@@ -150,8 +163,11 @@ class AsyncSnapshots(ServiceClient):
         staging: bool = False,
         standby: bool = False,
         until: ChangePosition | None = None,
-    ) -> AsyncIterator[RestoreProgress]:
-        """Restore a snapshot into nodes that were started for a restore. They form a new cluster.
+        on_progress: Callable[[RestoreProgress], None] | None = None,
+    ) -> RestorePlan:
+        """Restore a snapshot into nodes that were started for a restore, and return the plan that was followed.
+
+        The nodes form a new cluster. `on_progress` is called with each report of a node, as in `verify`.
 
         `members` contains the address of each node by its id. `exclusions` names what to leave out. With `staging`,
         the users are left out, and nodes that trust a certificate authority of the snapshot's cluster are refused.
@@ -161,7 +177,9 @@ class AsyncSnapshots(ServiceClient):
         request = _build_restore_request(
             snapshot_id, members, repository, exclusions, until, staging=staging, standby=standby
         )
-        return self._stream(rpc.Snapshots.Restore.with_request(request))
+        last = await _read_to_end(self._stream(rpc.Snapshots.Restore.with_request(request)), on_progress)
+        last.plan.point_manifest = last.point_manifest
+        return last.plan
 
     async def plan_restore(
         self,
@@ -416,12 +434,18 @@ class AsyncOrientDbFiles(ServiceClient):
 
     _idle_s = 700.0
 
-    def import_file(
-        self, path: Path, database: str, settings: ImportSettings | None = None
-    ) -> AsyncGenerator[ImportResponse, None]:
-        """Send a file and yield the progress of its import. The last answer contains the report.
+    async def import_file(
+        self,
+        path: Path,
+        database: str,
+        settings: ImportSettings | None = None,
+        *,
+        on_progress: Callable[[ImportResponse], None] | None = None,
+    ) -> dict[str, Any]:
+        """Send a file, wait for its import, and return the report, as `quiesce import --output json` shows it.
 
-        Closing the iterator cancels the import and removes what was already imported.
+        `on_progress` is called with each answer of the coordinator. It runs in the event loop of the client, and must
+        not block. Cancelling the call cancels the import, and removes what was already imported.
 
         Raises:
             FileUnusable: the file cannot be read.
@@ -429,7 +453,16 @@ class AsyncOrientDbFiles(ServiceClient):
             QuiesceError: the errors of `quiesce_core.orientdb.import_database`.
         """
         header = ImportHeader(database=database, file_name=str(path), settings=settings)
-        return self._upload(path, rpc.OrientDbFiles.Import(header=header))
+        report = b""
+        async with contextlib.aclosing(self._upload(path, rpc.OrientDbFiles.Import(header=header))) as responses:
+            async for response in responses:
+                # A large report comes in several parts.
+                report += response.report
+                if on_progress is not None:
+                    on_progress(response)
+        if not report:
+            raise reasons.import_export_failed(detail="the coordinator sent no report")
+        return dict(json.loads(report))
 
     def export(self, database: str, *, plain: bool = False) -> AsyncGenerator[ExportResponse, None]:
         """Yield the progress of an export, then the bytes of the file, then the report.
@@ -438,6 +471,17 @@ class AsyncOrientDbFiles(ServiceClient):
             QuiesceError: the errors of `quiesce_core.orientdb.export_database`, and SpoolFull.
         """
         return self._stream(rpc.OrientDbFiles.Export(database=database, plain=plain))
+
+
+async def _read_to_end(
+    stream: AsyncGenerator[ResponseT, None], on_progress: Callable[[ResponseT], None] | None
+) -> ResponseT:
+    """Read a stream of progress, and return its last message."""
+    async with contextlib.aclosing(stream):
+        async for response in stream:
+            if on_progress is not None:
+                on_progress(response)
+    return response
 
 
 def _build_restore_request(

@@ -169,10 +169,9 @@ class CoordinatorRoute:
 
     def verify(self, snapshot_id: str, on_progress: Callable[[int, int], None]) -> VerifyProgress:
         """Let the coordinator check every object of a snapshot."""
-        step = VerifyProgress()
-        for step in self._connect(TIMEOUT_S).snapshots.verify(snapshot_id, repository=self._name):
-            on_progress(step.pages_done, step.pages_total)
-        return step
+        return self._connect(TIMEOUT_S).snapshots.verify(
+            snapshot_id, repository=self._name, on_progress=lambda step: on_progress(step.pages_done, step.pages_total)
+        )
 
     def delete(self, snapshot_id: str, *, force: bool) -> None:
         """Delete a snapshot, or end the warnings about one that has disappeared."""

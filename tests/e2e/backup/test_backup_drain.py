@@ -64,7 +64,7 @@ def test_no_client_fails_and_manifest_records_the_drain(cluster: Cluster) -> Non
         assert summary.id == job.snapshot_id == snapshots.get("latest").summary.id
         assert summary.databases == [DATABASE]
         assert summary.records >= PEOPLE
-        assert list(snapshots.verify(summary.id))[-1].done
+        assert snapshots.verify(summary.id).done
         assert (backups.list(limit=1)[0].id, backups.get(job.id)) == (job.id, job)
         assert [progress.job for progress in backups.watch(job.id)] == [job]
     impact = open_repository(cluster.repository).read_manifest(summary.id).impact
@@ -155,7 +155,7 @@ def test_invalid_requests_touch_no_node(cluster: Cluster, tmp_path: Path) -> Non
             with raises_error(reasons.unknown_repository):
                 snapshots.list(place)
             with raises_error(reasons.unknown_repository):
-                list(snapshots.restore("latest", cluster.members, repository=place))
+                snapshots.restore("latest", cluster.members, repository=place)
         assert list(tmp_path.iterdir()) == []
         with pytest.raises(InvalidRequest):
             backups.create(lease_ms=10).wait()
@@ -163,9 +163,9 @@ def test_invalid_requests_touch_no_node(cluster: Cluster, tmp_path: Path) -> Non
             backups.cancel("job-of-nobody")
         latest = snapshots.list()[-1].id
         with raises_error(reasons.not_awaiting_restore):
-            list(snapshots.restore(latest, cluster.members))
+            snapshots.restore(latest, cluster.members)
         with pytest.raises(InvalidRequest):
-            list(snapshots.restore(latest, {}))
+            snapshots.restore(latest, {})
     with cluster.client() as client:
         assert all(serving(cluster, node)() for node in cluster.members)
         client.write(DATABASE, [create(person(77_777_777), class_name="Person")])

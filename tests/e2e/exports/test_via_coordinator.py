@@ -7,7 +7,7 @@ import gzip
 import json
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -15,6 +15,7 @@ import pytest
 from quiesce import reasons
 from quiesce.client import AsyncCoordinator
 from quiesce.errors import ErrorKind, Unavailable, UnknownDatabase
+from quiesce.v1.orientdb_pb2 import ImportResponse
 from quiesce_core.orientdb import survey_export
 from scripts.harness.cli import Answer, quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster
@@ -153,14 +154,32 @@ def test_a_caller_that_is_killed_leaves_nothing(cluster: Cluster, tmp_path: Path
     cluster.check_alive()
 
 
+async def start_import(
+    coordinator: AsyncCoordinator, path: Path, database: str, is_awaited: Callable[[ImportResponse], bool]
+) -> asyncio.Task[object]:
+    """Start an import, and return its task as soon as the coordinator has given the awaited answer."""
+    answered = asyncio.Event()
+
+    def check_answer(answer: ImportResponse) -> None:
+        if is_awaited(answer):
+            answered.set()
+
+    task = asyncio.create_task(coordinator.orientdb_files.import_file(path, database, on_progress=check_answer))
+    await asyncio.wait_for(answered.wait(), 60)
+    return task
+
+
+async def cancel(task: asyncio.Task[object]) -> None:
+    task.cancel()
+    await asyncio.wait([task])
+
+
 def test_truncated_upload(cluster: Cluster, tmp_path: Path) -> None:
     async def half() -> None:
         path = tmp_path / "half"
         path.write_bytes(WORLD.read_bytes()[:2_000_000])
         async with AsyncCoordinator(cluster.coordinator_address) as coordinator:
-            async for answer in coordinator.orientdb_files.import_file(path, "half"):
-                if answer.received:
-                    return
+            await cancel(await start_import(coordinator, path, "half", lambda answer: answer.received > 0))
 
     asyncio.run(half())
     until(lambda: not spooled(cluster), 90, "nothing is left")
@@ -172,12 +191,12 @@ def test_concurrent_transfers_are_limited(cluster: Cluster) -> None:
 
     async def three() -> None:
         async with AsyncCoordinator(cluster.coordinator_address) as coordinator:
-            streams = [coordinator.orientdb_files.import_file(WORLD, f"many{number}") for number in range(3)]
-            await asyncio.gather(*(anext(stream) for stream in streams[:2]))
+            # An import of this file takes seconds, so both still run when the third one arrives.
+            imports = [await start_import(coordinator, WORLD, f"many{number}", lambda _: True) for number in range(2)]
             with raises_error(reasons.spool_full):
-                await anext(streams[2])
-            for stream in streams:
-                await stream.aclose()
+                await coordinator.orientdb_files.import_file(WORLD, "many2")
+            for task in imports:
+                await cancel(task)
 
     asyncio.run(three())
     until(lambda: not spooled(cluster), 90, "nothing is left")

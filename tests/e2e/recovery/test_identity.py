@@ -107,7 +107,7 @@ def test_call_directly_after_a_restore_waits_for_running_coordinators(tmp_path: 
         cluster.nodes[1].start()
         cluster.wait_until_awaiting_restore()
         with Coordinator(cluster.coordinator_address) as coordinator:
-            list(coordinator.snapshots.restore(snapshot_id, cluster.members))
+            coordinator.snapshots.restore(snapshot_id, cluster.members)
             assert not coordinator.policies.resume("nightly").paused
 
 

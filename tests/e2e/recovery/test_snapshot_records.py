@@ -66,7 +66,7 @@ def test_generated_queries_give_the_rows_of_a_restored_cluster(tmp_path: Path) -
             new.wait_until_awaiting_restore()
             until(lambda: quiesce("snapshots", "--coordinator", new.coordinator_address).code == 0, 60, "it answers")
             with new.snapshots() as snapshots:
-                list(snapshots.restore("latest", new.members))
+                snapshots.restore("latest", new.members)
             new.wait_until_serving()
             repository = open_repository(old.repository)
             point, verdicts = RecoveryPoint(repository, find_snapshot(repository, "latest")), Counter[str]()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -434,9 +434,8 @@ def _restore_into_waiting_nodes(
     if options.dry_run:
         plan = snapshots.plan_restore(manifest.snapshot_id, members, **arguments)
     else:
-        progresses = snapshots.restore(manifest.snapshot_id, members, **arguments)
-        with _suggest_earlier_snapshot(output, point):
-            plan = _follow_node_restore(output, progresses)
+        with _suggest_earlier_snapshot(output, point), _show_slowest_node(output) as show_progress:
+            plan = snapshots.restore(manifest.snapshot_id, members, on_progress=show_progress, **arguments)
     restored = decode_manifest(plan.point_manifest) if has_changes else manifest
     summary = RestoreSummary(manifest, restored, point, options, plan)
     lines = [f"{summary.format_headline()} on each of {format_members(members)}.", *summary.format_lines()]
@@ -448,14 +447,16 @@ def _restore_into_waiting_nodes(
     output.print_result(summary.to_json(), "\n".join(lines), members=members, protection=details.summary.protection)
 
 
-def _follow_node_restore(output: Output, progresses: Iterable[RestoreProgress]) -> RestorePlan:
-    """Show the progress of the slowest node until all are done. Return the plan that the coordinator has followed."""
-    latest: dict[int, RestoreProgress] = {}
-    plan = RestorePlan()
+@contextmanager
+def _show_slowest_node(output: Output) -> Iterator[Callable[[RestoreProgress], None]]:
+    """Yield a function that takes the reports of all nodes, and shows the progress of the slowest."""
+    latest_by_node: dict[int, RestoreProgress] = {}
+
+    def show_progress(progress: RestoreProgress) -> None:
+        latest_by_node[progress.node_id] = progress
+        slowest = min(latest_by_node.values(), key=attrgetter("step", "pages_done", "records_checked"))
+        show_restore_progress(bars, slowest)
+
     with ExitStack() as stack:
         bars = StagedProgress(output, stack)
-        for progress in progresses:
-            latest[progress.node_id], plan = progress, progress.plan
-            plan.point_manifest = progress.point_manifest
-            show_restore_progress(bars, min(latest.values(), key=attrgetter("step", "pages_done", "records_checked")))
-    return plan
+        yield show_progress

@@ -11,7 +11,7 @@ import os
 import signal
 import sys
 from collections.abc import Coroutine, Iterator
-from contextlib import ExitStack, aclosing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 from tempfile import TemporaryFile, gettempdir
@@ -20,12 +20,11 @@ from typing import IO, Any, TypeVar
 import click
 import msgspec
 
-from quiesce import reasons
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.client.blocking import run_coroutine
 from quiesce.errors import DeadlineExceeded, FileUnusable, InvalidRequest, QuiesceError, Unavailable
 from quiesce.text import format_amount
-from quiesce.v1.orientdb_pb2 import ImportSettings
+from quiesce.v1.orientdb_pb2 import ImportResponse, ImportSettings
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_core.orientdb import (
     ImportOptions,
@@ -390,38 +389,33 @@ async def import_via_coordinator(
     skipped_file: SkippedRecordsFile | None,
 ) -> None:
     """Send the file, and show the progress of the import and its report."""
-    report = b""
+    received_report = bytearray()
+
+    def show_response(response: ImportResponse) -> None:
+        match response.WhichOneof("event"):
+            case "received":
+                progress.show_stage("Send", response.received, file.stat().st_size, "bytes")
+            case "progress":
+                stage = response.progress
+                progress.show_stage(stage.title, stage.done, stage.total or None, stage.unit)
+            case "message":
+                details = msgspec.json.decode(response.message.facts, type=dict[str, Any])
+                if "skipped" in details and skipped_file is not None:
+                    skipped_file.write_record(details["skipped"])
+                if "skipped" not in details or output.json:
+                    output.print_message(response.message.text, **details)
+            case "report":
+                received_report.extend(response.report)
+
+    settings = import_options_to_message(options)
     try:
         with ExitStack() as bars:
             progress = StagedProgress(output, bars)
-            async with (
-                AsyncCoordinator(coordinator, **find_credentials(coordinator)) as client,
-                aclosing(
-                    client.orientdb_files.import_file(file, database, import_options_to_message(options))
-                ) as responses,
-            ):
-                async for response in responses:
-                    match response.WhichOneof("event"):
-                        case "received":
-                            size = (await asyncio.to_thread(file.stat)).st_size
-                            progress.show_stage("Send", response.received, size, "bytes")
-                        case "progress":
-                            stage = response.progress
-                            progress.show_stage(stage.title, stage.done, stage.total or None, stage.unit)
-                        case "message":
-                            details = msgspec.json.decode(response.message.facts, type=dict[str, Any])
-                            if "skipped" in details and skipped_file is not None:
-                                skipped_file.write_record(details["skipped"])
-                            if "skipped" not in details or output.json:
-                                output.print_message(response.message.text, **details)
-                        case "report":
-                            # A large report comes in several parts.
-                            report += response.report
+            async with AsyncCoordinator(coordinator, **find_credentials(coordinator)) as client:
+                report = await client.orientdb_files.import_file(file, database, settings, on_progress=show_response)
     except QuiesceError:
         # A dry run reports first, and then fails as the import would. A lost connection may have cut the report.
         with suppress(msgspec.DecodeError):
-            print_import_report(output, msgspec.json.decode(report, type=dict[str, Any]))
+            print_import_report(output, msgspec.json.decode(received_report, type=dict[str, Any]))
         raise
-    if not report:
-        raise reasons.import_export_failed(detail="the coordinator sent no report")
-    print_import_report(output, msgspec.json.decode(report, type=dict[str, Any]))
+    print_import_report(output, report)

@@ -117,7 +117,7 @@ async def test_a_backup_from_end_to_end(running: tuple[Coordinator, AsyncBackups
         "SERVING",
     ]
     assert (await coordinator.snapshots.get("latest")).summary.id == job.snapshot_id
-    assert [progress.done async for progress in coordinator.snapshots.verify(job.snapshot_id)][-1]
+    assert (await coordinator.snapshots.verify(job.snapshot_id)).done
     assert cluster.lease is None
     assert cluster.list_checkpoints() == []
     assert [found.id for found in await client.list()] == [job.id]
@@ -516,8 +516,7 @@ async def test_invalid_requests_are_rejected(running: tuple[Coordinator, AsyncBa
     with pytest.raises(errors.UnknownSnapshot):
         await coordinator.snapshots.get("nothing")
     with pytest.raises(errors.UnknownSnapshot):
-        async for _ in coordinator.snapshots.verify("nothing"):
-            pass
+        await coordinator.snapshots.verify("nothing")
 
 
 async def test_unreachable_cluster_is_reported(

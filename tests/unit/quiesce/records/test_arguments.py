@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import Any
 
@@ -53,7 +54,10 @@ def client() -> Client:
         (lambda _: expect_free_key("C.name", "Ada"), "`key` must be a list of values"),
         (lambda _: RID.parse(12), "12 is not a record id"),
         (lambda _: Client("db1"), "`addresses` must be host and port, such as 127.0.0.1:7101, not the str 'db1'"),
-        (lambda _: AsyncCoordinator("localhost:1").snapshots.restore("latest", ANY), "`members` must be a dict"),
+        (
+            lambda _: asyncio.run(AsyncCoordinator("localhost:1").snapshots.restore("latest", ANY)),
+            "`members` must be a dict",
+        ),
         (lambda _: AsyncCoordinator("localhost:1", idle_s=0), "`idle_s` must be a number of seconds above 0"),
     ],
 )
