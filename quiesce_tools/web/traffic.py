@@ -71,13 +71,15 @@ def build_traffic_chart(answers: Mapping[int, tuple[RequestRate, int]], period_s
     def describe_node(node_id: int, rate: RequestRate, arrived_ms: int) -> dict[str, Any]:
         # The seconds of a node begin at any moment of ours. Rounding up gives every node a value for `now_s`.
         last_end_s = math.ceil((arrived_ms - rate.age_ms) / 1000)
-        totals = [reads + writes for reads, writes in zip(rate.reads, rate.writes, strict=True)]
-        totals_by_end_s = dict(enumerate(totals, start=last_end_s - len(totals) + 1))
+        first_end_s = last_end_s - len(rate.reads) + 1
+        reads_by_end_s = dict(enumerate(rate.reads, start=first_end_s))
+        writes_by_end_s = dict(enumerate(rate.writes, start=first_end_s))
+        totals_by_end_s = {end_s: reads + writes_by_end_s[end_s] for end_s, reads in reads_by_end_s.items()}
         return {
             "node_id": node_id,
             "rates": [_average_rate(totals_by_end_s, end_s, step_s) for end_s in point_ends_s],
-            "reads": rate.reads[-1] if rate.reads else None,
-            "writes": rate.writes[-1] if rate.writes else None,
+            "reads": reads_by_end_s.get(now_s),
+            "writes": writes_by_end_s.get(now_s),
         }
 
     return {

@@ -85,6 +85,8 @@ function RunningBackup({ jobId, jobs }) {
   useEffect(() => { if (job?.ended_ms) jobs.reload(); }, [job?.ended_ms]);
   if (!job) return html`<${Alert} error=${error} />`;
   const { node_id, drained, drain_reason } = job.backup;
+  // Until a new attempt has chosen its replica, the job still names the replica of the failed attempt.
+  const hasReplica = node_id > 0 && !["check", "choose"].includes(job.step);
   const isCancelling = cancel.busy || job.cancelling;
   return html`<section class="running" aria-label="Running backup">
     <header><h2>${job.policy ? `Backup of policy ${job.policy}` : "Manual backup"}<small>${job.id}</small></h2>
@@ -97,8 +99,8 @@ function RunningBackup({ jobId, jobs }) {
       : html`<${StepProgress} progress=${job.progress} />`}
     <small>Began <${Time} unixMs=${job.started_ms} withSeconds />.
       ${job.attempts > 1 && ` This is attempt ${job.attempts}.`}
-      ${node_id > 0 && ` It reads node ${node_id}`}
-      ${node_id > 0 && (drained ? ", and drains it meanwhile." : `, which keeps serving: ${drain_reason}.`)}</small>
+      ${hasReplica && ` It reads node ${node_id}`}
+      ${hasReplica && (drained ? ", and drains it meanwhile." : `, which keeps serving: ${drain_reason}.`)}</small>
     <${Refusal} action=${cancel} />
   </section>`;
 }

@@ -32,3 +32,9 @@ def test_points_of_a_long_period_are_averages() -> None:
     rate = RequestRate(reads=[0, 0, 30] * (REQUEST_RATE_S // 3), writes=[1] * REQUEST_RATE_S, age_ms=500)
     chart = build_traffic_chart({1: (rate, NOW_MS)}, REQUEST_RATE_S, NOW_MS)
     assert chart["nodes"][0]["rates"] == [11] * 240
+
+
+def test_current_figures_are_those_of_the_last_point() -> None:
+    ahead_of_the_axis = RequestRate(reads=[5, 9], writes=[1, 2], age_ms=0)
+    [node] = build_traffic_chart({1: (ahead_of_the_axis, NOW_MS)}, 5, NOW_MS)["nodes"]
+    assert (node["rates"][-1], node["reads"], node["writes"]) == (6, 5, 1)
