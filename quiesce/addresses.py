@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from ipaddress import ip_address
 
 from quiesce.errors import InvalidConfiguration
-from quiesce.unicode import is_printable, strip_spaces
+from quiesce.unicode import is_printable, strip_spaces, to_lower_case
 
 INTERNAL_PORT_OFFSET = 10_000
 _MAX_PORT = 65_535
@@ -112,7 +112,7 @@ def expand_address(address: str) -> set[str]:
     Two addresses may name the same daemon if their sets intersect, as for `localhost:7101` and `127.0.0.1:7101`.
     """
     host, _, port = strip_spaces(address).rpartition(":")
-    host = host.strip("[]").lower()
+    host = to_lower_case(host.strip("[]"))
     with contextlib.suppress(ValueError):
         host = str(ip_address(host))
     # A connection to a wildcard address also goes to the loopback interface.

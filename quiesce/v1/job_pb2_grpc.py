@@ -29,8 +29,8 @@ if _version_not_supported:
 
 
 class JobsStub:
-    """Backups, recoveries, undos and restore drills are jobs. A message to the client has at most 4 MiB, unless the request
-    allows more. It is safe to repeat each call.
+    """Backups, recoveries, undos and restore drills are jobs. Offered by every coordinator. A message to the client has at
+    most 4 MiB, unless the request allows more. It is safe to repeat each call.
 
     Every coordinator accepts every call of this and its other services. If a call needs the leading coordinator, another
     one forwards it there, with the caller's token. During a takeover, the call waits until its deadline, or for 30
@@ -69,8 +69,8 @@ class JobsStub:
 
 
 class JobsServicer:
-    """Backups, recoveries, undos and restore drills are jobs. A message to the client has at most 4 MiB, unless the request
-    allows more. It is safe to repeat each call.
+    """Backups, recoveries, undos and restore drills are jobs. Offered by every coordinator. A message to the client has at
+    most 4 MiB, unless the request allows more. It is safe to repeat each call.
 
     Every coordinator accepts every call of this and its other services. If a call needs the leading coordinator, another
     one forwards it there, with the caller's token. During a takeover, the call waits until its deadline, or for 30
@@ -146,8 +146,8 @@ def add_JobsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Jobs:
-    """Backups, recoveries, undos and restore drills are jobs. A message to the client has at most 4 MiB, unless the request
-    allows more. It is safe to repeat each call.
+    """Backups, recoveries, undos and restore drills are jobs. Offered by every coordinator. A message to the client has at
+    most 4 MiB, unless the request allows more. It is safe to repeat each call.
 
     Every coordinator accepts every call of this and its other services. If a call needs the leading coordinator, another
     one forwards it there, with the caller's token. During a takeover, the call waits until its deadline, or for 30

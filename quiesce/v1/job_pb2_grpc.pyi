@@ -30,8 +30,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class JobsStub:
-    """Backups, recoveries, undos and restore drills are jobs. A message to the client has at most 4 MiB, unless the request
-    allows more. It is safe to repeat each call.
+    """Backups, recoveries, undos and restore drills are jobs. Offered by every coordinator. A message to the client has at
+    most 4 MiB, unless the request allows more. It is safe to repeat each call.
 
     Every coordinator accepts every call of this and its other services. If a call needs the leading coordinator, another
     one forwards it there, with the caller's token. During a takeover, the call waits until its deadline, or for 30
@@ -64,8 +64,8 @@ class JobsStub:
 
 @_typing.type_check_only
 class JobsAsyncStub(JobsStub):
-    """Backups, recoveries, undos and restore drills are jobs. A message to the client has at most 4 MiB, unless the request
-    allows more. It is safe to repeat each call.
+    """Backups, recoveries, undos and restore drills are jobs. Offered by every coordinator. A message to the client has at
+    most 4 MiB, unless the request allows more. It is safe to repeat each call.
 
     Every coordinator accepts every call of this and its other services. If a call needs the leading coordinator, another
     one forwards it there, with the caller's token. During a takeover, the call waits until its deadline, or for 30
@@ -94,8 +94,8 @@ class JobsAsyncStub(JobsStub):
     """Returns the jobs, newest first: those that run, and the last 1,000 backups, 100 recoveries and 200 restore drills."""
 
 class JobsServicer(metaclass=_abc_1.ABCMeta):
-    """Backups, recoveries, undos and restore drills are jobs. A message to the client has at most 4 MiB, unless the request
-    allows more. It is safe to repeat each call.
+    """Backups, recoveries, undos and restore drills are jobs. Offered by every coordinator. A message to the client has at
+    most 4 MiB, unless the request allows more. It is safe to repeat each call.
 
     Every coordinator accepts every call of this and its other services. If a call needs the leading coordinator, another
     one forwards it there, with the caller's token. During a takeover, the call waits until its deadline, or for 30

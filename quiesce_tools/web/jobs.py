@@ -12,6 +12,7 @@ from typing import Any
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.errors import DeadlineExceeded, InvalidRequest, NotAllowed
 from quiesce.limits import STATUS_POLICIES, STATUS_RECENT_JOBS, STATUS_REQUEST_S
+from quiesce.unicode import to_lower_case
 from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_CANCEL, Right
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.policy_pb2 import Policy
@@ -73,7 +74,7 @@ def _require_json(request: WebRequest) -> None:
     or a proxy may omit both, and a cluster without users needs no cookie. A foreign page can send this media type only
     after a CORS preflight, which this server never allows.
     """
-    media_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
+    media_type = to_lower_case(request.headers.get("content-type", "").partition(";")[0].strip())
     if media_type != "application/json":
         raise InvalidRequest(detail="this request needs the header `Content-Type: application/json`")
 

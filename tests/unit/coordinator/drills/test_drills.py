@@ -270,7 +270,8 @@ async def test_stopped_coordinator_cleans_up_and_leaves_its_drill(coordinator: C
     await coordinator.jobs.stop(4.0)
     assert is_running(await coordinator.jobs.find_job(drill_id))
     assert coordinator.temporary.alive == 0
-    with pytest.raises(errors.Unavailable):
+    # With this error, the call is forwarded to the next leader.
+    with pytest.raises(errors.CoordinatorNotLeader):
         await coordinator.start_drill()
 
 
