@@ -754,8 +754,9 @@ def unknown_job(*, job_id: object) -> None:
 def leading_coordinator_unreachable(*, leader_address: object, detail: object) -> None:
     """This coordinator cannot forward the call to the leading coordinator at {leader_address}: {detail}.
 
-    If the leader is running, check its setting `advertise`, and the network between the coordinators. A job that has
-    started continues, so repeat a request for a job with the same request id.
+    If the leader has failed, another coordinator takes over within about 10 seconds. If it is running, check its
+    setting `advertise`, and the network between the coordinators. A job that has started continues, so repeat a
+    request for a job with the same request id.
     """
 
 

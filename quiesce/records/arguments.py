@@ -62,11 +62,16 @@ def build_message(
         InvalidRequest: a value has the wrong type, or is out of range. The error names the argument.
     """
     try:
-        return message_class(*args, **fields)
+        message = message_class(*args, **fields)
     except (TypeError, ValueError):
         for name, value in fields.items():
             _check_field(message_class, name, value)
         raise
+    for name, value in fields.items():
+        # Protobuf would take `databases="shop"` for a list of four names.
+        if isinstance(value, str) and value and message.DESCRIPTOR.fields_by_name[name].is_repeated:
+            raise build_argument_error(name, "a list", value)
+    return message
 
 
 def build_operation(name: str, /, **fields: Any) -> Operation:

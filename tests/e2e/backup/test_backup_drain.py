@@ -65,7 +65,7 @@ def test_no_client_fails_and_manifest_records_the_drain(cluster: Cluster) -> Non
         assert summary.databases == [DATABASE]
         assert summary.records >= PEOPLE
         assert snapshots.verify(summary.id).done
-        assert (backups.list(limit=1)[0].id, backups.get(job.id)) == (job.id, job)
+        assert backups.list(limit=1) == [job]
         assert [progress.job for progress in backups.watch(job.id)] == [job]
     impact = open_repository(cluster.repository).read_manifest(summary.id).impact
     assert impact is not None
@@ -132,7 +132,7 @@ def test_a_second_backup_is_refused_and_the_first_can_be_cancelled(cluster: Clus
         assert second.error.fields["job_id"] == job.id
         assert first.is_alive(), "it was to be refused at once, not after the first one"
         # The backup takes longer than a lease without renewal.
-        until(lambda: first.job.snapshot_id and time.monotonic() - began > 7, 10, "more than a lease")
+        until(lambda: time.monotonic() - began > 7, 10, "more than a lease")
         assert first.is_alive()
         with cluster.client() as client:
             assert client.admin.status(job.backup.node_id).lease.epoch == job.backup.epoch

@@ -58,6 +58,7 @@ def client() -> Client:
             lambda _: asyncio.run(AsyncCoordinator("localhost:1").snapshots.restore("latest", ANY)),
             "`members` must be a dict",
         ),
+        (lambda _: asyncio.run(AsyncCoordinator("localhost:1").backups.create(databases="shop")), "must be a list"),
         (lambda _: AsyncCoordinator("localhost:1", idle_s=0), "`idle_s` must be a number of seconds above 0"),
     ],
 )
