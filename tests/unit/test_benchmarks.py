@@ -199,6 +199,5 @@ def test_page_shows_the_stored_results() -> None:
     results, text = page.read_results(FOLDER), (FOLDER / page.PAGE_NAME).read_text()
     assert page.render_page(results) == text, "run: .venv/bin/python -m benchmarks.page"
     assert (FOLDER / page.PLOT_NAME).read_text() == draw_goals(CASES, results)
-    if "drain" in results:
-        assert (FOLDER / page.DRAIN_PLOT_NAME).read_text() == draw_drain(results["drain"])
+    assert (FOLDER / page.DRAIN_PLOT_NAME).read_text() == draw_drain(results["drain"])
     assert page.render_page({}) != text
