@@ -166,7 +166,8 @@ def test_double_click_on_back_up_now_makes_one_audited_snapshot(cluster: Cluster
     entry = wait_for_audit_entry(cluster, "ada", "Backups/Create")
     assert entry.result in ("STARTED", "OK")
     assert entry.subject["job_id"] == job_id
-    assert entry.source == "127.0.0.1 via 127.0.0.1"
+    # The browser, `quiesce web`, and perhaps a coordinator that has forwarded the call to the leader.
+    assert entry.source.split(" via ") in (["127.0.0.1"] * 2, ["127.0.0.1"] * 3)
     expect(row).to_contain_text(job.snapshot_id)
     page.get_by_role("link", name="Snapshots").click()
     expect(page.get_by_role("rowheader", name=job.snapshot_id)).to_be_visible()
