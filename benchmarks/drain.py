@@ -20,6 +20,7 @@ from benchmarks.cycles import SETTLE_S, Cycles, Rates, Recording, Window, add_p9
 from benchmarks.estimates import compute_pooled_p99, estimate_p99_ratio
 from benchmarks.measure import Backup, Findings, Plan, Timeline, cpu_seconds
 from benchmarks.page_cache import evict_files
+from benchmarks.records import build_random_body
 from benchmarks.systems import EtcdSystem, QuiesceSystem
 from quiesce.v1.backup_pb2 import DRAIN_NEVER
 
@@ -89,7 +90,8 @@ class _Experiment:
         """Fill a system without limits, and then run its cycles in each layout."""
         for container, pid in zip(self._containers, system.list_data_directories(), strict=True):
             container.add_process(pid)
-        await system.fill(range(self._plan.drain_records))
+        # Our usual records compress so well that a backup would hardly reach the limit of the disk.
+        await system.fill(range(self._plan.drain_records), build_random_body)
         await _wait_until_idle(system)
         recordings = {}
         for layout in LAYOUTS:

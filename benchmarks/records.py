@@ -18,6 +18,11 @@ def body(number: int) -> bytes:
     return _encode(number, _texts()[number % _TEXTS])
 
 
+def build_random_body(number: int) -> bytes:
+    """Return a document whose text is random, as tokens and hashes are. The store cannot compress it."""
+    return _encode(number, random.Random(number).randbytes(RECORD_BYTES // 2).hex().encode())
+
+
 def choose_changes(records: int, share: float, source: random.Random) -> dict[int, bytes]:
     """Return new bodies for a random share of the records, by number.
 

@@ -13,6 +13,7 @@ import subprocess
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -66,8 +67,8 @@ class QuiesceSystem:
     ) -> None:
         await self._stack.aclose()
 
-    async def write_batch(self, numbers: Sequence[int]) -> None:
-        operations = [create(body(number), class_name=CLASS) for number in numbers]
+    async def write_batch(self, numbers: Sequence[int], build_body: Callable[[int], bytes] = body) -> None:
+        operations = [create(build_body(number), class_name=CLASS) for number in numbers]
         answer = await self.client.write(DATABASE, operations)
         self._rids.update(zip(numbers, (record.rid for record in answer), strict=True))
 
@@ -88,8 +89,8 @@ class QuiesceSystem:
         leader, members = self.cluster.members[self.cluster.leader()], list(self.cluster.members.values())
         return Target("quiesce", leader, members, self.server_pids(), len(self._rids), self._rids[0].cluster)
 
-    async def fill(self, numbers: range) -> None:
-        await in_batches(self.write_batch, numbers, 10 * BATCH)
+    async def fill(self, numbers: range, build_body: Callable[[int], bytes] = body) -> None:
+        await in_batches(partial(self.write_batch, build_body=build_body), numbers, 10 * BATCH)
 
     async def change(self, bodies: Mapping[int, bytes]) -> None:
         """Give records new bodies, by their numbers."""
@@ -164,8 +165,8 @@ class EtcdSystem:
     ) -> None:
         await self._stack.aclose()
 
-    async def write_batch(self, numbers: Sequence[int]) -> None:
-        await self.client.put_all([(key(number), body(number)) for number in numbers])
+    async def write_batch(self, numbers: Sequence[int], build_body: Callable[[int], bytes] = body) -> None:
+        await self.client.put_all([(key(number), build_body(number)) for number in numbers])
 
     def list_data_directories(self) -> dict[int, Path]:
         """Return the data directory of each member, by the id of its process."""
@@ -174,8 +175,8 @@ class EtcdSystem:
     def build_target(self) -> Target:
         return Target("etcd", self.cluster.leader_address(), self.cluster.addresses, self.cluster.pids, self._records)
 
-    async def fill(self, numbers: range) -> None:
-        await in_batches(self.write_batch, numbers, BATCH)
+    async def fill(self, numbers: range, build_body: Callable[[int], bytes] = body) -> None:
+        await in_batches(partial(self.write_batch, build_body=build_body), numbers, BATCH)
         self._records = numbers.stop
         # A linearizable read waits until the member has all records. A snapshot does not.
         async with EtcdClient(self._follower) as follower:
