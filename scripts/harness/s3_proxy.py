@@ -1,8 +1,20 @@
-"""A proxy in front of an object store that records the requests and injects faults. It runs in threads."""
+"""A proxy in front of an object store that behaves like a real link, records the requests and injects faults.
+
+It runs in threads. Each attribute may be changed at any time, and then also applies to running transfers:
+
+    proxy.bytes_per_s = 250_000                        # 2 Mbit/s in each direction
+    proxy.delay_s = 0.08
+    proxy.inject(Fault.REQUEST_TIMEOUT)                # the next PUT
+    with proxy.failing(Fault.HANG, "PUT", "/packs/"):  # all uploads of packs
+        ...
+    with proxy.interrupted(Outage.SILENCE):            # the whole link
+        ...
+"""
 
 from __future__ import annotations
 
 import http.client
+import math
 import re
 import select
 import socket
@@ -13,10 +25,23 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from enum import Enum, auto
+from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from random import Random
+from typing import NoReturn
 from urllib.parse import urlsplit
+
+# With the segments and buffers of the loopback device, a sender could hand megabytes to its kernel at once.
+_SEGMENT_BYTES = 1460
+_RECEIVE_BUFFER_BYTES = 65_536
+# A body crosses the link in chunks that take this long, so that parallel transfers take turns.
+_CHUNK_S = 0.01
+_MAX_CHUNK_BYTES = 262_144
+# A transfer whose thread woke up late may catch up by this much. Otherwise a busy machine would slow the link down.
+_CATCH_UP_S = 0.1
+_POLL_S = 0.01
 
 
 class Fault(Enum):
@@ -29,9 +54,13 @@ class Fault(Enum):
     # The connection breaks in the middle.
     UPLOAD_CUT = auto()
     DOWNLOAD_CUT = auto()
+    # The request never reaches the server and is never answered. The connection stays open.
+    HANG = auto()
     # The server refuses the request.
     CONFLICT = auto()
     SLOW_DOWN = auto()
+    UNAVAILABLE = auto()
+    REQUEST_TIMEOUT = auto()
     FULL = auto()
     EXPIRED = auto()
     CLOCK = auto()
@@ -43,12 +72,54 @@ _ANSWERS = {
     Fault.ANSWER_REPLACED: (503, "ServiceUnavailable"),
     Fault.CONFLICT: (409, "ConditionalRequestConflict"),
     Fault.SLOW_DOWN: (429, "SlowDown"),
+    Fault.UNAVAILABLE: (503, "SlowDown"),
+    Fault.REQUEST_TIMEOUT: (400, "RequestTimeout"),
     Fault.FULL: (507, "InsufficientStorage"),
     Fault.EXPIRED: (400, "ExpiredToken"),
     Fault.CLOCK: (403, "RequestTimeTooSkewed"),
     Fault.ARCHIVED: (403, "InvalidObjectState"),
     Fault.DENIED: (403, "AccessDenied"),
 }
+
+
+class Outage(Enum):
+    """What happens to the whole link for a while."""
+
+    # New connections are refused, and open ones are reset when they are used.
+    REFUSED = auto()
+    # Connections are accepted, and reset when they are used.
+    RESET = auto()
+    # No byte crosses the link. Afterwards, the transfers continue if their clients have waited.
+    SILENCE = auto()
+    # Each new request gets 503 SlowDown.
+    UNAVAILABLE = auto()
+
+
+@dataclass(frozen=True)
+class _FaultRule:
+    fault: Fault
+    method: str
+    path_part: str
+
+
+class _Direction:
+    """One direction of the link, which all connections share."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._free_at = 0.0
+        self.total_bytes = 0
+
+    def reserve(self, size: int, bytes_per_s: float, earliest: float) -> float:
+        """Queue a chunk behind the others, and return the time at which it has crossed the link."""
+        with self._lock:
+            self._free_at = max(self._free_at, earliest) + size / bytes_per_s
+            return self._free_at
+
+    def count(self, size: int) -> None:
+        """Record a chunk that has crossed the link."""
+        with self._lock:
+            self.total_bytes += size
 
 
 class Proxy(ThreadingHTTPServer):
@@ -76,8 +147,23 @@ class Proxy(ThreadingHTTPServer):
         # The lengths of the requests that reached the server, and of its answers, without their headers.
         self.request_bytes: list[int] = []
         self.answer_bytes: list[int] = []
-        # Each request waits this long, as if the server were far away.
+        # The time of a round trip. Each request waits this long, and so does each new connection.
         self.delay_s = 0.0
+        # The bandwidth in each direction, which all connections share, and the bandwidth of a single connection.
+        self.bytes_per_s = math.inf
+        self.connection_bytes_per_s = math.inf
+        self.uplink = _Direction()
+        self.downlink = _Direction()
+        # The highest number of requests that were in progress at once. A test may reset it to 0.
+        self.peak_requests = 0
+        self._open_requests = 0
+        self._lock = threading.Lock()
+        # If set, the answers with status 429 have the header Retry-After.
+        self.retry_after_s: int | None = None
+        # Set by `interrupted`.
+        self.outage: Outage | None = None
+        self.is_closed = False
+        self._rules: list[_FaultRule] = []
         self._method = ""
         self._faults: deque[Fault] = deque()
         # The server has no space for packs. Small objects still fit.
@@ -85,6 +171,41 @@ class Proxy(ThreadingHTTPServer):
         self.read_only = False
         # Set by `disturb`.
         self._random, self._share = Random(), 0.0
+
+    @property
+    def uploaded_bytes(self) -> int:
+        """The bytes that clients have sent over the link, including headers and aborted requests."""
+        return self.uplink.total_bytes
+
+    @property
+    def downloaded_bytes(self) -> int:
+        """The bytes that were sent to clients over the link, including headers and aborted answers."""
+        return self.downlink.total_bytes
+
+    @contextmanager
+    def failing(self, fault: Fault, method: str = "*", path_part: str = "") -> Iterator[None]:
+        """During the block, apply a fault to all requests with this method whose path or query contains `path_part`."""
+        rule = _FaultRule(fault, method, path_part)
+        self._rules.append(rule)
+        try:
+            yield
+        finally:
+            self._rules.remove(rule)
+
+    @contextmanager
+    def interrupted(self, outage: Outage) -> Iterator[None]:
+        """Interrupt the link during the block."""
+        assert self.outage is None, "outages must not overlap"
+        self.outage = outage
+        if outage is Outage.REFUSED:
+            # On Linux, the socket stops listening but keeps its port.
+            socket.socket.shutdown(self.socket, socket.SHUT_RD)
+        try:
+            yield
+        finally:
+            if outage is Outage.REFUSED:
+                self.server_activate()
+            self.outage = None
 
     def inject(self, *faults: Fault, method: str = "PUT") -> None:
         """Apply faults to the next requests with this method ("*": with any), one to each."""
@@ -97,6 +218,11 @@ class Proxy(ThreadingHTTPServer):
     def next_fault(self, method: str, path: str) -> Fault | None:
         """Record a request, and return its fault."""
         self.requests.append((method, path.partition("?")[0]))
+        if self.outage is Outage.UNAVAILABLE:
+            return Fault.UNAVAILABLE
+        for rule in list(self._rules):
+            if rule.method in (method, "*") and rule.path_part in path:
+                return rule.fault
         if self.read_only and method not in ("GET", "HEAD"):
             return Fault.DENIED
         if self.full and method == "PUT" and "/packs/" in path:
@@ -111,6 +237,41 @@ class Proxy(ThreadingHTTPServer):
             return self._random.choice([Fault.ANSWER_LOST, Fault.ANSWER_REPLACED, Fault.SLOW_DOWN, cut])
         return None
 
+    @contextmanager
+    def count_request(self) -> Iterator[None]:
+        """Count a request as in progress during the block."""
+        with self._lock:
+            self._open_requests += 1
+            self.peak_requests = max(self.peak_requests, self._open_requests)
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._open_requests -= 1
+
+    def server_bind(self) -> None:
+        """Bind the listening socket, whose options the connections inherit."""
+        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, _SEGMENT_BYTES)
+        # An outage can remove the connection that `accept` was about to return.
+        self.socket.settimeout(_POLL_S)
+        # A socket keeps its port while it does not listen only if it has asked for that port by number.
+        with socket.socket() as placeholder:
+            placeholder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            placeholder.bind(self.server_address)
+            self.server_address = placeholder.getsockname()
+            super().server_bind()
+
+    def service_actions(self) -> None:
+        """Pause the loop of the server, for which a socket that does not listen is always ready."""
+        if self.outage is Outage.REFUSED:
+            time.sleep(_POLL_S)
+
+    def server_close(self) -> None:
+        """Close the listening socket, and end the requests that hang."""
+        self.is_closed = True
+        super().server_close()
+
 
 class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
@@ -123,8 +284,15 @@ class _Handler(BaseHTTPRequestHandler):
 
     def handle(self) -> None:
         # A client that a test kills resets its connection. The traceback would look like a failure.
-        with suppress(ConnectionResetError, BrokenPipeError):
+        with suppress(ConnectionError):
+            time.sleep(self.server.delay_s)
             super().handle()
+
+    def _serve(self) -> None:
+        with self.server.count_request():
+            self._pass()
+
+    do_GET = do_PUT = do_HEAD = do_DELETE = do_POST = _serve  # noqa: N815
 
     def _pass(self) -> None:
         fault = self.server.next_fault(self.command, self.path)
@@ -132,14 +300,17 @@ class _Handler(BaseHTTPRequestHandler):
             fault = Fault.EXPIRED
         length = int(self.headers.get("Content-Length", 0))
         if fault is Fault.UPLOAD_CUT:
-            self.rfile.read(length // 2)
+            self._receive(length // 2)
             self.close_connection = True
             return
-        body = self.rfile.read(length)
+        body = self._receive(length)
+        if fault is Fault.HANG:
+            self._hang()
+            return
+        time.sleep(self.server.delay_s)
         if fault in _ANSWERS and fault is not Fault.ANSWER_REPLACED:
             self._refuse(fault)
             return
-        time.sleep(self.server.delay_s)
         upstream = http.client.HTTPConnection(self.server.upstream, timeout=60)
         try:
             upstream.request(self.command, self.path, body, dict(self.headers.items()))
@@ -156,26 +327,28 @@ class _Handler(BaseHTTPRequestHandler):
         if fault is Fault.ANSWER_REPLACED:
             self._refuse(fault)
             return
-        if fault in (Fault.ANSWER_LOST, Fault.CONNECTION_RESET):
-            self._disconnect(fault)
+        if fault is Fault.CONNECTION_RESET:
+            self._reset()
+        if fault is Fault.ANSWER_LOST:
+            self.close_connection = True
             return
-        self.send_response_only(answer.status)
+        self._relay(answer, data, is_cut=fault is Fault.DOWNLOAD_CUT)
+
+    def _relay(self, answer: http.client.HTTPResponse, data: bytes, *, is_cut: bool) -> None:
+        headers = []
         for object_name, storage_class in self.server.archived.items():
             if "list-type" in self.path:
                 entry = rf"({re.escape(object_name)}</Key>.*?<StorageClass>)\w+"
                 data = re.sub(entry.encode(), rb"\g<1>" + storage_class.encode(), data)
             elif self.path.endswith(object_name) and storage_class == "INTELLIGENT_TIERING":
-                self.send_header("x-amz-archive-status", "ARCHIVE_ACCESS")
+                headers.append(("x-amz-archive-status", "ARCHIVE_ACCESS"))
         for name, value in answer.getheaders():
             if name.lower() not in ("connection", "transfer-encoding", "content-length"):
-                self.send_header(name, value)
+                headers.append((name, value))
         # The answer to HEAD has the length of the object, and no body.
-        self.send_header("Content-Length", str(len(data) or answer.getheader("Content-Length", "0")))
-        self.end_headers()
-        self.wfile.write(data[: len(data) // 2] if fault is Fault.DOWNLOAD_CUT else data)
-        self.close_connection = fault is Fault.DOWNLOAD_CUT
-
-    do_GET = do_PUT = do_HEAD = do_DELETE = do_POST = _pass  # noqa: N815
+        headers.append(("Content-Length", str(len(data)) if data else answer.getheader("Content-Length", "0")))
+        self._send(answer.status, headers, data[: len(data) // 2] if is_cut else data)
+        self.close_connection = is_cut
 
     def do_CONNECT(self) -> None:
         self.server.requests.append((self.command, self.path))
@@ -190,28 +363,83 @@ class _Handler(BaseHTTPRequestHandler):
             while (ready := select.select(list(peers), [], [], 5)[0]) and (data := ready[0].recv(65_536)):
                 peers[ready[0]].sendall(data)
 
-    def _disconnect(self, fault: Fault) -> None:
+    def _receive(self, length: int) -> bytes:
+        """Read `length` bytes of the request's body at the speed of the link."""
+        header_bytes = len(self.requestline) + sum(len(f"{name}: {value}\r\n") for name, value in self.headers.items())
+        crossed_at = self._cross_link(self.server.uplink, header_bytes, time.monotonic())
+        chunks = []
+        while length:
+            chunk = self.rfile.read(min(length, self._choose_chunk_bytes()))
+            if not chunk:
+                raise ConnectionAbortedError("the client has given up its upload")
+            crossed_at = self._cross_link(self.server.uplink, len(chunk), crossed_at)
+            chunks.append(chunk)
+            length -= len(chunk)
+        return b"".join(chunks)
+
+    def _send(self, status: int, headers: list[tuple[str, str]], body: bytes) -> None:
+        """Write an answer at the speed of the link."""
+        header_bytes = sum(len(f"{name}: {value}\r\n") for name, value in headers)
+        crossed_at = self._cross_link(self.server.downlink, header_bytes, time.monotonic())
+        self.send_response_only(status)
+        for name, value in headers:
+            self.send_header(name, value)
+        self.end_headers()
+        remaining = memoryview(body)
+        while remaining:
+            chunk = remaining[: self._choose_chunk_bytes()]
+            crossed_at = self._cross_link(self.server.downlink, len(chunk), crossed_at)
+            self.wfile.write(chunk)
+            remaining = remaining[len(chunk) :]
+
+    def _choose_chunk_bytes(self) -> int:
+        bytes_per_s = min(self.server.bytes_per_s, self.server.connection_bytes_per_s)
+        return int(min(max(bytes_per_s * _CHUNK_S, _SEGMENT_BYTES), _MAX_CHUNK_BYTES))
+
+    def _cross_link(self, direction: _Direction, size: int, previous_crossed_at: float) -> float:
+        """Wait until a chunk has crossed the link, and return the time at which it was due."""
+        earliest = max(previous_crossed_at, time.monotonic() - _CATCH_UP_S)
+        crossed_at = max(
+            direction.reserve(size, self.server.bytes_per_s, earliest),
+            earliest + size / self.server.connection_bytes_per_s,
+        )
+        if (wait_s := crossed_at - time.monotonic()) > 0:
+            time.sleep(wait_s)
+        while self.server.outage is Outage.SILENCE:
+            time.sleep(_POLL_S)
+        if self.server.outage in (Outage.REFUSED, Outage.RESET):
+            self._reset()
+        direction.count(size)
+        return crossed_at
+
+    def _hang(self) -> None:
+        """Wait until the client gives up, or the proxy is closed."""
         self.close_connection = True
-        if fault is Fault.CONNECTION_RESET:
-            # A socket that must not linger sends RST instead of FIN, and clients treat the two differently.
-            self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-            self.connection.close()
+        poller = select.poll()
+        poller.register(self.connection, select.POLLRDHUP)
+        while not self.server.is_closed and not poller.poll(100):
+            pass
+
+    def _reset(self) -> NoReturn:
+        # A socket that must not linger sends RST instead of FIN, and clients treat the two differently.
+        self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        self.connection.close()
+        raise ConnectionResetError("the proxy has reset the connection")
 
     def _refuse(self, fault: Fault) -> None:
         status, code = _ANSWERS[fault]
         body = f"<?xml version='1.0'?><Error><Code>{code}</Code><Message>injected</Message></Error>".encode()
-        self.send_response_only(status)
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        if self.command != "HEAD":
-            self.wfile.write(body)
+        headers = [("Content-Length", str(len(body)))]
+        if status == HTTPStatus.TOO_MANY_REQUESTS and self.server.retry_after_s is not None:
+            headers.append(("Retry-After", str(self.server.retry_after_s)))
+        self._send(status, headers, b"" if self.command == "HEAD" else body)
 
 
 @contextmanager
 def running_proxy(upstream: str, tls: ssl.SSLContext | None = None, host: str = "127.0.0.1") -> Iterator[Proxy]:
     """Run a proxy during the block."""
     with Proxy(upstream, tls, host) as proxy:
-        thread = threading.Thread(target=proxy.serve_forever, name="proxy", args=(0.01,))
+        thread = threading.Thread(target=proxy.serve_forever, name="proxy", args=(_POLL_S,))
         thread.start()
         try:
             yield proxy
