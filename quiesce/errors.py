@@ -434,6 +434,10 @@ class RepositoryStalled(RepositoryUnusable, status=Status.FAILED_PRECONDITION):
     """
 
 
+class RepositoryUnreachable(RepositoryUnusable, status=Status.FAILED_PRECONDITION):
+    """Repository {repository} is not available: {detail}."""
+
+
 class RepositoryMissing(RepositoryUnusable, status=Status.NOT_FOUND):
     """Repository {repository} does not exist: {detail}."""
 

@@ -25,6 +25,8 @@ _CHEAP_FIXTURES = ("identity", "forked_starts", "patient_connections")
 
 # Tests start processes: gRPC would wait for its threads to be idle before each, up to a minute.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+# Otherwise a test whose bucket stays away would wait ten minutes for the error.
+os.environ.setdefault("QUIESCE_TEST_STORE_TIMEOUTS", '{"outage_s": 4}')
 # A context of the user would lead the tests to another cluster.
 os.environ["XDG_CONFIG_HOME"] = str(Path(tempfile.gettempdir()) / "quiesce-tests-without-contexts")
 # By default, structlog prints the local variables of a traceback. That took seconds, and a gigabyte of memory.

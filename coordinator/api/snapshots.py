@@ -22,7 +22,7 @@ from coordinator.jobs.restore import (
     restore_cluster,
 )
 from coordinator.policies.policies import list_copy_routes
-from coordinator.repositories.access import RepositoryHandle, require_snapshot_id
+from coordinator.repositories.access import Lane, RepositoryHandle, require_snapshot_id
 from coordinator.upkeep.pruner import Pruner
 from coordinator.upkeep.queue import UpkeepContext, WorkPostponed, WorkQueue
 from coordinator.upkeep.repository_monitor import RepositoryMonitor
@@ -107,7 +107,8 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         self, request: snapshot_pb2.VerifySnapshotRequest, context: Context
     ) -> AsyncIterator[VerifyProgress]:
         """Check every object of a snapshot."""
-        repository, snapshot_id = self._repositories.get(request.repository), require_snapshot_id(request.snapshot_id)
+        repository = self._repositories.get(request.repository, Lane.JOBS)
+        snapshot_id = require_snapshot_id(request.snapshot_id)
         loop, feed, cancelled = asyncio.get_running_loop(), ProgressFeed[VerifyProgress](), asyncio.Event()
         reported_at = 0.0
 

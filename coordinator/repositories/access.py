@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import shlex
 import threading
 import time
@@ -21,7 +22,6 @@ import msgspec
 import structlog
 
 from coordinator.repositories.known_repositories import KnownRepositories
-from coordinator.repositories.stalls import StallDetector, TrackedStore
 from coordinator.repositories.threads import BackgroundThreads, run_detached
 from quiesce import reasons
 from quiesce.errors import (
@@ -32,6 +32,7 @@ from quiesce.errors import (
     RepositoryBusy,
     RepositoryMissing,
     RepositoryStalled,
+    RepositoryUnreachable,
     is_error,
 )
 from quiesce.rpc.tls import read_file
@@ -50,6 +51,7 @@ from quiesce_core.repository.archive.archive import list_archived_timelines
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import (
     ANY_PROTECTION,
     Protection,
@@ -58,6 +60,7 @@ from quiesce_core.repository.storage.protection import (
     format_init_command,
     needs_encryption,
 )
+from quiesce_core.repository.storage.timeouts import RetryLimit
 from quiesce_core.repository.upkeep.copying import open_copy_target
 from quiesce_core.repository.upkeep.recovery_kit import check_receipts
 from quiesce_core.repository.upkeep.summary import (
@@ -91,7 +94,9 @@ class Lane(Enum):
     BACKUP = auto()
     # Retention, copies and checks.
     UPKEEP = auto()
-    # Commands of operators, drills and recoveries.
+    # Drills, recoveries, restores and verifications, which outlast an outage as the two kinds above do.
+    JOBS = auto()
+    # Short commands of operators.
     REQUESTS = auto()
     # Users who read records from snapshots.
     READERS = auto()
@@ -126,7 +131,7 @@ class Repositories:
         client: the cluster, which remembers the protection of each repository.
         configured: the addresses by name.
         profiled_addresses: for each address, the address with its profile.
-        stall_s: the deadline of a small storage operation.
+        stall_s: the deadline of a small operation in a directory. Requests to a bucket have their own deadlines.
         load_policies: returns the cluster's policies, for the manifests.
         list_authority_fingerprints: returns the certificate authorities that the cluster trusts, for the manifests.
     """
@@ -143,7 +148,7 @@ class Repositories:
         self.configured = configured
         self.profiled_addresses = profiled_addresses or {}
         self.known = KnownRepositories(client, configured)
-        self.stalls = StallDetector(stall_s)
+        self.stall_s = stall_s
         self.load_policies = load_policies
         self.list_authority_fingerprints = list_authority_fingerprints
         # By lane, and by the locations that a call uses.
@@ -189,7 +194,6 @@ class RepositoryHandle:
         self.location = location
         self._owner = owner
         self._known = owner.known
-        self._stalls = owner.stalls
         self._lane = lane
 
     @property
@@ -246,12 +250,12 @@ class RepositoryHandle:
         locations = (self.location, source.location) if source else (self.location,)
         task = asyncio.ensure_future(self._owner.threads[self._lane, locations].run(self.location, call))
         try:
-            while not (await asyncio.wait([task], timeout=min(_STALL_POLL_S, self._stalls.timeout_s)))[0]:
+            while not (await asyncio.wait([task], timeout=min(_STALL_POLL_S, self._owner.stall_s)))[0]:
                 # Older operations do not count: they may hang for ever on a mount that was replaced.
-                stalled = [address for address in locations if self._stalls.is_stalled(address, started_s)]
+                stalled = [address for address in locations if self._is_stalled(address, started_s)]
                 # Look twice, because all deadlines have passed after this process was suspended.
                 if stalled and stalled == suspects:
-                    raise RepositoryStalled(repository=stalled[0], seconds=f"{self._stalls.timeout_s:g}")
+                    raise RepositoryStalled(repository=stalled[0], seconds=f"{self._owner.stall_s:g}")
                 suspects = stalled
             if isinstance(task.exception(), RepositoryBusy):
                 self.check_not_stalled()
@@ -261,16 +265,34 @@ class RepositoryHandle:
 
     def check_not_stalled(self) -> None:
         """Raise RepositoryStalled if any operation on a repository has passed its deadline, and still runs."""
-        if self._stalls.is_stalled(self.location):
-            raise RepositoryStalled(repository=self.location, seconds=f"{self._stalls.timeout_s:g}")
+        if self._is_stalled(self.location):
+            raise RepositoryStalled(repository=self.location, seconds=f"{self._owner.stall_s:g}")
+
+    def _is_stalled(self, location: str, since_s: float = -math.inf) -> bool:
+        pending = get_link(location).find_wait(hang_s=self._owner.stall_s, since_s=since_s)
+        return pending is not None and pending.is_overdue
+
+    def _check_no_outage(self) -> None:
+        """Raise RepositoryUnreachable if a request of this process has failed for a while, and is still repeated."""
+        link = get_link(self.location)
+        pending = link.find_wait()
+        if link.is_bucket and pending is not None and pending.problem and pending.elapsed_s >= _PROBE_TIMEOUT_S:
+            raise RepositoryUnreachable(repository=self.location, detail=f"{pending.operation}: {pending.problem}")
 
     def _open(
         self, expected: Protection, *, create: bool = False, on_progress: Callable[[], None] = lambda: None
     ) -> Repository:
         """Open the repository, which blocks. Raises UnsupportedAddress if other machines cannot use the address."""
         address = resolve_shared_repository(self.address_with_profile)
-        wrap_store = partial(TrackedStore, self._stalls, self.location, on_progress=on_progress)
-        return open_repository(address, create=create, expected=expected, wrap_store=wrap_store)
+        return open_repository(
+            address, create=create, expected=expected, retry_limit=self._choose_retry_limit(), on_progress=on_progress
+        )
+
+    def _choose_retry_limit(self) -> RetryLimit:
+        if self._lane not in (Lane.BACKUP, Lane.UPKEEP, Lane.JOBS):
+            return RetryLimit.CALL
+        # The address of a repository that the cluster has never used may be wrong.
+        return RetryLimit.JOB if self.expected_protection.id else RetryLimit.COMMAND
 
     def _build_lost_error(self, expected: Protection) -> RepositoryMissing:
         """Return the error for a missing repository that the cluster has used. Its remedy keeps the protection."""
@@ -396,7 +418,7 @@ class RepositoryHandle:
             result: _Inspection | QuiesceError
             try:
                 async with asyncio.timeout(_PROBE_TIMEOUT_S):
-                    result = await self.in_lane(Lane.PROBES).run_blocking(self._inspect_repository)
+                    result = await self.in_lane(Lane.PROBES).inspect_repository()
             except (TimeoutError, RepositoryBusy):
                 result = RepositoryStalled(repository=self.location, seconds=f"{_PROBE_TIMEOUT_S:g}")
             except QuiesceError as error:
@@ -406,6 +428,7 @@ class RepositoryHandle:
 
         # Reads may work while writes hang.
         self.check_not_stalled()
+        self._check_no_outage()
         probe = asyncio.create_task(run_probe())
         self._owner.running_probes.add(probe)
         probe.add_done_callback(self._owner.running_probes.discard)
@@ -419,10 +442,16 @@ class RepositoryHandle:
             raise result
         return result
 
-    def _inspect_repository(self) -> _Inspection:
-        repository, certificate = self._open(ANY_PROTECTION), get_process_certificate()
-        trusted_certificates = read_file(certificate.authorities.path) if certificate else b""
-        return _Inspection(repository.protection, check_receipts(repository, self.location, trusted_certificates))
+    async def inspect_repository(self) -> _Inspection:
+        """Return the protection of whichever repository is at the address, and the state of its recovery kits."""
+
+        def open_and_inspect() -> _Inspection:
+            repository = self._open(ANY_PROTECTION)
+            certificate = get_process_certificate()
+            trusted_certificates = read_file(certificate.authorities.path) if certificate else b""
+            return _Inspection(repository.protection, check_receipts(repository, self.location, trusted_certificates))
+
+        return await self.run_blocking(open_and_inspect)
 
     async def accept(self, actual: Protection) -> None:
         """Make the cluster remember the repository that is at an address now.

@@ -10,6 +10,7 @@ The folders, from the bottom up: storage/, keys/, archive/, snapshots/, upkeep/.
 from quiesce_core.repository.repository import Repository, open_repository
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.storage.storage import DirectoryStore, ObjectInfo, ObjectStore
+from quiesce_core.repository.storage.timeouts import RetryLimit
 
 __all__ = [
     "DirectoryStore",
@@ -17,5 +18,6 @@ __all__ = [
     "ObjectStore",
     "RecoveryPoint",
     "Repository",
+    "RetryLimit",
     "open_repository",
 ]

@@ -43,6 +43,8 @@ from quiesce_core.repository.storage.protection import (
     format_repair_command,
 )
 from quiesce_core.repository.storage.storage import ObjectInfo, ObjectStore
+from quiesce_core.repository.storage.timeouts import RetryLimit
+from quiesce_core.repository.storage.tracking import TrackedStore
 from quiesce_core.snapshot.containers import (
     DEFAULT_COMPRESSION,
     Compression,
@@ -84,13 +86,14 @@ class ObjectLockSettings(NamedTuple):
 
     bucket: Bucket
     days: int
+    retry_limit: RetryLimit = RetryLimit.COMMAND
 
     def lock(self, stored_names: Iterable[str], until_ms: int, on_locked: Callable[[], None] = lambda: None) -> None:
         """Lock objects, given their names in the bucket. Raises RepositoryUnusable if that fails."""
         # Imported here, because the library takes time to load.
         from quiesce_core.repository.storage.versions import BucketVersions
 
-        BucketVersions(self.bucket).lock(stored_names, until_ms, on_locked)
+        BucketVersions(self.bucket, self.retry_limit).lock(stored_names, until_ms, on_locked)
 
 
 def open_repository(
@@ -100,6 +103,8 @@ def open_repository(
     expected: Protection = ANY_PROTECTION,
     key: str | KeyFile = "",
     has_waiting_clients: Callable[[], bool] = lambda: True,
+    retry_limit: RetryLimit = RetryLimit.COMMAND,
+    on_progress: Callable[[], None] = lambda: None,
     wrap_store: Callable[[ObjectStore], ObjectStore] = lambda store: store,
 ) -> Repository:
     """Open a repository. With `create`, a repository is created if the place is empty.
@@ -112,7 +117,9 @@ def open_repository(
         expected: the protection that the repository must have.
         key: a key of the repository, or a key file or recovery kit. The default is the file in QUIESCE_KEY_FILE.
         has_waiting_clients: see `DirectoryStore`.
-        wrap_store: returns the storage to use, given the real one. The coordinator adds deadlines with it.
+        retry_limit: how long each request to a bucket is repeated.
+        on_progress: called after each operation of the storage, in the thread that has made it.
+        wrap_store: returns the storage to use, given the real one. Tests and benchmarks observe requests with it.
 
     Raises:
         RepositoryKeyRequired: the repository is encrypted, and the key is missing or wrong.
@@ -125,7 +132,7 @@ def open_repository(
         DamagedObject: the format file of the repository was changed.
     """
     location = parse_repository_address(address) if isinstance(address, str) else address.absolute()
-    objects = wrap_store(open_store(location, has_waiting_clients))
+    objects = TrackedStore(wrap_store(open_store(location, has_waiting_clients, retry_limit)), on_progress)
 
     def read_key_file() -> KeyFile:
         return key if isinstance(key, KeyFile) else KeyFile((key,)) if key else read_configured_key_file()
@@ -142,7 +149,7 @@ def open_repository(
         else:
             protection, compression = _create_missing_repository(objects, location, expected, key_file, create=create)
     locking = (
-        ObjectLockSettings(location, protection.lock_days)
+        ObjectLockSettings(location, protection.lock_days, retry_limit)
         if protection.lock_days and supports_versions(location)
         else None
     )

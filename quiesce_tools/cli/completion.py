@@ -61,12 +61,13 @@ async def complete_snapshots(ctx: click.Context) -> Iterable[object]:
     """Complete the id of a snapshot, the newest first."""
     # Imported here, because the other functions do not need it.
     from quiesce_core.base.paths import is_repository_name
-    from quiesce_core.repository import open_repository
+    from quiesce_core.repository import RetryLimit, open_repository
     from quiesce_core.snapshot.manifest import LATEST
 
     repository = ctx.params.get("repository") or ""
     if repository and not is_repository_name(repository):
-        return [LATEST, *sorted(open_repository(repository).list_snapshot_ids(), reverse=True)]
+        snapshot_ids = open_repository(repository, retry_limit=RetryLimit.CALL).list_snapshot_ids()
+        return [LATEST, *sorted(snapshot_ids, reverse=True)]
     addresses = resolve_addresses(ctx, "coordinator")
     async with AsyncCoordinator(addresses, **find_credentials(addresses, ctx)) as coordinator:
         return [LATEST, *sorted((summary.id for summary in await coordinator.snapshots.list(repository)), reverse=True)]

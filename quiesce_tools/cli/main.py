@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import io
+import logging
 import sys
 from collections.abc import Sequence
 from itertools import groupby
@@ -165,9 +166,23 @@ cli.params.append(build_context_option())
 _add_shared_options(cli)
 
 
+class _WarningHandler(logging.Handler):
+    """Shows the warnings of the libraries, for example that a repository does not answer. A daemon replaces it."""
+
+    def __init__(self, output: Output) -> None:
+        super().__init__(logging.WARNING)
+        self._output = output
+
+    def emit(self, record: logging.LogRecord) -> None:
+        # Standard output may be a file that the command exports.
+        output = self._output.redirect_to_stderr() if self._output.json else self._output
+        output.print_message(record.getMessage())
+
+
 def run(arguments: Sequence[str] | None = None) -> int:
     """Run a command and return its exit code. With None it uses the arguments of the process."""
     output = Output()
+    logging.getLogger("quiesce").handlers = [_WarningHandler(output)]
     for shell in COMPLETION_CLASSES:
         add_completion_class(shell)
     try:

@@ -11,7 +11,7 @@ from coordinator.jobs.drill.drill import DrillStep, DrillTimeouts, RunningDrill,
 from coordinator.jobs.drill.temporary_cluster import TemporaryCluster
 from coordinator.jobs.manager import JobHandler, generate_id
 from coordinator.jobs.runner import JobRunner
-from coordinator.repositories.access import Repositories
+from coordinator.repositories.access import Lane, Repositories
 from coordinator.state.jobs import JobStore, is_running
 from coordinator.state.scratch import ScratchDirectory
 from quiesce import reasons
@@ -89,5 +89,5 @@ class DrillHandler(JobHandler):
         if job.attempts > MAX_ATTEMPTS:
             raise build_step_error(job, f"its coordinator has ended {MAX_ATTEMPTS} times")
         job.drill.CopyFrom(DrillReport(assertions=job.drill.assertions))
-        repository = self._repositories.get(job.repository)
+        repository = self._repositories.get(job.repository, Lane.JOBS)
         return await RunningDrill(runner, self._timeouts, repository, self._make_cluster()).run()

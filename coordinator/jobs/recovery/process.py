@@ -11,7 +11,7 @@ from pathlib import Path
 
 from coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from coordinator.jobs.recovery.uploads import SnapshotUploads
-from coordinator.repositories.access import Repositories, RepositoryHandle
+from coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.repositories.statements import StatementSearch
 from coordinator.state.scratch import ScratchDirectory
@@ -157,7 +157,7 @@ class RecoveryProcesses:
         if request.upload_id:
             yield self.uploads.find_source(request.upload_id, job.user)
             return
-        repository = self._repositories.get(request.repository)
+        repository = self._repositories.get(request.repository, Lane.JOBS)
         if request.HasField("undo") and job.attempts > 1:
             # Only the archive tells the writes of the earlier attempts from conflicts.
             await self._statements.wait_after_takeover(repository)

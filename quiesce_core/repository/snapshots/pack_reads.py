@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from itertools import chain, tee
 from typing import NamedTuple
 
-from quiesce.errors import DamagedObject, RepositoryUnusable
+from quiesce.errors import DamagedObject
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.storage.request_pool import REQUEST_TIMEOUT_S, RequestPool
+from quiesce_core.repository.storage.request_pool import RequestPool
 from quiesce_core.snapshot.containers import MalformedObject, compress, unpack_segment
 from quiesce_core.snapshot.manifest import SnapshotContent
 from quiesce_core.snapshot.pages import PageTable, SegmentRow, StoredFrame
@@ -191,11 +191,11 @@ class PackFetcher:
                 for read, future in current:
                     if not read.frames:
                         # A whole pack with only deltas. It is compared with its digest.
-                        self._wait_for(future, read)
+                        pool.wait_for_result(future, self._repository.location)
                 in_order = sorted((index, read, future) for read, future in current for index in read.frames)
                 for index, read, future in in_order:
                     try:
-                        stored = self._wait_for(future, read).pop(index)
+                        stored = pool.wait_for_result(future, self._repository.location).pop(index)
                     except DamagedObject:
                         if fetch_after_damage is None:
                             raise
@@ -204,14 +204,6 @@ class PackFetcher:
                 current = following
         finally:
             pool.close()
-
-    def _wait_for(self, future: Future[_Frames], read: PackRead) -> _Frames:
-        try:
-            return future.result(REQUEST_TIMEOUT_S)
-        except TimeoutError:
-            name = self._repository.objects.to_stored_name(self._get_pack_name(read.pack))
-            detail = f"reading {name}: no answer within {REQUEST_TIMEOUT_S:.0f} s. Check the mount or the server"
-            raise RepositoryUnusable(repository=self._repository.location, detail=detail) from None
 
     def _fetch_range(self, read: PackRead) -> _Frames:
         name = self._get_pack_name(read.pack)

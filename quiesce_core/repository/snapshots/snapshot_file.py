@@ -26,6 +26,7 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.file_store import FileStore
 from quiesce_core.repository.storage.format_file import FormatFile, encode_format_file, parse_format_file
 from quiesce_core.repository.storage.protection import Protection
+from quiesce_core.repository.storage.tracking import TrackedStore
 from quiesce_core.snapshot.checksums import digest_tallies, tally_table
 from quiesce_core.snapshot.containers import PackBuilder
 from quiesce_core.snapshot.manifest import (
@@ -201,8 +202,9 @@ def open_snapshot_file(path: Path, passphrase: str = "", *, check_packs: bool = 
     if passphrase and not protection.encrypted:
         detail = "it is not encrypted, but a passphrase is given. If you expected a plain file, give no passphrase"
         raise FileUnusable(file=store.location, detail=detail)
-    encrypted = EncryptedStore(store, _unlock(store, protection.id, passphrase)) if protection.encrypted else None
-    repository = Repository(store, protection.id, encrypted)
+    objects = TrackedStore(store)
+    encrypted = EncryptedStore(objects, _unlock(store, protection.id, passphrase)) if protection.encrypted else None
+    repository = Repository(objects, protection.id, encrypted)
     repository.needs_pins = False
     manifest = _read_single_manifest(store, repository)
     if check_packs:

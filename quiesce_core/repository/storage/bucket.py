@@ -2,6 +2,8 @@
 
 An object is created by one request that fails if the name is taken. These servers answer a request only after the
 object is durable.
+
+Each request outlasts an outage: see retries.py. Downloads and listings continue where they were interrupted.
 """
 
 from __future__ import annotations
@@ -13,14 +15,12 @@ import os
 import re
 import secrets
 import shlex
-import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Literal
 
 import obstore
-from obstore.exceptions import AlreadyExistsError, BaseError, PreconditionError
+from obstore.exceptions import AlreadyExistsError, PreconditionError
 
 from quiesce.errors import DamagedObject, ObjectArchived, RepositoryUnusable
 from quiesce_core.base.failpoints import hit_failpoint
@@ -32,6 +32,8 @@ from quiesce_core.repository.storage.bucket_connection import (
     StoreClient,
     get_error_code,
 )
+from quiesce_core.repository.storage.request_pool import run_ahead
+from quiesce_core.repository.storage.retries import TransientFailure, UploadDeadline
 from quiesce_core.repository.storage.storage import (
     ARCHIVE_ENDS,
     CHANGES,
@@ -47,15 +49,15 @@ from quiesce_core.repository.storage.storage import (
     ObjectInfo,
     is_object_name,
 )
+from quiesce_core.repository.storage.timeouts import RetryLimit
 from quiesce_core.snapshot.containers import MAX_SEALED_BYTES
 
 if TYPE_CHECKING:
-    from obstore import GetOptions, GetResult
+    from obstore import GetOptions
 
-Result = TypeVar("Result")
-# The library does not repeat the creation of an object whose transfer was interrupted.
-_PUT_ATTEMPTS = 6
-FIRST_PAUSE_S = 0.2
+# A download that breaks loses the chunk that it was reading. Small chunks would cost processor time on a fast link.
+_MIN_CHUNK_BYTES = 16 << 10
+_CHUNK_S = 0.1
 # Holds the name of the writer of an object. After a lost answer, the writer recognises its own object by it.
 _WRITER_ATTRIBUTE = "writer"
 _PROBE_NAME = "probe"
@@ -70,8 +72,9 @@ _AZURE_TIER_SAMPLES = 8
 class BucketStore:
     """The storage below a prefix of a bucket. Many processes and threads may use it at the same time."""
 
-    def __init__(self, bucket: Bucket) -> None:
-        self._connection = BucketConnection(bucket)
+    def __init__(self, bucket: Bucket, retry_limit: RetryLimit = RetryLimit.COMMAND) -> None:
+        self._connection = BucketConnection(bucket, retry_limit)
+        self._link = self._connection.link
         self.location = self._connection.location
 
     def to_stored_name(self, name: str) -> str:
@@ -80,77 +83,137 @@ class BucketStore:
 
     def put_if_absent(self, name: str, data: bytes) -> bool:
         """Create an object durably. Return False if the name is taken."""
-        writer_id = secrets.token_hex(8)
         kind = name.partition("/")[0]
-
-        def create_object(store: StoreClient) -> None:
-            obstore.put(
-                store, name, data, mode="create", use_multipart=False, attributes={_WRITER_ATTRIBUTE: writer_id}
-            )
-
         hit_failpoint(f"repository.{kind}.written")
-        for attempt in range(_PUT_ATTEMPTS):
-            if attempt:
-                time.sleep(FIRST_PAUSE_S * 2**attempt)
-            try:
-                self._write(f"writing {name}", create_object)
-            except RepositoryUnusable as error:
-                if isinstance(error.__cause__, AlreadyExistsError | PreconditionError):
-                    # If an answer was lost, the library repeats the request, and finds the object of the first one.
-                    # Without an object, it was deleted meanwhile, or the conflict has another cause.
-                    if (stored_writer_id := self._read_writer_id(name)) is not None:
-                        return stored_writer_id == writer_id
-                elif not isinstance(error.__cause__, BaseError) or get_error_code(error):
-                    raise
-                failure = error
-            else:
-                hit_failpoint(f"repository.{kind}.named")
-                return True
-        raise failure
+        is_created = self._upload(f"writing {name}", name, data, "create")
+        if is_created:
+            hit_failpoint(f"repository.{kind}.named")
+        return is_created
 
     def replace(self, name: str, data: bytes) -> None:
         """Store an object in the place of a damaged one."""
-        self._write(f"writing {name}", lambda store: obstore.put(store, name, data, use_multipart=False))
+        self._upload(f"writing {name}", name, data, "overwrite")
 
-    def _read_writer_id(self, name: str) -> str | None:
-        """Return the writer of an object, "" if it is unknown, or None if there is no object."""
+    def _upload(self, operation: str, name: str, data: bytes, mode: Literal["create", "overwrite"]) -> bool:
+        """Store an object. Return False if it was to be created, and another writer has the name."""
+        writer_id = secrets.token_hex(8)
+        retrier = self._connection.create_retrier(operation)
+        deadline = UploadDeadline(self._link, len(data))
+
+        def put_object(store: StoreClient) -> None:
+            obstore.put(store, name, data, mode=mode, use_multipart=False, attributes={_WRITER_ATTRIBUTE: writer_id})
+
+        def find_outcome() -> bool | None:
+            """Return the result of the upload if the stored object decides it."""
+            stored_writer_id = self._read_writer_id(operation, name)
+            if stored_writer_id == writer_id:
+                return True
+            return False if stored_writer_id is not None and mode == "create" else None
+
+        def attempt_upload() -> bool:
+            # Perhaps only the answer was lost. This short request also shows that an outage has ended, before an upload
+            # begins that may hang until a distant deadline.
+            if retrier.is_retry and (outcome := find_outcome()) is not None:
+                return outcome
+            try:
+                with self._link.uploads.admit_transfer(len(data)):
+                    self._connection.call_store_once(operation, put_object, retrier.begin_upload(deadline))
+            except RepositoryUnusable as error:
+                if not isinstance(error.__cause__, AlreadyExistsError | PreconditionError):
+                    raise
+                # The object may be that of an earlier attempt, which has arrived late.
+                if (outcome := find_outcome()) is not None:
+                    return outcome
+                # S3 also reports a conflict if a deletion crosses the write.
+                problem = "the server answers 409 or 412, a conflict with another request. Check its state"
+                raise TransientFailure(problem) from error.__cause__
+            return True
+
         try:
-            response = self._read(name, lambda store: obstore.get(store, name, options={"head": True}))
+            return retrier.run(attempt_upload)
+        except FileNotFoundError:
+            detail = f"{operation}: the server answers 404. Check the endpoint and the bucket in the address"
+            raise RepositoryUnusable(repository=self.location, detail=detail) from None
+
+    def _read_writer_id(self, operation: str, name: str) -> str | None:
+        """Make one attempt to read the writer of an object. Return "" if it is unknown, or None without an object."""
+        try:
+            response = self._connection.call_store_once(
+                operation, lambda store: obstore.get(store, name, options={"head": True})
+            )
         except FileNotFoundError:
             return None
         return str(response.attributes.get(_WRITER_ATTRIBUTE, ""))
 
     def get(self, name: str, limit: int = MAX_SEALED_BYTES) -> bytes:
         """Return a whole object of at most `limit` bytes."""
-
-        def download_object(store: StoreClient) -> bytes:
-            response = self._get_object(store, name, {})
-            if (size := response.meta["size"]) > limit:
-                detail = f"it is {size} bytes long, more than {limit}"
-                raise DamagedObject(object=name, repository=self.location, detail=detail)
-            return bytes(response.bytes())
-
-        return self._read(name, download_object)
+        return self._download(name, None, limit)
 
     def get_range(self, name: str, offset: int, length: int) -> bytes:
         """Return a part of an object. It is shorter if the object ends earlier."""
         if length <= 0:
             return b""
-        options: GetOptions = {"range": (offset, offset + length)}
         try:
-            return self._read(name, lambda store: bytes(self._get_object(store, name, options).bytes()))
+            return self._download(name, offset, length)
         except RepositoryUnusable as error:
             if get_error_code(error) == "InvalidRange":
                 return b""  # the object ends before `offset`
             raise
 
-    def _get_object(self, store: StoreClient, name: str, options: GetOptions) -> GetResult:
-        return obstore.get(store, name, options=options)
+    def _download(self, name: str, offset: int | None, length: int) -> bytes:
+        """Return up to `length` bytes from `offset`, or for None the whole object. A retry continues where it broke."""
+        operation = f"reading {name}"
+        retrier = self._connection.create_retrier(operation)
+        options = self._build_get_options(name)
+        start = offset or 0
+        chunks: list[bytes] = []
+        e_tag: str | None = None
+
+        def read_remainder(store: StoreClient) -> None:
+            nonlocal e_tag
+            position = start + sum(map(len, chunks))
+            is_partial = offset is not None or position > 0
+            range_option: GetOptions = {"range": (position, start + length)} if is_partial else {}
+            response = obstore.get(store, name, options=options | range_option)
+            if offset is None and (size := response.meta["size"]) > length:
+                detail = f"it is {size} bytes long, more than {length}"
+                raise DamagedObject(object=name, repository=self.location, detail=detail)
+            if chunks and response.meta["e_tag"] != e_tag:
+                chunks.clear()
+                raise TransientFailure("the object was replaced while it was read")
+            e_tag = response.meta["e_tag"]
+            if not e_tag:
+                # Nothing would show that a later part belongs to the same object.
+                chunks.append(bytes(response.bytes()))
+                return
+            remaining_bytes = response.range[1] - response.range[0]
+            for chunk in response.stream(min_chunk_size=self._choose_chunk_bytes()):
+                chunks.append(chunk)
+                retrier.record_progress()
+                remaining_bytes -= len(chunk)
+                if not remaining_bytes:
+                    return
+
+        def attempt_download() -> bytes:
+            # The size of a whole object is not known in advance.
+            with self._link.downloads.admit_transfer(0 if offset is None else length - sum(map(len, chunks))):
+                self._connection.call_store_once(operation, read_remainder)
+            return b"".join(chunks)
+
+        with self._explain_archived_object(name):
+            return retrier.run(attempt_download)
+
+    def _choose_chunk_bytes(self) -> int:
+        return max(int((self._link.downloads.bytes_per_s or 0) * _CHUNK_S), _MIN_CHUNK_BYTES)
+
+    def _build_get_options(self, name: str) -> GetOptions:  # noqa: ARG002 - `PastBucketStore` selects a version
+        return {}
 
     def get_size(self, name: str) -> int:
         """Return the length of an object in bytes."""
         try:
-            return self._read(name, lambda store: obstore.head(store, name)["size"])
+            with self._explain_archived_object(name):
+                return self._connection.call_store(f"reading {name}", lambda store: obstore.head(store, name)["size"])
         except FileNotFoundError:
             self._check_bucket_exists()
             raise
@@ -171,24 +234,39 @@ class BucketStore:
             raise RepositoryUnusable(repository=self.location, detail=detail)
 
     def _list_prefix(self, prefix: str, limit: int) -> list[ObjectInfo]:
-        def read_listing(store: StoreClient) -> list[ObjectInfo]:
-            infos: list[ObjectInfo] = []
-            for page in obstore.list(store, prefix, chunk_size=1_000):
-                for metadata in page:
-                    if is_object_name(metadata["path"]):
-                        modified_ms = int(metadata["last_modified"].timestamp() * 1000)
-                        infos.append(
-                            ObjectInfo(metadata["path"], metadata["size"], modified_ms, metadata["e_tag"] or "")
-                        )
-                if len(infos) >= limit:
-                    break
-            return infos
+        operation = f"listing {prefix or 'its objects'}"
+        retrier = self._connection.create_retrier(operation)
+        infos: dict[str, ObjectInfo] = {}
+        # A listing of many pages would never finish if each retry began at its start. It continues after this name,
+        # unless the server lists in another order, as S3 Express does.
+        last_name = ""
+        is_sorted = True
 
-        return self._read(prefix, read_listing)
+        def read_remaining_pages(store: StoreClient) -> None:
+            nonlocal last_name, is_sorted
+            offset = last_name if is_sorted and last_name else None
+            for page in obstore.list(store, prefix, offset=offset, chunk_size=1_000):
+                known_count = len(infos)
+                for metadata in page:
+                    name = metadata["path"]
+                    is_sorted &= name > last_name
+                    last_name = name
+                    if is_object_name(name):
+                        modified_ms = int(metadata["last_modified"].timestamp() * 1000)
+                        infos[name] = ObjectInfo(name, metadata["size"], modified_ms, metadata["e_tag"] or "")
+                if len(infos) > known_count:
+                    retrier.record_progress()
+                if len(infos) >= limit:
+                    return
+
+        retrier.run(lambda: self._connection.call_store_once(operation, read_remaining_pages))
+        return list(infos.values())
 
     def list_folders(self, prefix: str) -> list[str]:
         """Return the names of the folders directly below `prefix/`."""
-        listing = self._read(prefix, lambda store: obstore.list_with_delimiter(store, prefix))
+        listing = self._connection.call_store(
+            f"listing {prefix}", lambda store: obstore.list_with_delimiter(store, prefix)
+        )
         return [folder.rpartition("/")[2] for folder in listing["common_prefixes"]]
 
     def list_archived_objects(self, prefix: str) -> set[str]:
@@ -206,10 +284,14 @@ class BucketStore:
         # other ages show whether a request for each object is needed.
         names = [info.name for info in sorted(self.list_objects(prefix), key=lambda info: info.modified_ms)]
         samples = names[:: len(names) // _AZURE_TIER_SAMPLES + 1]
-        with ThreadPoolExecutor(API_THREADS, thread_name_prefix="tiers") as pool:
-            if not any(pool.map(self._needs_thawing, samples)):
-                return set()
-            return set(itertools.compress(names, pool.map(self._needs_thawing, names)))
+        if not self._select_names(self._needs_thawing, samples):
+            return set()
+        return self._select_names(self._needs_thawing, names)
+
+    def _select_names(self, is_selected: Callable[[str], bool], names: Sequence[str]) -> set[str]:
+        """Return the names for which a request returns True."""
+        results = run_ahead(is_selected, ((name, 0) for name in names), self.location, parallel=API_THREADS)
+        return set(itertools.compress(names, results))
 
     def _needs_thawing(self, name: str) -> bool:
         try:
@@ -238,8 +320,7 @@ class BucketStore:
             count += len(page.get("Contents", ())) or 1
             self._check_object_count(prefix, count)
             continuation = {"ContinuationToken": page["NextContinuationToken"]}
-        with ThreadPoolExecutor(API_THREADS, thread_name_prefix="tiers") as pool:
-            archived_names.update(itertools.compress(tiered_names, pool.map(self._is_in_archive_tier, tiered_names)))
+        archived_names |= self._select_names(self._is_in_archive_tier, tiered_names)
         return set(filter(is_object_name, archived_names))
 
     def _is_in_archive_tier(self, name: str) -> bool:
@@ -285,7 +366,7 @@ class BucketStore:
         if self._connection.bucket.provider is Provider.GOOGLE:
             # Google allows one write per second to a name, and all nodes probe at once. 256 names bound the leftovers.
             name += f"-{secrets.token_hex(1)}"
-        self._write("a trial write failed", lambda store: obstore.put(store, name, b"", use_multipart=False))
+        self._upload("a trial write failed", name, b"", "overwrite")
         self.delete(name)
 
     def remove_stale_temp_files(self, now_s: float) -> None:
@@ -294,18 +375,10 @@ class BucketStore:
     def abort_writes(self) -> None:
         """Do nothing: an interrupted upload leaves no object."""
 
-    def _write(self, operation: str, request: Callable[[StoreClient], object]) -> None:
+    @contextlib.contextmanager
+    def _explain_archived_object(self, name: str) -> Iterator[None]:
         try:
-            self._connection.call_store(operation, request)
-        except FileNotFoundError:
-            detail = f"{operation}: the server answers 404. Check the endpoint and the bucket in the address"
-            raise RepositoryUnusable(repository=self.location, detail=detail) from None
-
-    def _read(self, name: str, request: Callable[[StoreClient], Result]) -> Result:
-        try:
-            return self._connection.call_store(
-                f"reading {name or 'it'}", request, for_packs=name.startswith(f"{PACKS}/")
-            )
+            yield
         except RepositoryUnusable as error:
             if get_error_code(error) != ARCHIVED_CODE:
                 raise

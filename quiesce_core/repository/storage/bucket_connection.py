@@ -1,5 +1,6 @@
 """Sends the requests to a bucket of any provider, and explains their failures.
 
+This module decides which failures are transient, and retries.py repeats those requests.
 If the server refuses the credentials, they are read again, and the request is repeated once with the new ones.
 """
 
@@ -22,30 +23,32 @@ from obstore.exceptions import BaseError, PermissionDeniedError, Unauthenticated
 from obstore.store import AzureStore, GCSStore, S3Store
 
 from quiesce.errors import InvalidConfiguration, QuiesceError, RepositoryFull, RepositoryUnusable
+from quiesce.text import format_duration
 from quiesce_core.base.paths import Bucket, Provider, strip_profile
 from quiesce_core.repository.storage.bucket_settings import BucketSettings, create_trust_file, get_settings_cache
+from quiesce_core.repository.storage.link import get_link
+from quiesce_core.repository.storage.retries import Retrier, TransientFailure
+from quiesce_core.repository.storage.timeouts import RetryLimit, get_store_timeouts
 
 if TYPE_CHECKING:
-    from obstore.store import ClientConfig, RetryConfig, S3Credential
+    from obstore.store import ClientConfig, S3Credential
 
 Result = TypeVar("Result")
 StoreClient = S3Store | AzureStore | GCSStore
 # The number of requests that one process sends through botocore at the same time.
 API_THREADS = 8
-_CONNECT_TIMEOUT_S, READ_TIMEOUT_S, _MAX_RETRIES = 5, 30, 8
-# A pack has 32 MiB, and a slow line may need minutes for it. A connection that stands still ends much earlier.
-_TRANSFER_TIMEOUT = timedelta(minutes=10)
-# A user may be waiting for the answer, so these requests fail after some seconds.
-RETRY: RetryConfig = {"max_retries": _MAX_RETRIES, "retry_timeout": timedelta(seconds=60)}
-# A restore reads packs for hours. It continues after a restart of the server that takes some seconds.
-PACK_RETRY: RetryConfig = {**RETRY, "backoff": {"init_backoff": timedelta(seconds=1)}}
+_CONNECT_TIMEOUT_S = 5
+# obstore needs a limit for a whole request. Only its `read_timeout` is meant to end one.
+_NO_TIMEOUT = timedelta(days=7)
 # obstore has the details of a failure only in its text.
 _ERROR_CODE = re.compile(r"<Code>(\w+)</Code>")
-# obstore does not repeat a listing or a deletion (in Azure a POST) whose connection broke. Both are idempotent.
-_INTERRUPTED_REQUEST = re.compile(
-    r"ListResponseBody|BulkDeleteRequestBody|method: (DELETE|POST),.*kind: Interrupted", re.DOTALL
-)
-_INTERRUPTED_REQUEST_RETRIES = 3
+# The request got no complete answer. The group is the kind of the failure.
+_TRANSPORT_ERROR = re.compile(r"HttpError \{\s*kind: (\w+)")
+_CONNECT_ERROR = re.compile(r"\bConnect,")
+# A server that is overloaded, restarts, or has lost patience with a slow upload.
+_TRANSIENT_STATUSES = frozenset((408, 429, 499, 500, 502, 503, 504, 509, *range(520, 530)))
+_TRANSIENT_CODES = frozenset(("RequestTimeout", "IncompleteBody", "OperationAborted", "SlowDown", "InternalError"))
+_THROTTLING_CODES = frozenset(("SlowDown", "ServerBusy", "TooManyRequests"))
 _TOKEN_FAILURE = re.compile(r"\b(TokenRequest|TokenResponseBody|FederatedTokenFile)\b")
 # Azurite answers a range that starts exactly at the end of an object with no bytes, instead of an error.
 _EMPTY_RANGE = "Wanted range starting at"
@@ -68,6 +71,7 @@ _REMEDIES = {
     "NoSuchBucket": "{server} has no such bucket. Create it, or correct the address",
     "InvalidAccessKeyId": "{server} does not know the access key from {source}. Correct it, or the endpoint",
     "SignatureDoesNotMatch": "{server} says that the secret key is wrong. Correct it in {source}",
+    "RequestTimeout": "{server} answers 400 RequestTimeout, because the upload paused for too long. Check the network",
     "AccessDenied": "{server} denies this to the credentials from {source}. "
     "Give them the rights that docs/guide/repositories.md lists",
     "AuthenticationFailed": "{server} refuses the credentials from {source}. Check them, and the clock of this machine",
@@ -103,45 +107,60 @@ _api_client_lock = threading.Lock()
 class BucketConnection:
     """The requests to the objects below the prefix of a bucket. Several threads may use it at the same time."""
 
-    def __init__(self, bucket: Bucket) -> None:
+    def __init__(self, bucket: Bucket, retry_limit: RetryLimit) -> None:
         self.bucket = bucket
         self.location = strip_profile(bucket)
         self.key_prefix = f"{bucket.prefix}/" if bucket.prefix else ""
+        self.link = get_link(self.location)
+        self._retry_limit = retry_limit
         self._settings_cache = get_settings_cache(bucket)
 
-    def call_store(
-        self, operation: str, request: Callable[[StoreClient], Result], *, for_packs: bool = False
-    ) -> Result:
-        """Send a request with obstore. `operation` describes it in errors. `for_packs` allows longer pauses.
+    def create_retrier(self, operation: str) -> Retrier:
+        """Return the retry loop for a request whose attempts differ. They use `call_store_once`."""
+        return Retrier(self.link, operation, self._retry_limit)
+
+    def call_store(self, operation: str, request: Callable[[StoreClient], Result]) -> Result:
+        """Send an idempotent request with obstore, and repeat it if necessary. `operation` describes it in errors.
 
         Raises:
             FileNotFoundError: the object does not exist.
+            RepositoryUnreachable: an outage has lasted longer than the retry limit.
             RepositoryUnusable, RepositoryFull: any other failure. `get_error_code` returns the server's code.
         """
+        return self.create_retrier(operation).run(lambda: self.call_store_once(operation, request))
 
-        def send_with_retries(settings: BucketSettings) -> Result:
-            store = _create_store(self.bucket, settings, for_packs)
-            for _ in range(_INTERRUPTED_REQUEST_RETRIES):
-                try:
-                    return request(store)
-                except BaseError as error:
-                    if not _INTERRUPTED_REQUEST.search(str(error)):
-                        raise
-            return request(store)
+    def call_store_once(
+        self, operation: str, request: Callable[[StoreClient], Result], upload_timeout_s: float | None = None
+    ) -> Result:
+        """Make one attempt of a request with obstore.
 
-        return self._send(operation, send_with_retries)
+        Raises:
+            TransientFailure: another attempt may succeed.
+            FileNotFoundError, RepositoryUnusable, RepositoryFull: as in `call_store`.
+        """
+        timeout_s = upload_timeout_s or get_store_timeouts().silence_s
+        try:
+            return self._send(operation, lambda settings: request(_create_store(self.bucket, settings, timeout_s)))
+        except TransientFailure as failure:
+            if upload_timeout_s and failure.is_timeout:
+                failure.problem = (
+                    f"the upload did not finish within {format_duration(upload_timeout_s)}. Check the server and the "
+                    "network: uploads hang, or the link is too slow"
+                )
+            raise
 
     def call_api(self, method: str, name: str = "", **arguments: Any) -> Any:
         """Call a method of botocore's client for an S3 bucket, or for its object `name`. Errors: as in `call_store`."""
+        operation = f"{method} {name}".strip()
         if name:
             arguments["Key"] = self.key_prefix + name
 
         def call_method(settings: BucketSettings) -> Any:
             with _api_client_lock:
-                client = _create_api_client(settings)
+                client = _create_api_client(settings, get_store_timeouts().silence_s)
             return getattr(client, method)(Bucket=self.bucket.name, **arguments)
 
-        return self._send(f"{method} {name}".strip(), call_method)
+        return self.create_retrier(operation).run(lambda: self._send(operation, call_method))
 
     def format_thaw_command(self, name: str) -> str:
         """Return the command of the provider's tool that makes an archived object readable."""
@@ -169,7 +188,10 @@ class BucketConnection:
             raise RepositoryUnusable(repository=self.location, detail=error.fields["detail"]) from None
         except (BaseError, FileNotFoundError, exceptions.ClientError, exceptions.BotoCoreError) as error:
             if isinstance(error, FileNotFoundError) and get_error_code(error) != "NoSuchBucket":
+                self.link.was_reached = True
                 raise
+            if _is_transient(error):
+                raise _build_transient_failure(error, settings) from error
             error_type = RepositoryFull if get_error_code(error) in _STORAGE_FULL_CODES else RepositoryUnusable
             detail = f"{operation}: {_describe_failure(error, settings)}"
             raise error_type(repository=self.location, detail=detail) from error
@@ -208,7 +230,49 @@ def _get_status(error: Exception) -> int:
 
 def _may_be_refused_credentials(error: Exception) -> bool:
     # The status decides, because servers differ in their codes, and the answer to HEAD has none.
-    return _get_status(error) in (400, 401, 403) and get_error_code(error) != ARCHIVED_CODE
+    return _get_status(error) in (400, 401, 403) and get_error_code(error) not in (ARCHIVED_CODE, *_TRANSIENT_CODES)
+
+
+def _is_transient(error: Exception) -> bool:
+    """Return whether the same request may succeed later, although nobody has repaired anything."""
+    code = get_error_code(error)
+    if code in _STORAGE_FULL_CODES:
+        return False
+    if code in _TRANSIENT_CODES or _get_status(error) in _TRANSIENT_STATUSES:
+        return True
+    if code or _get_status(error) or _CERTIFICATE_ERROR.search(str(error)):
+        return False
+    return _is_transport_error(error)
+
+
+def _is_transport_error(error: Exception) -> bool:
+    botocore_errors = exceptions.ConnectionError | exceptions.HTTPClientError | exceptions.IncompleteReadError
+    return isinstance(error, botocore_errors) or _TRANSPORT_ERROR.search(str(error)) is not None
+
+
+def _build_transient_failure(error: Exception, settings: BucketSettings) -> TransientFailure:
+    text = str(error)
+    transport_error = _TRANSPORT_ERROR.search(text)
+    is_timeout = isinstance(error, exceptions.ReadTimeoutError) or bool(
+        transport_error and transport_error[1] == "Timeout"
+    )
+    is_unreachable = (
+        isinstance(error, exceptions.ConnectionError) or _CONNECT_ERROR.search(text) or _TOKEN_FAILURE.search(text)
+    )
+    return TransientFailure(
+        _describe_failure(error, settings),
+        is_timeout=is_timeout and not is_unreachable,
+        is_connected=not is_unreachable,
+        retry_after_s=_get_retry_after_s(error),
+    )
+
+
+def _get_retry_after_s(error: Exception) -> float:
+    """Return the seconds in the header Retry-After, or 0. obstore does not show the headers of a refusal."""
+    if not isinstance(error, exceptions.ClientError):
+        return 0.0
+    value = str(error.response.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get("retry-after", ""))
+    return float(value) if value.isascii() and value.isdigit() else 0.0
 
 
 def _describe_failure(error: Exception, settings: BucketSettings) -> str:
@@ -242,36 +306,40 @@ def _describe_failure(error: Exception, settings: BucketSettings) -> str:
         return f"the request to {server} failed: {text}. Check {address} and the variables {variables}"
     # The body of an answer may repeat the request with its token, so only the code is shown.
     sender = f"{server} or the proxy {settings.proxy_address}" if settings.proxy else server
-    remedy = (
-        "Check its state"
-        if status >= 429
-        else f"Check its log, the variables {variables}, and the credentials from {settings.source}"
-    )
+    if status == 429 or code in _THROTTLING_CODES:
+        remedy = "It throttles requests. Check its load and its request limits"
+    elif status > 429 or _is_transient(error):
+        remedy = "Check its state"
+    else:
+        remedy = f"Check its log, the variables {variables}, and the credentials from {settings.source}"
     return f"{sender} answers {status}{f' {code}' if code and code != str(status) else ''}. {remedy}"
 
 
 def _find_connection_problem(error: Exception) -> str:
     """Return why a request got no answer, or "" if it got one."""
-    if isinstance(error, exceptions.ConnectionError | exceptions.HTTPClientError):
+    if not _is_transport_error(error):
+        return ""
+    if isinstance(error, exceptions.BotoCoreError):
         return type(error).__name__
     match = _CONNECTION_ERROR.search(str(error))
-    return (match[1] or match[2]) if match else ""
+    return (match[1] or match[2]) if match else "the connection was closed"
 
 
-@functools.lru_cache(maxsize=16)
-def _create_store(bucket: Bucket, settings: BucketSettings, for_packs: bool) -> StoreClient:
+@functools.lru_cache(maxsize=64)
+def _create_store(bucket: Bucket, settings: BucketSettings, timeout_s: float) -> StoreClient:
     """Return obstore's client for a bucket. It keeps its connections, so it is reused."""
     client_options: ClientConfig = {
         "connect_timeout": timedelta(seconds=_CONNECT_TIMEOUT_S),
-        "read_timeout": timedelta(seconds=READ_TIMEOUT_S),
-        "timeout": _TRANSFER_TIMEOUT,
+        # This timer starts again whenever a part of the answer arrives, but not when a part of the request is sent.
+        "read_timeout": timedelta(seconds=timeout_s),
+        "timeout": _NO_TIMEOUT,
         "allow_http": settings.server.startswith("http:"),
     }
     if settings.authorities:
         client_options["root_certificate"] = settings.authorities
     options: dict[str, Any] = {
         "prefix": bucket.prefix or None,
-        "retry_config": PACK_RETRY if for_packs else RETRY,
+        "retry_config": {"max_retries": 0},
         "skip_signature": False,
         **dict(settings.credential_options),
     }
@@ -333,13 +401,13 @@ def _create_api_session() -> Any:
 
 
 @functools.lru_cache(maxsize=16)
-def _create_api_client(settings: BucketSettings) -> Any:
+def _create_api_client(settings: BucketSettings, timeout_s: float) -> Any:
     """Return botocore's client. Only one thread at a time may call this."""
     config = Config(
         connect_timeout=_CONNECT_TIMEOUT_S,
-        read_timeout=READ_TIMEOUT_S,
+        read_timeout=timeout_s,
         max_pool_connections=API_THREADS,
-        retries={"mode": "standard", "max_attempts": RETRY["max_retries"]},
+        retries={"mode": "standard", "total_max_attempts": 1},
         proxies=dict.fromkeys(("http", "https"), settings.proxy) if settings.proxy else {},
         s3={"addressing_style": "path"},
     )

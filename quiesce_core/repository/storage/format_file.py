@@ -15,6 +15,7 @@ from quiesce_core.base.paths import Bucket, supports_versions
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.repository.storage.storage import DirectoryStore, ObjectStore
+from quiesce_core.repository.storage.timeouts import RetryLimit
 from quiesce_core.snapshot.containers import (
     COMPRESSIONS,
     DEFAULT_COMPRESSION,
@@ -77,7 +78,11 @@ def parse_format_file(objects: ObjectStore, data: bytes) -> FormatFile:
     return FormatFile(Protection(document["id"], bool(encryption), lock_days), compression)
 
 
-def open_store(location: Path | Bucket, has_waiting_clients: Callable[[], bool] = lambda: True) -> ObjectStore:
+def open_store(
+    location: Path | Bucket,
+    has_waiting_clients: Callable[[], bool] = lambda: True,
+    retry_limit: RetryLimit = RetryLimit.COMMAND,
+) -> ObjectStore:
     """Return the storage in a directory or in a bucket. `has_waiting_clients`: see `DirectoryStore`."""
     if isinstance(location, Path):
         return DirectoryStore(location, has_waiting_clients)
@@ -85,10 +90,10 @@ def open_store(location: Path | Bucket, has_waiting_clients: Callable[[], bool] 
     if location.bucket_time:
         from quiesce_core.repository.storage.versions import PastBucketStore
 
-        return PastBucketStore(location)
+        return PastBucketStore(location, retry_limit)
     from quiesce_core.repository.storage.bucket import BucketStore
 
-    return BucketStore(location)
+    return BucketStore(location, retry_limit)
 
 
 def encode_format_file(format_file: FormatFile) -> bytes:

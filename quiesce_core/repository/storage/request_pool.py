@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from queue import SimpleQueue
 from typing import Generic, TypeVar
 
-from quiesce.errors import RepositoryUnusable
+from quiesce.errors import RepositoryUnreachable
+from quiesce_core.repository.storage.link import get_link
 
 Request = TypeVar("Request")
 Result = TypeVar("Result")
 
-# A dead mount reports no error. This is longer than the timeouts of a bucket, whose errors say more.
-REQUEST_TIMEOUT_S = 900.0
+_HANG_POLL_S = 1.0
 # With this many, a thousand small objects take less than a second.
 PARALLEL_SMALL_REQUESTS = 48
 MAX_READ_AHEAD_BYTES = 32 << 20
@@ -24,7 +25,8 @@ MAX_READ_AHEAD_BYTES = 32 << 20
 class RequestPool(Generic[Request, Result]):
     """Runs requests in their order, `parallel` at a time.
 
-    A process waits for the threads of a ThreadPoolExecutor before it ends, so a dead mount would block Ctrl-C.
+    A process waits for the threads of a ThreadPoolExecutor before it ends, so a dead mount or an outage of a
+    bucket would block Ctrl-C.
     """
 
     def __init__(self, run: Callable[[Request], Result], parallel: int, thread_name: str) -> None:
@@ -34,6 +36,7 @@ class RequestPool(Generic[Request, Result]):
         self._queue: SimpleQueue[tuple[Request, Future[Result]] | None] = SimpleQueue()
         self._thread_count = 0
         self._closed = False
+        self._created_s = time.monotonic()
 
     def submit(self, request: Request) -> Future[Result]:
         """Add a request to the queue."""
@@ -43,6 +46,28 @@ class RequestPool(Generic[Request, Result]):
             self._thread_count += 1
             threading.Thread(target=self._run_requests, name=self._thread_name, daemon=True).start()
         return future
+
+    def wait_for_result(self, future: Future[Result], *locations: str) -> Result:
+        """Return the result of a request that uses the repositories at `locations`, however long it takes.
+
+        Raises:
+            RepositoryUnreachable: a repository is a directory that hangs. A request to a bucket ends by itself.
+        """
+        was_overdue = False
+        while not (future.done() or wait([future], _HANG_POLL_S).done):
+            error = self._find_hang(locations)
+            # Look twice, because every request seems overdue after this process was suspended.
+            if error is not None and was_overdue:
+                raise error
+            was_overdue = error is not None
+        return future.result()
+
+    def _find_hang(self, locations: Iterable[str]) -> RepositoryUnreachable | None:
+        for location in locations:
+            pending = get_link(location).find_wait(since_s=self._created_s)
+            if pending is not None and pending.is_overdue:
+                return RepositoryUnreachable(repository=location, detail=f"{pending.operation}: {pending.problem}")
+        return None
 
     def close(self) -> None:
         """Drop the requests that have not begun. The threads end after the others."""
@@ -62,14 +87,18 @@ class RequestPool(Generic[Request, Result]):
 
 
 def run_ahead(
-    run: Callable[[Request], Result], requests: Iterable[tuple[Request, int]], location: str
+    run: Callable[[Request], Result],
+    requests: Iterable[tuple[Request, int]],
+    location: str,
+    *,
+    parallel: int = PARALLEL_SMALL_REQUESTS,
 ) -> Generator[Result]:
     """Yield the results of requests in their order, while the next ones run. Each request comes with its size in bytes.
 
     Raises:
-        RepositoryUnusable: the repository at `location` does not answer.
+        RepositoryUnreachable: the repository at `location` does not answer.
     """
-    pool = RequestPool(run, PARALLEL_SMALL_REQUESTS, "read-ahead")
+    pool = RequestPool(run, parallel, "read-ahead")
     pending: deque[tuple[Future[Result], int]] = deque()
     pending_bytes = 0
 
@@ -77,17 +106,11 @@ def run_ahead(
         nonlocal pending_bytes
         future, size = pending.popleft()
         pending_bytes -= size
-        try:
-            return future.result(REQUEST_TIMEOUT_S)
-        except TimeoutError:
-            detail = f"no answer within {REQUEST_TIMEOUT_S:.0f} s. Check the mount or the server"
-            raise RepositoryUnusable(repository=location, detail=detail) from None
+        return pool.wait_for_result(future, location)
 
     try:
         for request, size in requests:
-            while pending and (
-                pending_bytes + size > MAX_READ_AHEAD_BYTES or len(pending) >= 2 * PARALLEL_SMALL_REQUESTS
-            ):
+            while pending and (pending_bytes + size > MAX_READ_AHEAD_BYTES or len(pending) >= 2 * parallel):
                 yield wait_for_oldest()
             pending.append((pool.submit(request), size))
             pending_bytes += size

@@ -12,14 +12,15 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from quiesce.errors import RepositoryUnusable
+from quiesce.errors import RepositoryUnreachable, RepositoryUnusable
 from quiesce_core.base.paths import Bucket
 from quiesce_core.repository.storage.bucket import BucketStore
-from quiesce_core.repository.storage.bucket_connection import API_THREADS, BucketConnection, StoreClient, get_error_code
+from quiesce_core.repository.storage.bucket_connection import API_THREADS, BucketConnection, get_error_code
+from quiesce_core.repository.storage.request_pool import run_ahead
 from quiesce_core.repository.storage.storage import (
     ARCHIVE_ENDS,
     CHANGES,
@@ -27,18 +28,20 @@ from quiesce_core.repository.storage.storage import (
     ObjectInfo,
     is_object_name,
 )
+from quiesce_core.repository.storage.timeouts import RetryLimit
 
 if TYPE_CHECKING:
-    from obstore import GetOptions, GetResult
+    from obstore import GetOptions
 
+Result = TypeVar("Result")
 _MAX_CACHED_FOLDERS = 64
 
 
 class BucketVersions:
     """The versions of the objects below the prefix of a bucket."""
 
-    def __init__(self, bucket: Bucket) -> None:
-        self._connection = BucketConnection(bucket)
+    def __init__(self, bucket: Bucket, retry_limit: RetryLimit = RetryLimit.COMMAND) -> None:
+        self._connection = BucketConnection(bucket, retry_limit)
 
     def check_lockable(self) -> None:
         """Check that the bucket has object lock. Raises RepositoryUnusable otherwise."""
@@ -56,19 +59,23 @@ class BucketVersions:
         def put_retention(name: str) -> None:
             try:
                 self._connection.call_api("put_object_retention", name, Retention=retention)
+            except RepositoryUnreachable:
+                raise
             except RepositoryUnusable:
                 # Servers refuse to shorten a lock.
                 if self._read_lock_end_ms(name) < until_ms:
                     raise
 
-        with ThreadPoolExecutor(API_THREADS, thread_name_prefix="locks") as pool:
-            for _ in pool.map(put_retention, names):
-                on_locked()
+        for _ in self._run_for_each(put_retention, names):
+            on_locked()
 
     def iter_lock_ends(self, names: Sequence[str]) -> Generator[tuple[str, int]]:
         """Yield each name with the end of the object's lock in Unix milliseconds; 0 if it has none."""
-        with ThreadPoolExecutor(API_THREADS, thread_name_prefix="locks") as pool:
-            yield from zip(names, pool.map(self._read_lock_end_ms, names), strict=True)
+        with closing(self._run_for_each(self._read_lock_end_ms, names)) as lock_ends:
+            yield from zip(names, lock_ends, strict=True)
+
+    def _run_for_each(self, request: Callable[[str], Result], names: Iterable[str]) -> Generator[Result]:
+        return run_ahead(request, ((name, 0) for name in names), self._connection.location, parallel=API_THREADS)
 
     def _read_lock_end_ms(self, name: str) -> int:
         try:
@@ -128,9 +135,9 @@ class BucketVersions:
 class PastBucketStore(BucketStore):
     """The storage below a prefix of a bucket as it was at the time in the address. It cannot be changed."""
 
-    def __init__(self, bucket: Bucket) -> None:
-        super().__init__(bucket)
-        self._versions = BucketVersions(bucket)
+    def __init__(self, bucket: Bucket, retry_limit: RetryLimit = RetryLimit.COMMAND) -> None:
+        super().__init__(bucket, retry_limit)
+        self._versions = BucketVersions(bucket, retry_limit)
         self._bucket_time = datetime.fromisoformat(bucket.bucket_time)
         self._list_folder_cached = functools.lru_cache(_MAX_CACHED_FOLDERS)(self._list_folder_uncached)
 
@@ -148,8 +155,8 @@ class PastBucketStore(BucketStore):
         parts = name.split("/")
         return self._list_folder_cached("/".join(parts[: 3 if parts[0] in (CHANGES, ARCHIVE_ENDS) else 1]))
 
-    def _get_object(self, store: StoreClient, name: str, options: GetOptions) -> GetResult:
-        return super()._get_object(store, name, {**options, "version": self._get_object_info(name).version})
+    def _build_get_options(self, name: str) -> GetOptions:
+        return {"version": self._get_object_info(name).version}
 
     def get_size(self, name: str) -> int:
         """Return the length of an object in bytes."""

@@ -41,7 +41,7 @@ def check_locks(repository: Repository, manifest: Manifest, progress: Callable[[
     promises_ms |= dict.fromkeys(_list_change_files(repository, manifest), manifest.started_ms + locking.days * DAY_MS)
     ends_ms: list[int] = []
     # After an error, this stops the remaining requests.
-    with closing(BucketVersions(locking.bucket).iter_lock_ends(list(promises_ms))) as lock_ends:
+    with closing(BucketVersions(locking.bucket, locking.retry_limit).iter_lock_ends(list(promises_ms))) as lock_ends:
         for name, until_ms in lock_ends:
             if until_ms < promises_ms[name]:
                 raise reasons.snapshot_not_locked(

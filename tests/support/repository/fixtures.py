@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.keys.keys import create_repository, generate_key
-from quiesce_core.repository.storage import bucket, bucket_connection
 from scripts.harness.cloud_servers import AzureServer, GoogleServer, running_azure, running_google
 from scripts.harness.s3_proxy import Proxy, running_proxy
 from scripts.harness.s3_server import BucketServer, S3Server, running_s3
+from tests.support.repository.timeouts import set_store_timeouts
 
 
 @pytest.fixture
@@ -24,10 +23,7 @@ def no_power_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def fast_retries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bucket, "FIRST_PAUSE_S", 0.001)
-    pauses = {"init_backoff": timedelta(milliseconds=1), "max_backoff": timedelta(milliseconds=5), "base": 2}
-    for requests in ("RETRY", "PACK_RETRY"):
-        monkeypatch.setattr(bucket_connection, requests, {"max_retries": 3, "backoff": pauses})
+    set_store_timeouts(monkeypatch, outage_s=1, first_pause_s=0.001, max_pause_s=0.2)
 
 
 @pytest.fixture

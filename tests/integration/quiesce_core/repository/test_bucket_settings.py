@@ -25,9 +25,10 @@ from quiesce.errors import RepositoryUnusable
 from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.repository import ObjectStore, open_repository
 from quiesce_core.repository.repository import open_store
-from quiesce_core.repository.storage import bucket_connection, bucket_settings
+from quiesce_core.repository.storage import bucket_settings
 from scripts.harness.s3_proxy import Proxy, running_proxy
 from scripts.harness.s3_server import KEY, SECRET, S3Server
+from tests.support.repository.timeouts import set_store_timeouts
 
 pytestmark = pytest.mark.xdist_group("s3")
 
@@ -49,7 +50,7 @@ def home(s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
             monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", CLOSED)
-    monkeypatch.setattr(bucket_connection, "RETRY", {"max_retries": 0})
+    set_store_timeouts(monkeypatch, outage_s=0)
     monkeypatch.chdir(tmp_path)
     (tmp_path / ".aws").mkdir()
     return tmp_path

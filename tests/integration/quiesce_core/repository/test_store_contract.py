@@ -15,11 +15,11 @@ from quiesce.errors import DamagedObject, RepositoryUnusable
 from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.repository import ObjectStore, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
-from quiesce_core.repository.storage import bucket_connection
 from quiesce_core.repository.storage.format_file import open_store
 from scripts.harness.s3_proxy import Fault, Proxy, running_proxy
 from scripts.harness.s3_server import BucketServer
 from tests.support.repository.fixtures import PROVIDERS
+from tests.support.repository.timeouts import set_store_timeouts
 
 pytestmark = pytest.mark.usefixtures("fast_retries")
 
@@ -216,7 +216,7 @@ def test_unreachable_server_is_reported(bucket_server: BucketServer) -> None:
 
 
 def test_hanging_server_times_out(bucket_server: BucketServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bucket_connection, "READ_TIMEOUT_S", 0.2)
+    set_store_timeouts(monkeypatch, silence_s=0.2)
     bucket_server.send_signal(signal.SIGSTOP)
     try:
         assert_all_operations_fail(bucket_server.address("hanging"), "TimedOut")

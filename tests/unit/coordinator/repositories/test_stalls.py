@@ -14,6 +14,7 @@ from coordinator.repositories.threads import MAX_THREADS
 from quiesce.errors import RepositoryBusy, RepositoryMissing, RepositoryStalled
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import read_pin_reasons
+from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.storage import ObjectStore
 from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
@@ -77,17 +78,15 @@ async def test_hanging_repository_takes_only_its_own_threads(tmp_path: Path, mou
 
 async def test_status_reports_a_hanging_write_until_it_returns(tmp_path: Path, mount: HangingMount) -> None:
     location, repositories = new_repository(tmp_path), AnyRepositories(stall_s=TIMEOUT_S)
-    detector = repositories.stalls
     mount.hang(location, "check_writable")
     with pytest.raises(RepositoryStalled):
         await repositories.get(location).check_writable()
-    await async_until(lambda: mount.waiting_calls and detector.is_stalled(location))
-    detector.timeout_s = 60
+    await async_until(lambda: mount.waiting_calls)
     assert (await repositories.get(location).get_status("default")).error_reason == RepositoryStalled.reason
     # Later calls do not fail because of it.
     assert await repositories.get(location).list_snapshots() == []
     mount.repair()
-    await async_until(lambda: not detector.is_stalled(location))
+    await async_until(lambda: get_link(location).find_wait() is None)
 
 
 async def test_slow_repository_keeps_its_status_until_the_probe_times_out(tmp_path: Path, mount: HangingMount) -> None:
@@ -151,7 +150,7 @@ async def test_hanging_source_takes_no_threads_of_its_target(tmp_path: Path, mou
 async def test_stalled_copy_counts_as_failed(tmp_path: Path, mount: HangingMount) -> None:
     site = CopierFixture(tmp_path)
     await site.backup(10)
-    site.repositories.stalls.timeout_s = TIMEOUT_S
+    site.repositories.stall_s = TIMEOUT_S
     mount.hang(site.there)
     await site.run_due_copies()
     state = await site.result()

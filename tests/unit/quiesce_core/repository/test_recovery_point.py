@@ -30,6 +30,7 @@ from scripts.harness.waiting import until
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.points import build_point
 from tests.support.repository.stores import WatchedStore
+from tests.support.repository.timeouts import set_store_timeouts
 from tests.support.repository.verification import verify_snapshot
 
 KEY = generate_key()
@@ -153,10 +154,10 @@ def test_single_record_costs_one_request_and_then_none(aged: AgedSnapshot, monke
 
 
 def test_storage_without_an_answer_is_an_error(aged: AgedSnapshot, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pack_reads, "REQUEST_TIMEOUT_S", 0.05)
+    set_store_timeouts(monkeypatch, hang_s=0.05, min_bytes_per_s=1e12)
     (point, objects), ended = aged.open(), threading.Event()
     objects.before_request = ended.wait
-    with pytest.raises(RepositoryUnusable, match="no answer"):
+    with pytest.raises(RepositoryUnusable, match="has not answered"):
         point.open_database("world")
     ended.set()
 

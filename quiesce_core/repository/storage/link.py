@@ -1,0 +1,208 @@
+"""What this process knows about its link to a repository: how fast the link is, and which requests wait for it.
+
+All stores of a process share one `Link` for each repository. It answers two questions:
+
+* **How many transfers may run at the same time, and how long may an upload take?** One connection to a distant bucket
+  is slow, so several are needed. But on a slow link, parallel transfers only delay each other, and an interruption
+  loses all of them. `Channel` decides from the measured rate.
+* **Is the work slow, waiting for an outage to end, or hanging?** `Link.find_wait` tells, so that a job does not have to
+  guess from the time since its last progress.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from quiesce.text import format_duration
+from quiesce_core.base.paths import is_bucket_address
+from quiesce_core.repository.storage.timeouts import get_store_timeouts
+
+# Each upload holds a pack of 32 MiB in memory, and is sent again if the process dies.
+MAX_PARALLEL_UPLOADS = 6
+# The time for a smaller transfer is mostly latency. It says nothing about the rate, and it waits for no other transfer.
+LARGE_TRANSFER_BYTES = 256 << 10
+# A download reports its progress, so it needs no measured rate to be safe. This much may always be in flight.
+_MIN_DOWNLOAD_WINDOW_BYTES = 8 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class RepositoryWait:
+    """What a process is waiting for."""
+
+    # For example "writing packs/…".
+    operation: str
+    # The time since the operation began or, if there is a problem, since the problem began.
+    elapsed_s: float
+    # The cause of an outage, for people. Empty: all requests are within their deadlines, which counts as progress.
+    problem: str = ""
+    # True if the caller should give up, because the request cannot end by itself. A dead mount reports no error.
+    is_overdue: bool = False
+
+
+@dataclass(slots=True, eq=False)
+class _Request:
+    operation: str
+    started_s: float
+    # The time that the bytes of the request may take, in addition to the time for any request.
+    transfer_s: float = 0.0
+    problem: str = ""
+
+
+class Link:
+    """The link to one repository. Any thread may use it."""
+
+    def __init__(self, location: str) -> None:
+        self.location = location
+        self.is_bucket = is_bucket_address(location)
+        # A directory may share its disk with a node's log, and parallel writes would delay the node's clients.
+        self.max_parallel_uploads = MAX_PARALLEL_UPLOADS if self.is_bucket else 1
+        self.uploads = Channel(min_window_bytes=0)
+        self.downloads = Channel(_MIN_DOWNLOAD_WINDOW_BYTES)
+        # Whether the server has ever accepted a connection from this process.
+        self.was_reached = False
+        # Monotonic times: when a request last gave up after a whole outage, and when an outage was last logged.
+        self.gave_up_s = -math.inf
+        self.reported_s = -math.inf
+        self._requests: set[_Request] = set()
+        self._lock = threading.Lock()
+
+    def track_request(self, operation: str, transfer_s: float = 0.0) -> contextlib.AbstractContextManager[None]:
+        """Count a block as one request, which may take `transfer_s` seconds longer than a request without data."""
+        return self._track(_Request(operation, time.monotonic(), transfer_s))
+
+    def track_problem(self, operation: str, problem: str, since_s: float) -> contextlib.AbstractContextManager[None]:
+        """Count a block as the retry of a request that has failed since the monotonic time `since_s`."""
+        return self._track(_Request(operation, since_s, problem=problem))
+
+    @contextlib.contextmanager
+    def _track(self, request: _Request) -> Iterator[None]:
+        with self._lock:
+            self._requests.add(request)
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._requests.remove(request)
+
+    def find_wait(self, *, hang_s: float | None = None, since_s: float = -math.inf) -> RepositoryWait | None:
+        """Return the worst state of any pending request, or None if no request is pending.
+
+        Args:
+            hang_s: after how many seconds a request to a directory is overdue. The default is in `StoreTimeouts`.
+            since_s: ignore the requests that began before this monotonic time. They may hang for ever on a mount that
+                was replaced.
+        """
+        with self._lock:
+            requests = [request for request in self._requests if request.started_s >= since_s]
+        if hang_s is None:
+            hang_s = get_store_timeouts().hang_s
+        waits = (self._describe_request(request, hang_s) for request in requests)
+        return max(waits, key=lambda wait: (wait.is_overdue, bool(wait.problem), wait.elapsed_s), default=None)
+
+    def _describe_request(self, request: _Request, hang_s: float) -> RepositoryWait:
+        elapsed_s = time.monotonic() - request.started_s
+        silent_s = elapsed_s - request.transfer_s
+        # A request to a bucket has its own deadlines, and reports a problem after it has missed one.
+        if self.is_bucket or silent_s < min(get_store_timeouts().silence_s, hang_s):
+            return RepositoryWait(request.operation, elapsed_s, request.problem)
+        problem = f"the file system has not answered for {format_duration(elapsed_s)}. Check its mount and its server"
+        return RepositoryWait(request.operation, elapsed_s, problem, is_overdue=silent_s >= hang_s)
+
+
+class Channel:
+    """One direction of a link. It admits large transfers in the order of their arrival, and measures their total rate.
+
+    The bytes in flight are limited to a window: what the link carries in `StoreTimeouts.in_flight_s`, and at least
+    `min_window_bytes`. One transfer is always admitted, however large it is.
+    """
+
+    def __init__(self, min_window_bytes: int) -> None:
+        # The rate of all transfers together, as the latest one has measured it. None: there was no large transfer yet.
+        self.bytes_per_s: float | None = None
+        self._min_window_bytes = min_window_bytes
+        self._queue: deque[object] = deque()
+        self._transfer_count = 0
+        self._bytes_in_flight = 0
+        # A clock that runs n times slower while n transfers share the link. It shows how long a transfer would have
+        # taken alone. This is the virtual time of fair queueing (Demers, Keshav and Shenker, 1989).
+        self._virtual_s = 0.0
+        self._updated_s = time.monotonic()
+        self._changed = threading.Condition()
+
+    @contextlib.contextmanager
+    def admit_transfer(self, size: int) -> Iterator[None]:
+        """Wait until a transfer of `size` bytes may begin. If the block succeeds, its duration measures the rate.
+
+        The wait needs no deadline of its own, because each transfer ahead of it has one.
+        """
+        if size < LARGE_TRANSFER_BYTES:
+            yield
+            return
+        with self._changed:
+            self._wait_for_turn(size)
+            started_virtual_s = self._advance_virtual_time()
+            self._transfer_count += 1
+            self._bytes_in_flight += size
+        try:
+            yield
+            with self._changed:
+                if (alone_s := self._advance_virtual_time() - started_virtual_s) > 0:
+                    self.bytes_per_s = size / alone_s
+        finally:
+            with self._changed:
+                self._advance_virtual_time()
+                self._transfer_count -= 1
+                self._bytes_in_flight -= size
+                self._changed.notify_all()
+
+    def record_timeout(self, size: int, elapsed_s: float) -> None:
+        """Assume that the link has become so slow that `size` bytes need at least `elapsed_s` seconds."""
+        if size >= LARGE_TRANSFER_BYTES:
+            with self._changed:
+                if self.bytes_per_s is not None:
+                    self.bytes_per_s = min(self.bytes_per_s, size / elapsed_s)
+
+    def estimate_transfer_s(self, size: int, max_parallel: int) -> float | None:
+        """Return the time for `size` bytes if the window is full of such transfers; None if the rate is unknown."""
+        if (bytes_per_s := self.bytes_per_s) is None:
+            return None
+        parallel = min(max(self._compute_window_bytes() // max(size, 1), 1), max_parallel)
+        return parallel * size / bytes_per_s
+
+    def _wait_for_turn(self, size: int) -> None:
+        ticket = object()
+
+        def may_begin() -> bool:
+            fits = self._bytes_in_flight + size <= self._compute_window_bytes()
+            return self._queue[0] is ticket and (fits or not self._transfer_count)
+
+        self._queue.append(ticket)
+        try:
+            self._changed.wait_for(may_begin)
+        finally:
+            self._queue.remove(ticket)
+            self._changed.notify_all()
+
+    def _compute_window_bytes(self) -> float:
+        return max((self.bytes_per_s or 0.0) * get_store_timeouts().in_flight_s, self._min_window_bytes)
+
+    def _advance_virtual_time(self) -> float:
+        now_s = time.monotonic()
+        if self._transfer_count:
+            self._virtual_s += (now_s - self._updated_s) / self._transfer_count
+        self._updated_s = now_s
+        return self._virtual_s
+
+
+_links: dict[str, Link] = {}
+
+
+def get_link(location: str) -> Link:
+    """Return this process's link to the repository at `location`, which is the `location` of its store."""
+    return _links.get(location) or _links.setdefault(location, Link(location))

@@ -1,0 +1,115 @@
+"""Reports each operation of a store to its `Link`, so that other threads can tell what the process waits for.
+
+A call to a repository may take days, so its length says nothing. But a single operation that does not return shows a
+dead mount, which reports no error.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Callable, Iterator
+
+from quiesce_core.repository.storage.link import get_link
+from quiesce_core.repository.storage.storage import ObjectInfo, ObjectStore, parse_content_digest
+from quiesce_core.repository.storage.timeouts import get_store_timeouts
+from quiesce_core.snapshot.containers import MAX_SEALED_BYTES
+
+# More time for an operation that visits all objects.
+_FULL_SCAN_S = 600.0
+_LISTING_BATCH = 100
+
+
+class TrackedStore:
+    """An `ObjectStore` that reports each operation of `inner`, and calls `on_progress` after it has succeeded."""
+
+    def __init__(self, inner: ObjectStore, on_progress: Callable[[], None] = lambda: None) -> None:
+        self._link = get_link(inner.location)
+        self._inner = inner
+        self._on_progress = on_progress
+
+    @contextlib.contextmanager
+    def _track(self, operation: str, *, size: int = 0, extra_s: float = 0.0) -> Iterator[None]:
+        with self._link.track_request(operation, size / get_store_timeouts().min_bytes_per_s + extra_s):
+            yield
+        self._on_progress()
+
+    @property
+    def location(self) -> str:
+        """The location of the storage, as messages show it to users."""
+        return self._inner.location
+
+    def to_stored_name(self, name: str) -> str:
+        """Return the name that an object has in the storage."""
+        return self._inner.to_stored_name(name)
+
+    def put_if_absent(self, name: str, data: bytes) -> bool:
+        """Store an object. Return False if the name is taken."""
+        with self._track(f"writing {name}", size=len(data)):
+            return self._inner.put_if_absent(name, data)
+
+    def replace(self, name: str, data: bytes) -> None:
+        """Store an object in the place of a damaged one."""
+        with self._track(f"writing {name}", size=len(data)):
+            self._inner.replace(name, data)
+
+    def get(self, name: str, limit: int = MAX_SEALED_BYTES) -> bytes:
+        """Return a whole object of at most `limit` bytes."""
+        # For packs and tables, the limit is their size. Other objects are much smaller than their limit.
+        with self._track(f"reading {name}", size=limit if parse_content_digest(name) else 0):
+            return self._inner.get(name, limit)
+
+    def get_range(self, name: str, offset: int, length: int) -> bytes:
+        """Return a part of an object."""
+        with self._track(f"reading {name}", size=length):
+            return self._inner.get_range(name, offset, length)
+
+    def get_size(self, name: str) -> int:
+        """Return the length of an object."""
+        with self._track(f"reading {name}"):
+            return self._inner.get_size(name)
+
+    def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:
+        """Yield the objects below `prefix/`. The wait for each batch of them is one operation."""
+        with self._track(f"listing {prefix}"):
+            infos = self._inner.list_objects(prefix)
+        while True:
+            with self._track(f"listing {prefix}"):
+                batch = list(itertools.islice(infos, _LISTING_BATCH))
+            yield from batch
+            if len(batch) < _LISTING_BATCH:
+                return
+
+    def list_folders(self, prefix: str) -> list[str]:
+        """Return the names of the folders directly below `prefix/`."""
+        with self._track(f"listing {prefix}"):
+            return self._inner.list_folders(prefix)
+
+    def list_archived_objects(self, prefix: str) -> set[str]:
+        """Return the names of the archived objects below `prefix/`."""
+        with self._track(f"listing {prefix}", extra_s=_FULL_SCAN_S):
+            return self._inner.list_archived_objects(prefix)
+
+    def delete(self, name: str) -> None:
+        """Remove an object."""
+        with self._track(f"removing {name}"):
+            self._inner.delete(name)
+
+    def check_initializable(self) -> None:
+        """Check that a new repository can begin here."""
+        with self._track("checking that it is empty"):
+            self._inner.check_initializable()
+
+    def check_writable(self) -> None:
+        """Write something and remove it."""
+        with self._track("a trial write"):
+            self._inner.check_writable()
+
+    def remove_stale_temp_files(self, now_s: float) -> None:
+        """Remove the files that dead writers have left."""
+        with self._track("removing temporary files", extra_s=_FULL_SCAN_S):
+            self._inner.remove_stale_temp_files(now_s)
+
+    def abort_writes(self) -> None:
+        """Remove what this process is writing."""
+        self._inner.abort_writes()
