@@ -46,10 +46,16 @@ from benchmarks.measure import (
 from benchmarks.postgresql import require_postgresql
 from benchmarks.profile import require_profiler
 from benchmarks.report import write_json
+from benchmarks.restic import require_restic
 from benchmarks.summary import Case, render_summary
 from scripts.harness.paths import ROOT
 
-PEERS = {"etcd": require_etcd, "postgresql": require_postgresql, "orientdb": orientdb_cases.require_orientdb}
+PEERS = {
+    "etcd": require_etcd,
+    "postgresql": require_postgresql,
+    "orientdb": orientdb_cases.require_orientdb,
+    "restic": require_restic,
+}
 CASES_BY_NAME = {case.name: case for case in CASES}
 DEFAULT = [case.name for case in CASES if case.is_default]
 # These do not compare systems, and report by themselves.
@@ -94,7 +100,7 @@ def main(
     profile: bool,
     publish: bool,
 ) -> None:
-    """Measure NAMES and print their rows. Without NAMES, measure the main cases, in about 45 minutes.
+    """Measure NAMES and print their rows. Without NAMES, measure the main cases, in about 85 minutes.
 
     Each result is saved when its case ends. Without --publish, the page is written into the directory.
     """

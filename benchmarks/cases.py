@@ -12,6 +12,7 @@ from benchmarks import (
     command_startup,
     drain,
     index_build,
+    links,
     orientdb_cases,
     request_rates,
     scattered_changes,
@@ -129,6 +130,57 @@ _SCATTERED_CHANGES = Case(
         _compare_bytes("Mean upload", "1 %", "mean_upload", 1 / 0.2),
         _compare_bytes("Mean download", "1 %", "mean_download", 1 / 0.1),
     ],
+)
+
+
+def _list_link_rows(transfer: str) -> list[Row]:
+    rows = []
+    for text, fact in ((f"Backup of {transfer}", "backup_s"), (f"Restore of {transfer}", "restore_s")):
+        rows.append(Row(text, f"quiesce {fact}", "link transfer_s", "capacity of the link", 0.85))
+        rows.append(_compare_costs(text, fact, "restic"))
+    return rows
+
+
+_SLOW_LINK = Case(
+    "slow-link",
+    "A distant bucket behind a slow link",
+    links.measure_slow_link,
+    minutes=10,
+    peers=["restic"],
+    rows=_list_link_rows("{slow_link_mb} MB at 2 Mbit/s"),
+)
+
+_LIMITED_CONNECTIONS = "Backup of {fast_link_mb} MB at 5 MB/s for each connection"
+_FAST_LINK = Case(
+    "fast-link",
+    "A distant bucket behind a fast link",
+    links.measure_fast_link,
+    minutes=16,
+    peers=["restic"],
+    rows=[
+        *_list_link_rows("{fast_link_mb} MB at 100 Mbit/s"),
+        Row(_LIMITED_CONNECTIONS, "quiesce limited_backup_s", "connection transfer_s", "one connection", 4),
+        _compare_costs(_LIMITED_CONNECTIONS, "limited_backup_s", "restic"),
+    ],
+)
+
+
+def _list_interruption_rows(operation: str) -> list[Row]:
+    text = f"Repeated by a {operation} of {{interrupted_mb}} MB"
+    fact = f"{operation} repeated_bytes"
+    return [
+        Row(text, f"quiesce {fact}", "data useful_bytes", "the data", 1 / 0.1),
+        _compare_costs(text, fact, "restic"),
+    ]
+
+
+_INTERRUPTIONS = Case(
+    "interruptions",
+    "Bytes that are transferred again after a kill at 80 %",
+    links.measure_interruptions,
+    minutes=14,
+    peers=["restic"],
+    rows=[*_list_interruption_rows("backup"), *_list_interruption_rows("restore")],
 )
 
 _REQUESTS = Case(
@@ -259,6 +311,9 @@ CASES = [
     _DRAIN,
     _BACKUP_LATENCY,
     _SCATTERED_CHANGES,
+    _SLOW_LINK,
+    _FAST_LINK,
+    _INTERRUPTIONS,
     _REQUESTS,
     _STARTUP,
     _STANDBY,

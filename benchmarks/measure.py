@@ -47,12 +47,16 @@ class Plan:
     # A series of incremental backups.
     series_backups: int = 30
     series_records: int = 200_000
+    # The data that crosses a link of 2 Mbit/s, a link of 100 Mbit/s, and a link whose transfer is killed.
+    slow_link_mb: int = 60
+    fast_link_mb: int = 1_000
+    interrupted_mb: int = 2_000
 
 
 # Shows that the cases run. Its figures mean nothing.
 TRIAL = Plan(
     records=4_000, small_records=1_000, drain_records=4_000, rounds=2, long_rounds=2, load_s=1, cycles=2,
-    series_backups=2, series_records=3_000,
+    series_backups=2, series_records=3_000, slow_link_mb=1, fast_link_mb=20, interrupted_mb=100,
 )  # fmt: skip
 
 

@@ -25,6 +25,7 @@ NAMES = {
     "etcd": "etcd",
     "postgresql": "PostgreSQL",
     "orientdb": "OrientDB",
+    "restic": "restic",
     "grpcio": "empty server",
     "limit": "one thread",
 }

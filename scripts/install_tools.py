@@ -46,6 +46,9 @@ PACKAGES_BY_GROUP = {
         Package("haproxy", DEBIAN, ("haproxy",)),
         Package("prometheus", DEBIAN, ("promtool",)),
     ],
+    "bench": [
+        Package("restic", DEBIAN, ("restic",)),
+    ],
     "lint": [
         Package("actionlint", "1.7.12", ("actionlint",)),
         Package("biome", "2.4.10", ("biome",)),
