@@ -100,6 +100,10 @@ histories: $(TEST_GROUP) ## Compare each time and position of HISTORIES generate
 undos: $(TEST_GROUP) ## Compare generated undos and recoveries with a model: UNDOS=500 histories in one process, REAL=20 with daemons; SEED=7
 	@$(BIN)/python -m tests.robustness.undos $(if $(UNDOS),--count $(UNDOS)) $(if $(REAL),--real $(REAL)) $(if $(SEED),--seed $(SEED))
 
+.PHONY: networks
+networks: tools ## Back up, copy, archive, prune and restore over SEEDS generated links (200) that are slow or interrupted; SEED=7
+	@$(BIN)/python -m tests.robustness.networks --count $(SEEDS) $(if $(SEED),--seed $(SEED))
+
 .PHONY: costs
 costs: $(TEST_GROUP) ## Search for the requests that take the most processor time; MINUTES=10, SEED=7
 	@$(BIN)/python -m tests.robustness.costs --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
@@ -251,7 +255,8 @@ chart: ## Write the Helm chart to dist/; needs Helm, for example from `make tool
 package: deb sbom ## Write the wheels, the Debian package and the SBOM to dist/
 
 .PHONY: bench
-bench: tools ## Measure beside etcd and PostgreSQL for about 45 minutes, and write docs/benchmarks/results.md; needs Go and root. CASES="requests" for a part
+bench: tools ## Measure beside etcd, PostgreSQL and restic for about 85 minutes, and write docs/benchmarks/results.md; needs Go and root. CASES="requests" for a part
+	@$(BIN)/python scripts/install_tools.py bench
 	@$(BIN)/python -m benchmarks --publish $(CASES)
 
 .PHONY: format

@@ -28,6 +28,7 @@ jobs:
           - simulate SEEDS=10000
           - histories
           - undos
+          - networks
           - costs MINUTES=10
           - fuzz
           - nemesis MINUTES=30

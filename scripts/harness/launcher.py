@@ -31,6 +31,9 @@ from scripts.harness.paths import ROOT
 
 # These act while a process starts or imports modules, so such a process must start in the usual way.
 _ACT_AT_START = ("LD_PRELOAD", "QUIESCE_FAILPOINT")
+# With this variable, a forked process and its workers keep their priority. On a busy machine, a worker at idle priority
+# stands still for ten seconds and more, which a test with shorter timeouts would take for a hang.
+KEEP_PRIORITY_VARIABLE = "TEST_KEEP_PRIORITY"
 _REQUEST_BYTES = 1 << 20
 _PR_SET_PDEATHSIG = 1
 
@@ -156,6 +159,11 @@ def _serve(requests: socket.socket) -> list[str] | None:
         requests.send(json.dumps(child).encode())
 
 
+def _ignore_priority_changes() -> None:
+    for name in ("sched_setscheduler", "setpriority", "nice"):
+        setattr(os, name, lambda *_: 0)
+
+
 if __name__ == "__main__":
     # gRPC must not wait for its threads at a fork, and Ctrl-C must work also if the tests run in the background.
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
@@ -168,4 +176,6 @@ if __name__ == "__main__":
     command = _serve(socket.socket(fileno=int(sys.argv[1])))
     if command is not None:
         sys.argv = ["quiesce", *command]
+        if KEEP_PRIORITY_VARIABLE in os.environ:
+            _ignore_priority_changes()
         main()

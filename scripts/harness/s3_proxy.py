@@ -23,7 +23,7 @@ import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -68,6 +68,7 @@ class Fault(Enum):
     DENIED = auto()
 
 
+_USUAL_FAULTS = (Fault.ANSWER_LOST, Fault.ANSWER_REPLACED, Fault.SLOW_DOWN)
 _ANSWERS = {
     Fault.ANSWER_REPLACED: (503, "ServiceUnavailable"),
     Fault.CONFLICT: (409, "ConditionalRequestConflict"),
@@ -170,7 +171,9 @@ class Proxy(ThreadingHTTPServer):
         self.full = False
         self.read_only = False
         # Set by `disturb`.
-        self._random, self._share = Random(), 0.0
+        self._random = Random()
+        self._share = 0.0
+        self._random_faults: Sequence[Fault] = ()
 
     @property
     def uploaded_bytes(self) -> int:
@@ -211,9 +214,11 @@ class Proxy(ThreadingHTTPServer):
         """Apply faults to the next requests with this method ("*": with any), one to each."""
         self._method, self._faults = method, deque(faults)
 
-    def disturb(self, share: float, seed: int) -> None:
-        """From now on, apply faults that pass to this share of all requests, at random."""
-        self._random, self._share = Random(seed), share
+    def disturb(self, share: float, seed: int, faults: Sequence[Fault] = _USUAL_FAULTS) -> None:
+        """From now on, give this share of all requests one of `faults` at random, or cut them in the middle."""
+        self._random = Random(seed)
+        self._share = share
+        self._random_faults = faults
 
     def next_fault(self, method: str, path: str) -> Fault | None:
         """Record a request, and return its fault."""
@@ -234,7 +239,7 @@ class Proxy(ThreadingHTTPServer):
                 return self._faults.popleft()
         if self._random.random() < self._share:
             cut = {"PUT": Fault.UPLOAD_CUT, "GET": Fault.DOWNLOAD_CUT}.get(method, Fault.SLOW_DOWN)
-            return self._random.choice([Fault.ANSWER_LOST, Fault.ANSWER_REPLACED, Fault.SLOW_DOWN, cut])
+            return self._random.choice([*self._random_faults, cut])
         return None
 
     @contextmanager

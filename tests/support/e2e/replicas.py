@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
 from nodes.store import keys
@@ -20,10 +21,15 @@ def restored_contents(cluster: Cluster, snapshot_id: str) -> dict[RID, tuple[int
     options = ("--repository", str(cluster.repository), "--data", str(target), "--nodes", "1")
     answer = quiesce("restore", snapshot_id, *options)
     assert answer.code == 0, answer.error
-    store = find_current_directory(next(target.rglob("store")))
-    assert store is not None
     [database] = open_repository(cluster.repository).read_manifest(snapshot_id).databases
-    rows = Engine(store, read_only=True).scan(RECORDS, *keys.get_database_range(database.id))
+    return read_restored_records(target, database.id)
+
+
+def read_restored_records(directory: Path, database_id: int) -> dict[RID, tuple[int, bytes]]:
+    """Return the version and the body of each record that `quiesce restore --data` has written for one node."""
+    store = find_current_directory(next(directory.rglob("store")))
+    assert store is not None
+    rows = Engine(store, read_only=True).scan(RECORDS, *keys.get_database_range(database_id))
     return {RID(*keys.RECORD.unpack(key)[1:]): keys.split_record(value)[::2] for key, value in rows}
 
 
