@@ -682,6 +682,14 @@ def unknown_repository(*, repository: object, known: object) -> None:
 
 
 @_row(RepositoryUnusable)
+def objects_not_deleted(*, repository: object, count: object, detail: object) -> None:
+    """Some objects in repository {repository} could not be deleted ({count} in all). The first failure was: {detail}.
+
+    The deletion has continued with the other objects. Remove the lock or correct the permissions, and try again.
+    """
+
+
+@_row(RepositoryUnusable)
 def repository_key_required(*, repository: object, detail: object) -> None:
     """Repository {repository} is encrypted: {detail}.
 

@@ -160,6 +160,10 @@ class ConditionKind(StrEnum):
     # The coordinator cannot check the repository, so damage would go unnoticed. Severity: error. Subject: repository.
     # See docs/runbooks/repository-damaged.md.
     CHECK_FAILED = "check-failed", Topic.REPOSITORIES
+    # Work that the coordinator does by itself, such as retention or garbage collection, has failed three times in a row
+    # or waits for a repository that fails. No other condition reports it. Severity: warning. Subject:
+    # work/policy/repository. See docs/guide/monitoring.md#upkeep-that-fails.
+    UPKEEP_FAILED = "upkeep-failed", Topic.REPOSITORIES
     # The repository has backups of a related cluster that has run beside this one, such as a trial restore. Severity:
     # warning. Subject: repository. See docs/guide/restore.md.
     OTHER_LINEAGE = "other-lineage", Topic.REPOSITORIES

@@ -9,6 +9,7 @@ from prometheus_client import Metric
 from coordinator.health.conditions import Condition, Severity
 from coordinator.health.state import HealthState, build_archive_status
 from coordinator.policies.policies import BackupPolicy, PolicyRuns, RunKind
+from coordinator.upkeep.results import WorkKind
 from quiesce import __version__
 from quiesce.v1.change_pb2 import ClusterRole
 from quiesce.v1.health_pb2 import ArchiveStatus
@@ -27,6 +28,7 @@ _GAUGES: Mapping[tuple[str, ...], Mapping[str, str]] = {
     ("kind", "subject", "severity"): {"condition": "1 for each condition of `quiesce status`."},
     ("severity",): {"conditions": "Number of conditions by severity."},
     ("state",): {"jobs": "Stored backup jobs by state."},
+    ("work",): {"upkeep_failures": "Failures in a row of each kind of upkeep, in the repository where it fails most."},
     ("node",): {"node_diverged": "1 if the node had other records than the majority in the last verification."},
     ("policy",): {
         "policy_success_age_seconds": "Time since the last successful run, or since the policy was created.",
@@ -91,6 +93,9 @@ def _sample_state(state: HealthState, now_ms: int) -> Samples:
         yield "jobs", [name], [job.state for job in state.backups].count(JobState.Value(f"JOB_STATE_{name.upper()}"))
     for node in {node for job in state.backups for node in (*job.backup.diverged_nodes, *job.backup.confirmed_nodes)}:
         yield "node_diverged", [str(node)], node in state.diverged_nodes
+    for kind in WorkKind:
+        failures = (result.failures for key, result in state.upkeep.failed if key.kind is kind)
+        yield "upkeep_failures", [kind.label], max(failures, default=0)
     last_backups = {job.policy: job for job in reversed(state.backups) if job.state == JOB_STATE_SUCCEEDED}
     for policy in state.policies or ():
         yield from _sample_policy(policy, state, now_ms)

@@ -9,6 +9,7 @@ from coordinator.health.conditions import Condition, Severity
 from coordinator.health.conditions import ConditionKind as Kind
 from coordinator.health.standby_rules import check_demotion, check_standby
 from coordinator.health.state import OBSERVER, ClockOffset, HealthState, compute_clock_skews, get_cluster_levels
+from coordinator.health.upkeep_rules import check_upkeep
 from coordinator.health.window_rules import check_inventories, check_windows, format_run_command
 from coordinator.policies.policies import BackupPolicy, RunKind, find_continuous_policy, format_suggested_policy
 from coordinator.policies.spec import list_repository_names
@@ -55,7 +56,8 @@ _MIN_FREE_FRACTION = 0.1
 def find_conditions(state: HealthState) -> list[Condition]:
     """Return everything that needs an operator, errors first. An empty list means that the cluster is healthy."""
     rules = (rule for rule in _RULES if not (state.is_standby and rule in _BACKUP_RULES))
-    conditions = (condition for rule in rules for condition in rule(state))
+    conditions = [condition for rule in rules for condition in rule(state)]
+    conditions += list(check_upkeep(state, conditions))
     return sorted(conditions, key=lambda condition: condition.severity is not _ERROR)
 
 
@@ -480,7 +482,7 @@ def _check_copies(policy: BackupPolicy, results: UpkeepResults, now_ms: int) -> 
         next_due_ms = schedule.find_next_ms(copies.last_success_ms or policy.backups.since_ms)
         behind_ms = now_ms - min(policy.backups.last_success_ms, next_due_ms)
         is_late = policy.is_copy_behind(repository) and behind_ms > _MAX_COPY_DELAY_MS
-        if result.failures or is_late:
+        if result.failures or result.is_waiting or is_late:
             is_about_changes = policy.spec.continuous_ms and not policy.is_copy_behind(repository)
             subject = f"changes of policy {name} are" if is_about_changes else f"snapshot of policy {name} is"
             yield Condition(

@@ -8,6 +8,7 @@ from coordinator.health.conditions import Condition, Severity
 from coordinator.health.conditions import ConditionKind as Kind
 from coordinator.health.state import HealthState
 from coordinator.upkeep.results import WorkKey, WorkKind
+from quiesce import reasons
 from quiesce.text import format_duration, format_time
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED
 from quiesce_core.repository.archive.archive_format import MAX_QUIET_MS
@@ -62,14 +63,14 @@ def check_demotion(state: HealthState) -> Iterator[Condition]:
     # Another rule reports a repository that cannot be read.
     readable = {status.name for status in state.repositories if not status.error_reason}
     for key, result in state.upkeep.failed:
-        if key.kind is WorkKind.ANNOUNCE_PROMOTION and key.repository in readable:
+        if key.kind is WorkKind.ANNOUNCE_PROMOTION and key.repository in readable and result.failures:
             yield Condition(
                 Kind.REPOSITORY_UNUSABLE, key.repository, _ERROR,
                 f"The promotion marker cannot be stored in repository {key.repository}.",
                 "Stop the old primary, which may still accept writes. Then let this cluster write to the repository.",
                 detail=result.error.rstrip("."),
             )  # fmt: skip
-        elif key.kind is WorkKind.FENCE:
+        elif key.kind is WorkKind.FENCE and result.reason == reasons.promotion_not_trusted.reason:
             yield Condition(
                 Kind.PROMOTION_UNTRUSTED, key.repository, _ERROR,
                 f"Repository {key.repository} says that a standby was promoted, without a valid signature.",

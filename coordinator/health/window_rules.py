@@ -48,7 +48,8 @@ def check_windows(state: HealthState) -> Iterator[Condition]:
         subject, copies = f"{name}/{copy.repository}", state.upkeep.get_copy_result(policy, repository)
         yield from _check_window(policy, copy.repository, subject, state)
         # A copy that fails, or that lacks a snapshot, has its own rule.
-        if copy.lag_ms - first.lag_ms > _MAX_COPY_LAG_MS and not (copies.failures or policy.is_copy_behind(repository)):
+        has_own_condition = copies.failures or copies.is_waiting or policy.is_copy_behind(repository)
+        if copy.lag_ms - first.lag_ms > _MAX_COPY_LAG_MS and not has_own_condition:
             yield Condition(
                 Kind.COPY_BEHIND, subject, _WARNING,
                 f"The changes in repository {copy.repository} are {format_duration(copy.lag_ms // 1000)} behind.",
@@ -82,10 +83,11 @@ def check_inventories(state: HealthState) -> Iterator[Condition]:
     unusable_names = {status.name for status in state.repositories if status.error_reason}
     for name, inventory in state.inventories.items():
         keys = (WorkKey(kind, inventory.location) for kind in (WorkKind.CHECK, WorkKind.SCRUB))
-        if (error := state.upkeep.get_worst(*keys).error) and name not in unusable_names:
+        result = state.upkeep.get_worst(*keys)
+        if result.failures and name not in unusable_names:
             yield Condition(
                 Kind.CHECK_FAILED, name, _ERROR, f"Repository {name} is not checked, so its damage would go unnoticed.",
-                "Correct the cause. The check is repeated by itself.", detail=error,
+                "Correct the cause. The check is repeated by itself.", detail=result.error,
             )  # fmt: skip
         if inventory.missing:
             yield Condition(

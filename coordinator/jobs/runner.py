@@ -150,8 +150,9 @@ class JobRunner:
                 await self._store.compare_and_set(self.document, job)
             except (StaleVersion, UnknownRecord):
                 raise JobTakenOver(job_id=job.id) from None
-            except QuiesceError:
+            except QuiesceError as error:
                 # There is no limit: a coordinator that cannot write loses its leadership, and then abandons its jobs.
+                log.warning("the state of a job is not stored yet", job=job.id, error=error.message())
                 await asyncio.sleep(_WRITE_RETRY_S)
                 continue
             if job is self._saved_job:

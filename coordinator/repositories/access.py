@@ -39,6 +39,7 @@ from quiesce.rpc.tls import read_file
 from quiesce.v1 import snapshot_pb2
 from quiesce.v1.node_pb2 import RepositoryProtection
 from quiesce.v1.snapshot_pb2 import VerifyProgress
+from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.paths import (
     DEFAULT_REPOSITORY,
     is_bucket_address,
@@ -401,7 +402,7 @@ class RepositoryHandle:
 
     async def add_stored_bytes(self, status: snapshot_pb2.RepositoryStatus) -> None:
         """Set the size in the status of a repository, unless the listing fails or takes too long."""
-        with contextlib.suppress(TimeoutError, QuiesceError):
+        with warn_on_error("the size of a repository is not known", TimeoutError, QuiesceError):
             async with asyncio.timeout(_MEASURE_TIMEOUT_S):
                 status.stored_bytes = await self.run(measure_stored_bytes)
 

@@ -8,7 +8,6 @@ can be repeated after a crash at any step. See docs/decisions/0180.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -29,6 +28,7 @@ from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_STANDBY, Ch
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING, Database
 from quiesce.v1.standby_pb2 import CancelDemotionRequest, DemoteRequest, PromoteRequest, PromoteResponse
 from quiesce.v1.standby_pb2_grpc import StandbyServicer
+from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import Archive
@@ -64,7 +64,7 @@ class StandbyService(StandbyServicer):
 
     async def _try_repository(self, name: str, call: Callable[[Repository], object]) -> bool:
         """Make a call that may fail or hang, and return whether it has succeeded."""
-        with contextlib.suppress(QuiesceError, TimeoutError):
+        with warn_on_error("a change of the role continues without a repository", QuiesceError, TimeoutError):
             async with asyncio.timeout(_OPTIONAL_CALL_S):
                 await self._repositories.get(name).run(call)
                 return True

@@ -19,6 +19,7 @@ import structlog
 from coordinator.state.documents import DocumentClass, DocumentStore, JointUpdate, StoredDocument
 from quiesce.client import AsyncClient
 from quiesce.errors import CoordinatorNotLeader, DuplicateKey, QuiesceError, StaleVersion, UnknownRecord, WrongCluster
+from quiesce_core.base.event_log import warn_on_error
 
 log = structlog.get_logger("leadership")
 
@@ -203,7 +204,7 @@ class Leadership:
 
     async def release(self, timeout_s: float) -> None:
         """Release the lease, so that another coordinator can lead at once. After `timeout_s`, leave it to expire."""
-        with contextlib.suppress(QuiesceError, TimeoutError):
+        with warn_on_error("the leadership is not released, so it must expire", QuiesceError, TimeoutError):
             async with asyncio.timeout(timeout_s), self._write_lock:
                 entry, was_leader = self._entry, self.is_leader
                 self._set_expiry(expires_ms=0)

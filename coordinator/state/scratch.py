@@ -14,6 +14,7 @@ import structlog
 
 from quiesce import reasons
 from quiesce.errors import QuiesceError
+from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.file_locks import lock_private_directory
 
 log = structlog.get_logger("scratch")
@@ -40,7 +41,7 @@ class ScratchDirectory:
         try:
             yield entry
         finally:
-            with contextlib.suppress(QuiesceError):
+            with warn_on_error("temporary files are not removed", QuiesceError):
                 self.remove(entry)
 
     def create(self) -> Path:

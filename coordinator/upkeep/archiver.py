@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import math
 import time
+import traceback
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -26,6 +27,7 @@ from quiesce.errors import ArchiveDiverged, NoLeader, QuiesceError, RepositorySt
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms
 from quiesce.v1.change_pb2 import Change, ChangeLogStatus, WatchResponse
+from quiesce_core.base import event_log
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import is_bucket_address, resolve_shared_repository, strip_profile
 from quiesce_core.daemon.child_protocol import ChildCrash, Parent
@@ -249,6 +251,8 @@ class Archiver:
             try:
                 await self._call_repository(lambda: summarize_full_groups(archive), _LONG_READ_S)
             except Exception as error:  # noqa: BLE001 — not even a bug here may stop the change files
+                if not isinstance(error, QuiesceError):
+                    event_log.warning("a summary failed unexpectedly", exception=traceback.format_exc())
                 self._summary_error = _describe_failure(error)
                 await asyncio.sleep(_SUMMARY_RETRY_S)
             else:
@@ -274,7 +278,7 @@ def _get_position(response: WatchResponse) -> ChangePosition:
 
 
 def _describe_failure(error: Exception) -> str:
-    """Return the cause for the status. For a bug it has the place, because the log ends with the process."""
+    """Return the cause for the status. For a bug, it has the source line."""
     if isinstance(error, QuiesceError):
         return error.message()
     return reasons.archiver_failed(detail=ChildCrash.from_exception(error)).message()

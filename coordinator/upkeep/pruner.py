@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -23,11 +23,12 @@ from coordinator.repositories.access import RepositoryHandle
 from coordinator.repositories.lineage import LineageDecisions
 from coordinator.upkeep.queue import UpkeepContext, WorkItem
 from coordinator.upkeep.results import WorkKey, WorkKind
-from quiesce.errors import QuiesceError, RepositoryFull, RepositoryMissing, RepositoryStalled, wrap_errors_after_change
+from quiesce.errors import QuiesceError, RepositoryFull, RepositoryMissing, RepositoryUnusable, wrap_errors_after_change
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_amount, format_exact_duration
 from quiesce.v1.policy_pb2 import PolicySpec
 from quiesce.v1.retention_pb2 import ApplyRetentionResponse, RetentionDecision
+from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
@@ -39,6 +40,7 @@ from quiesce_core.repository.removal import (
     remove_snapshot,
 )
 from quiesce_core.repository.repository import ObjectListing
+from quiesce_core.repository.storage.deletion import Deleter
 from quiesce_core.repository.upkeep.archive_upkeep import (
     delete_abandoned_archives,
     find_first_needed_group,
@@ -165,10 +167,15 @@ def _plan_from_manifests(
 def prune_change_files(repository: Repository, owner: SnapshotOwner, now_ms: int) -> int:
     """Delete the change files before the policy's window, and abandoned archives. Return the number of files."""
     window, live_id = compute_window(repository), owner.timeline_id if owner.spec.continuous_ms else ""
-    deleted = delete_abandoned_archives(window, {owner.cluster_id, *owner.decisions.handed_over}, live_id, now_ms)
+    deleted = 0
+    deleter = Deleter(repository.objects)
+    with deleter.defer_failure():
+        deleted += delete_abandoned_archives(window, {owner.cluster_id, *owner.decisions.handed_over}, live_id, now_ms)
     if live_id:
         archive, start = window.get_timeline(live_id).archive, ChangePosition(owner.find_window_starts(window)[live_id])
-        deleted += prune_archive(archive, find_first_needed_group(archive, start), now_ms)
+        with deleter.defer_failure():
+            deleted += prune_archive(archive, find_first_needed_group(archive, start), now_ms)
+    deleter.raise_failures()
     return deleted
 
 
@@ -211,6 +218,8 @@ _MAX_LISTED_REMOVALS = 10
 _COPY_PINS_TIMEOUT_S = 3.0
 # Retention frees the space that backups need, so its pause does not grow.
 _RETRY = RunRetry(max_ms=60_000)
+# A collection reads all manifests, which is too costly to repeat each minute for one object that cannot be deleted.
+_COLLECTION_RETRY = RunRetry(first_ms=5_000, max_ms=900_000)
 
 
 class Pruner:
@@ -230,6 +239,9 @@ class Pruner:
         self.grace_ms = grace_ms
         # Work takes turns if it has the same repository, and the same first repository, which has the pins.
         self._route_locks = defaultdict[tuple[str, str], asyncio.Lock](asyncio.Lock)
+        # By location: counts the collections outside of the work queue that may begin or end an alarm.
+        self._collection_requests = Counter[str]()
+        self._failing_collections: set[str] = set()
 
     def plan(self, policies: Sequence[BackupPolicy], _decisions: LineageDecisions) -> Iterator[WorkItem]:
         """Yield the retention of each policy in each repository, and the garbage collection of each repository."""
@@ -243,7 +255,8 @@ class Pruner:
                 key = WorkKey(WorkKind.RETENTION, name, policy.spec.name)
                 yield WorkItem(key, partial(self._run_retention, policy, name), inputs, retry=_RETRY, title="retention")
         for location in {*map(self._context.repositories.find_location, names)} - {""}:
-            yield WorkItem(WorkKey(WorkKind.GARBAGE, location), partial(self._run_collection, location), retry=_RETRY)
+            key, run = WorkKey(WorkKind.GARBAGE, location), partial(self._run_collection, location)
+            yield WorkItem(key, run, self._collection_requests[location], retry=_COLLECTION_RETRY)
 
     async def _run_retention(self, policy: BackupPolicy, name: str) -> None:
         if keeps_all(policy.spec.retention) and not policy.spec.continuous_ms:
@@ -261,7 +274,7 @@ class Pruner:
         async with self._route_locks[location, location]:
             # A missing repository has no garbage. If it should exist, the status says so.
             with contextlib.suppress(RepositoryMissing):
-                await self.collect_garbage(location)
+                await self._collect(self._context.get_repository(location), self.grace_ms, dry_run=False)
 
     async def plan_retention(self, policy_name: str, *, after_next_run: bool = False) -> list[RetentionDecision]:
         """Return what the rules of a policy decide now, for all its repositories. Raises UnknownPolicy.
@@ -347,6 +360,7 @@ class Pruner:
         """Remove the snapshots that no rule of a policy keeps, in one of its repositories, or in all.
 
         Raises:
+            ObjectsNotDeleted: a repository refuses to delete some snapshots or change files. The others were deleted.
             UnknownPolicy: no policy has this name.
         """
         policy, now_ms = (await self._policies.find_policy(policy_name)).value, await self._read_retention_clock_ms()
@@ -358,13 +372,15 @@ class Pruner:
                 await self._prune_repository(name, policy, now_ms, result)
             except QuiesceError as error:
                 # Continue with the other repositories, and raise the error at the end.
+                log.warning("retention has failed", policy=policy_name, repository=name, error=error.message())
                 last_error = error
             if len(result.removed) > removed_before:
                 pruned_names.append(name)
         with wrap_errors_after_change("Snapshots were deleted", has_changed=bool(result.removed)):
             await self._policies.add_events(policy_name, self._clock(), list(_describe_removals(result)))
         for name in pruned_names:
-            with contextlib.suppress(QuiesceError):
+            # The work queue repeats a collection that has failed, and raises the alarm.
+            with warn_on_error("the collection after retention has failed", QuiesceError, repository=name):
                 await self.collect_garbage(name)
         if last_error is not None:
             raise last_error
@@ -381,10 +397,15 @@ class Pruner:
         async def remove(snapshot_id: str) -> bool:
             owner = await self._build_owner(policy)
             constraints = await self._load_copy_constraints(repository, policy, now_ms)
-            return await repository.run(
-                lambda opened: remove_expired_snapshot(opened, owner, constraints, snapshot_id, kept_ids, now_ms)
-            )
 
+            def remove_or_defer(opened: Repository) -> bool:
+                with deleter.defer_failure():
+                    return remove_expired_snapshot(opened, owner, constraints, snapshot_id, kept_ids, now_ms)
+                return False
+
+            return await repository.run(remove_or_defer)
+
+        deleter = await repository.run(lambda opened: Deleter(opened.objects))
         # Remove the oldest snapshots first. After an interruption, the newer ones are still there.
         for decision in reversed(decisions):
             action = "keep" if decision.keep else "remove"
@@ -392,7 +413,7 @@ class Pruner:
             try:
                 if not decision.keep and await remove(decision.snapshot_id):
                     result.removed.append(decision.snapshot_id)
-            except (RepositoryStalled, RepositoryFull):
+            except (RepositoryUnusable, RepositoryFull):
                 # Each further snapshot would fail in the same way.
                 raise
             except (StillRetained, QuiesceError) as error:
@@ -401,16 +422,32 @@ class Pruner:
                 log.warning("snapshot not deleted", snapshot=decision.snapshot_id, reason=reason)
         owner = await self._build_owner(policy)
         result.removed_change_files += await repository.run(lambda opened: prune_change_files(opened, owner, now_ms))
+        deleter.raise_failures()
 
     async def collect_garbage(
         self, name: str, *, grace_ms: int | None = None, dry_run: bool = False
     ) -> CollectionResult:
         """Record unused objects of a repository, and remove those that were recorded a grace time ago."""
-        repository, grace_ms = self._context.get_repository(name), self.grace_ms if grace_ms is None else grace_ms
-        result = await repository.run(
-            partial(collect_garbage, now_ms=self._clock(), grace_ms=grace_ms, dry_run=dry_run)
-        )
+        repository = self._context.get_repository(name)
+        was_failing = repository.location in self._failing_collections
+        try:
+            return await self._collect(repository, self.grace_ms if grace_ms is None else grace_ms, dry_run=dry_run)
+        finally:
+            if was_failing != (repository.location in self._failing_collections):
+                # Only a collection in the work queue begins or ends the alarm, and the next one may be a day away.
+                self._collection_requests[repository.location] += 1
+                self._policies.changed.set()
+
+    async def _collect(self, repository: RepositoryHandle, grace_ms: int, *, dry_run: bool) -> CollectionResult:
+        try:
+            result = await repository.run(
+                partial(collect_garbage, now_ms=self._clock(), grace_ms=grace_ms, dry_run=dry_run)
+            )
+        except Exception:
+            self._failing_collections.add(repository.location)
+            raise
         if not dry_run:
+            self._failing_collections.discard(repository.location)
             log.info(
                 "garbage", repository=repository.location, removed=len(result.removed), bytes=result.removed_bytes,
                 waiting=result.waiting, superseded=result.superseded,

@@ -27,6 +27,7 @@ from coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind, WorkRes
 from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY, ClusterRole
+from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.server.daemon_client import DaemonClient
 
 log = structlog.get_logger("upkeep")
@@ -34,6 +35,8 @@ log = structlog.get_logger("upkeep")
 # A coordinator that does not lead may have changed a policy, or the clock may have been set.
 PLAN_INTERVAL_S = 5.0
 _RETRY_S = 2.0
+# Work that errors have postponed for this long, although the cluster answers, counts as failed.
+MAX_POSTPONED_MS = 600_000
 # A demoted cluster must still bring its last changes to the standby.
 ARCHIVING_ROLES = (CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_DEMOTED)
 UPKEEP_RESULTS = define_json_class("Upkeep", UpkeepResults, get_key=lambda _: "results")
@@ -75,7 +78,10 @@ Planner = Callable[[Sequence[BackupPolicy], LineageDecisions], Iterable[WorkItem
 
 
 class WorkPostponed(Exception):
-    """The work has neither succeeded nor failed. It keeps its last result, and is tried again."""
+    """The work has neither succeeded nor failed. It keeps its last result, and is tried again.
+
+    If it is raised from another error, that error counts as a failure after MAX_POSTPONED_MS.
+    """
 
 
 @contextlib.contextmanager
@@ -99,6 +105,8 @@ class _QueueEntry:
     ended_ms: int = 0
     pause_ms: float = 0
     timer: asyncio.TimerHandle | None = None
+    # Since when errors have postponed each attempt.
+    postponed_since_ms: int | None = None
 
 
 class WorkQueue:
@@ -127,6 +135,16 @@ class WorkQueue:
 
     async def plan(self, planners: Sequence[Planner]) -> float:
         """Start the work that is due, and cancel the work that no policy needs. Return the seconds to the next plan."""
+        try:
+            await self._plan(planners)
+        except QuiesceError:
+            # An outage of the cluster has its own conditions, and explains why work is postponed.
+            for entry in self._entries.values():
+                entry.postponed_since_ms = None
+            raise
+        return PLAN_INTERVAL_S
+
+    async def _plan(self, planners: Sequence[Planner]) -> None:
         if not self._entries:
             # A takeover must not end an alarm.
             self._failed = dict((await self.load_results()).failed)
@@ -134,11 +152,13 @@ class WorkQueue:
         role = (await self._admin.get_replication()).role
         items = {item.key: item for planner in planners for item in planner(policies, decisions) if role in item.roles}
         for key in self._entries.keys() - items.keys():
+            log.debug("upkeep is no longer needed", **key._asdict())
             del self._entries[key]
             self._cancel_task(key)
         for key, item in items.items():
             entry = self._entries.setdefault(key, _QueueEntry(item))
             if item.inputs != entry.item.inputs:
+                log.debug("upkeep is due, because its inputs have changed", **key._asdict())
                 entry.is_requested = True
                 if item.is_endless:
                     self._cancel_task(key)
@@ -148,7 +168,6 @@ class WorkQueue:
         paused = {policy.spec.name for policy in policies if policy.paused}
         self._failed = {key: result for key, result in self._failed.items() if key in items or key.policy in paused}
         await self._store_results()
-        return PLAN_INTERVAL_S
 
     def request(self, kind: WorkKind, repository: str | None = None) -> None:
         """Run the work of a kind now, or once more if it is running. Only the leader has any work."""
@@ -170,11 +189,11 @@ class WorkQueue:
         """Return the results that the leading coordinator has stored."""
         return await self._store.load_single() or UpkeepResults()
 
-    def record_result(self, key: WorkKey, error: str = "") -> None:
+    def record_result(self, key: WorkKey, error: str = "", reason: str = "") -> None:
         """Record a failure, or a success without `error`. Endless work calls this while it runs."""
         before = self._failed.pop(key, WorkResult())
         if error:
-            self._failed[key] = WorkResult(before.failures + 1, error)
+            self._failed[key] = WorkResult(before.failures + 1, error, reason)
         elif key in self._entries:
             self._entries[key].attempts = 0
         if error != before.error:
@@ -182,8 +201,15 @@ class WorkQueue:
                 log.warning("upkeep failed", **key._asdict(), error=error)
             else:
                 log.info("upkeep works again", **key._asdict())
+                self._retry_failed_work(key.repository)
             # The next plan stores the result.
             self._policies.changed.set()
+
+    def _retry_failed_work(self, repository: str) -> None:
+        """End the back-off of the work in a repository that may just have been repaired."""
+        for key in list(self._failed):
+            if repository and key.repository == repository and not self.is_running(key):
+                self.request(key.kind, repository)
 
     def _cancel_task(self, key: WorkKey) -> None:
         # A second cancellation would interrupt the cleanup, such as the wait for the death of the archiver.
@@ -205,38 +231,64 @@ class WorkQueue:
             del self._tasks[key]
             self._start_if_due(key)
 
+        log.debug("upkeep starts", **key._asdict(), is_requested=entry.is_requested, attempts=entry.attempts)
         entry.is_requested = False
         # Any caller may request work. It must not run with that caller's rights, or in its share of the threads.
         self._tasks[key] = asyncio.create_task(self._run_item(entry), context=contextvars.Context())
         self._tasks[key].add_done_callback(start_next)
 
     async def _run_item(self, entry: _QueueEntry) -> None:
-        item, error, is_postponed = entry.item, "", False
-        try:
-            await item.run()
-        except WorkPostponed:
-            is_postponed = True
-        except Exception as failure:  # noqa: BLE001 — no error of upkeep may end the coordinator, which makes backups
-            error = failure.message() if isinstance(failure, QuiesceError) else repr(failure)
+        item = entry.item
+        failure = await self._attempt_item(entry)
         entry.attempts += 1
-        entry.ended_ms, backoff_ms = self._clock(), item.retry.compute_backoff_ms(entry.attempts)
-        if is_postponed:
+        entry.ended_ms = self._clock()
+        backoff_ms = item.retry.compute_backoff_ms(entry.attempts)
+        if isinstance(failure, WorkPostponed):
             entry.pause_ms = min(backoff_ms, item.period_ms)
+            log.debug("upkeep is postponed", **item.key._asdict(), pause_ms=entry.pause_ms)
             return
+        error, reason = _describe_failure(failure)
         entry.pause_ms = backoff_ms if error else item.period_ms
+        log.debug("upkeep has ended", **item.key._asdict(), error=error, pause_ms=entry.pause_ms)
         had_failed = item.key in self._failed
-        self.record_result(item.key, error)
-        with contextlib.suppress(QuiesceError):
+        self.record_result(item.key, error, reason)
+        # The next plan stores the result in any case.
+        with warn_on_error("the result of upkeep is not stored yet", QuiesceError, **item.key._asdict()):
             if error or had_failed:
                 await self._store_results()
             if error and item.title:
                 await self._policies.add_events(item.key.policy, entry.ended_ms, [f"{item.title} failed: {error}"])
+
+    async def _attempt_item(self, entry: _QueueEntry) -> BaseException | None:
+        """Run the work once, and return its error. No error may end the coordinator, which makes the backups."""
+        failure: BaseException | None = None
+        try:
+            await entry.item.run()
+        except (QuiesceError, WorkPostponed) as error:
+            failure = error
+        except Exception as bug:
+            log.exception("upkeep failed unexpectedly", **entry.item.key._asdict())
+            failure = bug
+        if not isinstance(failure, WorkPostponed) or failure.__cause__ is None:
+            entry.postponed_since_ms = None
+        elif entry.postponed_since_ms is None:
+            entry.postponed_since_ms = self._clock()
+        elif self._clock() - entry.postponed_since_ms >= MAX_POSTPONED_MS:
+            return failure.__cause__
+        return failure
 
     async def _store_results(self) -> None:
         async with self._store_lock:
             # Compare with the cluster, so that a late write of an earlier leader does not stay.
             if (results := UpkeepResults(tuple(sorted(self._failed.items())))) != await self.load_results():
                 await self._store.store_single(results)
+
+
+def _describe_failure(failure: BaseException | None) -> tuple[str, str]:
+    """Return the message and the reason of an error. Both are empty for a success."""
+    if isinstance(failure, QuiesceError):
+        return failure.message(), failure.reason
+    return ("" if failure is None else repr(failure)), ""
 
 
 async def run_periodically(

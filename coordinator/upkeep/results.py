@@ -26,6 +26,11 @@ class WorkKind(StrEnum):
     FENCE = "look for a promotion"
     ANNOUNCE_PROMOTION = "promotion marker"
 
+    @property
+    def label(self) -> str:
+        """The kind as one word, for the subject of a condition and the label of a metric."""
+        return self.replace(" ", "-")
+
 
 class WorkKey(NamedTuple):
     """Identifies a piece of upkeep. The work of a policy has the name of the repository, other work has its address."""
@@ -40,10 +45,14 @@ class WorkResult(NamedTuple):
 
     failures: int = 0
     error: str = ""
+    # The reason of that error, if it is a QuiesceError.
+    reason: str = ""
+    # The work still runs, but its repository fails. `error` then says how.
+    is_waiting: bool = False
 
 
 class UpkeepResults(msgspec.Struct, frozen=True):
-    """The document with the results of all work that has failed since its last success."""
+    """The document with the results of all work that has failed since its last success, or waits for an outage."""
 
     failed: tuple[tuple[WorkKey, WorkResult], ...] = ()
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
 
@@ -61,7 +61,7 @@ class IndexBuilder:
         self._has_clients = has_clients
         self._on_damage = on_damage
         # By database id and index id.
-        self._failed_sorts: Counter[tuple[int, int]] = Counter()
+        self._sort_errors: defaultdict[tuple[int, int], list[str]] = defaultdict(list)
 
     async def run(self) -> None:
         """Build indexes until cancelled."""
@@ -75,7 +75,10 @@ class IndexBuilder:
                 else:
                     await asyncio.sleep(_POLL_INTERVAL_S)
             except (QuiesceError, ChildFailed, OSError) as error:
-                _log.info("the build of an index is interrupted", error=str(error))
+                if _is_sort_failure(error):
+                    _log.warning("the sort of an index has failed", error=str(error))
+                else:
+                    _log.info("the build of an index is interrupted", error=str(error))
                 if isinstance(error, DamagedStore):
                     self._on_damage(error)
                 await asyncio.sleep(ERROR_BACKOFF_S)
@@ -83,16 +86,17 @@ class IndexBuilder:
     async def _attempt_build(self, database_id: int, index_id: int, name: str) -> None:
         """Build an index and those that wait behind it, or end its build after too many failures."""
         step = BuildIndex(database_id=database_id, index_id=index_id)
-        if self._failed_sorts[database_id, index_id] >= MAX_FAILED_SORTS:
-            detail = f"its sort has failed repeatedly. Check the free space and the log of node {self._state.node_id}"
+        sort_errors = self._sort_errors[database_id, index_id]
+        if len(sort_errors) >= MAX_FAILED_SORTS:
+            detail = f"its sort has failed repeatedly on node {self._state.node_id}: {sort_errors[-1].rstrip('.')}"
             step.failure.CopyFrom(to_failure_outcome(reasons.index_not_built(index=name, detail=detail)).failure)
         # A full disk refuses even an empty step. So the build waits for free space before it takes a checkpoint.
         if await self._propose_step(step):
             try:
                 await self._sort_and_propose()
             except (QuiesceError, ChildFailed, OSError) as error:
-                if isinstance(error, ChildFailed | DiskFailed | OSError) or is_error(error, reasons.disk_full):
-                    self._failed_sorts[database_id, index_id] += 1
+                if _is_sort_failure(error):
+                    sort_errors.append(str(error))
                 raise
 
     async def _sort_and_propose(self) -> None:
@@ -126,3 +130,8 @@ class IndexBuilder:
                     raise
                 _log.info("a step of an index build is repeated", error=str(error))
                 await asyncio.sleep(ERROR_BACKOFF_S)
+
+
+def _is_sort_failure(error: Exception) -> bool:
+    """Return whether the sort itself has failed. Other errors, such as an election, only interrupt a build."""
+    return isinstance(error, ChildFailed | DiskFailed | OSError) or is_error(error, reasons.disk_full)

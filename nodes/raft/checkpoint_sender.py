@@ -163,7 +163,8 @@ class CheckpointSender:
         except Exception as error:  # noqa: BLE001 - on any error of the store, the follower waits
             if isinstance(error, DamagedStore):
                 self._options.on_fatal(error)
-            _log.error("checkpoint for a follower failed", error=str(error))
+            is_unexpected = not isinstance(error, QuiesceError | OSError)
+            _log.error("checkpoint for a follower failed", error=str(error), exc_info=is_unexpected)
             # Pause before the next attempt: the follower asks with every heartbeat.
             await asyncio.sleep(PAUSE_AFTER_FAILURE_S)
             self._on_removed(None)

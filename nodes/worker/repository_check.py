@@ -6,11 +6,15 @@ import asyncio
 import contextlib
 import threading
 
+import structlog
+
 from quiesce import reasons
 from quiesce.errors import QuiesceError, RepositoryMissing, is_error
 from quiesce_core.base.paths import resolve_shared_repository
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage.protection import ANY_PROTECTION, Protection
+
+_log = structlog.get_logger("worker")
 
 # Each check that hangs keeps a thread.
 _MAX_REPOSITORY_CHECKS = 64
@@ -65,5 +69,6 @@ def _try_repository_write(repository: str, expected_protection: Protection) -> Q
     except QuiesceError as error:
         return error
     except Exception as error:  # noqa: BLE001 - the caller must get an answer
+        _log.exception("the check of a repository failed unexpectedly")
         return QuiesceError(detail=f"{type(error).__name__}: {error}")
     return None

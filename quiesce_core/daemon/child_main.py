@@ -15,10 +15,11 @@ import traceback
 from collections.abc import Coroutine
 from typing import Any, get_type_hints
 
+from quiesce_core.base import event_log
 from quiesce_core.base.allocator import keep_freed_memory
 from quiesce_core.base.parent_death import set_parent_death_signal
 from quiesce_core.daemon import speed_up_imports
-from quiesce_core.daemon.child_protocol import ChildCrash, ChildDone, ChildError, Parent, decode_value
+from quiesce_core.daemon.child_protocol import ChildCrash, ChildDone, ChildError, ChildEvent, Parent, decode_value
 
 
 def _limit_memory(limit_bytes: int) -> None:
@@ -58,6 +59,10 @@ def main() -> None:
     # Lines of the log must not get between the messages.
     parent: Parent[Any] = Parent(sys.stdin.buffer, os.fdopen(os.dup(sys.stdout.fileno()), "wb"))
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
+    event_log.set_sink(
+        lambda level, event, fields: parent.send(ChildEvent(level, event, fields)),
+        with_debug=event_log.DEBUG_VARIABLE in os.environ,
+    )
     _limit_memory(int(memory_bytes))
     keep_freed_memory()
     exit_code = 1

@@ -37,6 +37,14 @@ class ChildWarning(msgspec.Struct, tag="warning"):
     text: str
 
 
+class ChildEvent(msgspec.Struct, tag="event"):
+    """An event of `event_log`, for the log of the daemon."""
+
+    level: int
+    event: str
+    fields: dict[str, str]
+
+
 class ChildDone(msgspec.Struct, tag="done"):
     """The function has returned."""
 
@@ -66,7 +74,7 @@ class ChildCrash(msgspec.Struct, tag="crash"):
         return f"{self.origin}: {self.text}" if self.text else self.origin
 
 
-ChildMessage = ChildReport | ChildWarning | ChildDone | ChildError | ChildCrash
+ChildMessage = ChildReport | ChildWarning | ChildEvent | ChildDone | ChildError | ChildCrash
 
 
 def encode_value(value: object) -> bytes:

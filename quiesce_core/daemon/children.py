@@ -28,11 +28,12 @@ from quiesce import reasons
 from quiesce.limits import CHILD_MEMORY_BYTES, MESSAGE_BYTES
 from quiesce.rpc.credentials import INSECURE_VARIABLE
 from quiesce.text import format_duration
-from quiesce_core.base import failpoints
+from quiesce_core.base import event_log, failpoints
 from quiesce_core.daemon.child_protocol import (
     ChildCrash,
     ChildDone,
     ChildError,
+    ChildEvent,
     ChildMessage,
     ChildReport,
     ChildWarning,
@@ -40,7 +41,7 @@ from quiesce_core.daemon.child_protocol import (
     decode_value,
     encode_value,
 )
-from quiesce_core.daemon.process import NOTIFY_SOCKET
+from quiesce_core.daemon.process import NOTIFY_SOCKET, log_event
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
 from quiesce_core.server.daemon_certificate import CERTIFICATES_VARIABLE, ON_BEHALF_OF_VARIABLE
 
@@ -139,6 +140,8 @@ def _build_environment(directory: Path | None, user: str) -> dict[str, str]:
         for name, value in os.environ.items()
         if name in _INHERITED_VARIABLES or not name.startswith(("QUIESCE_", NOTIFY_SOCKET))
     }
+    if event_log.is_debug_enabled():
+        environment[event_log.DEBUG_VARIABLE] = "1"
     if directory is not None:
         environment |= {"TMPDIR": str(directory), "XDG_CONFIG_HOME": str(directory)}
     return environment | {"GRPC_ENABLE_FORK_SUPPORT": "0", ON_BEHALF_OF_VARIABLE: user}
@@ -208,13 +211,15 @@ class Child(Generic[Report]):
         # A killed process may leave half a line.
         while (line := await self._messages.readline()).endswith(b"\n"):
             message = decode_value(line, ChildMessage)
-            if not isinstance(message, ChildReport | ChildWarning):
+            if not isinstance(message, ChildReport | ChildWarning | ChildEvent):
                 await self._wait_for_exit(_EXIT_TIMEOUT_S)
             match message:
                 case ChildReport(value):
                     return cast("Report", decode_value(value, self._program.report_type))
                 case ChildWarning(text):
                     _log.warning(f"{self._program.name} warning", text=text)
+                case ChildEvent(level, event, fields):
+                    log_event(level, event, fields | {"child": self._program.name})
                 case ChildDone():
                     raise StopAsyncIteration
                 case ChildError(reason, fields):

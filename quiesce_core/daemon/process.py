@@ -19,6 +19,7 @@ from typing import Any
 import structlog
 
 from quiesce.text import escape_control_characters, escape_to_single_line
+from quiesce_core.base import event_log
 from quiesce_core.base.allocator import fix_mmap_threshold
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE
 from quiesce_core.server.access import AUDIT_EVENT
@@ -101,14 +102,12 @@ def configure_logs(*, log_format: str, level: str, **fields: object) -> None:
         logger_factory=structlog.PrintLoggerFactory(file=sys.stderr),
         cache_logger_on_first_use=False,
     )
-    logging.getLogger("quiesce").handlers = [_ClientLogHandler()]
+    event_log.set_sink(log_event, with_debug=level == "debug")
 
 
-class _ClientLogHandler(logging.Handler):
-    """Writes the lines of the client library, which does not know structlog, in the format of the daemon."""
-
-    def emit(self, record: logging.LogRecord) -> None:
-        structlog.get_logger(record.name).log(record.levelno, record.getMessage())
+def log_event(level: int, event: str, fields: dict[str, str]) -> None:
+    """Write an event of code that does not know structlog, such as the client library, in the format of the daemon."""
+    structlog.get_logger().log(level, event, **fields)
 
 
 _BURST = 20
@@ -128,9 +127,9 @@ class LogRateLimit:
         self._interval_s = interval_s
         self._windows: dict[str, tuple[float, int]] = {}
 
-    def __call__(self, _logger: object, _method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-        """Return the line, or raise DropEvent to drop it. The audit log stays complete."""
-        if event.get("event") == AUDIT_EVENT:
+    def __call__(self, _logger: object, method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+        """Return the line, or raise DropEvent to drop it. The audit log and the debug log stay complete."""
+        if event.get("event") == AUDIT_EVENT or method == "debug":
             return event
         name, now = str(event.get("event")), self._monotonic()
         window_start_s, count = self._windows.get(name, (now, 0))

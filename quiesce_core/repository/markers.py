@@ -113,6 +113,18 @@ class MarkerStore(Generic[Marker]):
         self._objects.put_if_absent(name, seal_json(marker))
         return name
 
+    def add_removable(self, subject: str, marker: Marker) -> str:
+        """Like `add`, for a note of a deletion that is tried again and again until it succeeds.
+
+        If the storage deletes nothing, each attempt would leave a note, and other processes must read them all. So if
+        an earlier note remains, a note with a fixed name first proves that notes can be removed.
+        """
+        if self.list_names(subject):
+            probe_name = f"{self._prefix}/{subject}.probe{_SUFFIX}"
+            self._objects.put_if_absent(probe_name, seal_json(marker))
+            self.remove(probe_name)
+        return self.add(subject, marker)
+
     def replace(self, subject: str, marker: Marker) -> None:
         """Write a note, and then remove the earlier notes about its subject."""
         old_names = self.list_names(subject)

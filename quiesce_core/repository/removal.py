@@ -20,6 +20,7 @@ from quiesce.errors import (
     suppress_errors,
 )
 from quiesce.text import clock_ms
+from quiesce_core.base import event_log
 from quiesce_core.repository import markers
 from quiesce_core.repository.markers import Pin, StoredMarker
 from quiesce_core.repository.repository import ObjectListing, Repository
@@ -60,20 +61,34 @@ def remove_snapshot(
         raise UnknownSnapshot(snapshot_id=snapshot_id, repository=repository.location)
     delete_intents = markers.open_delete_intents(repository.objects)
     marker = markers.DeletionMarker(snapshot_id, markers.describe_process(), now_ms)
-    intent_name = delete_intents.add(snapshot_id, marker)
+    intent_name = delete_intents.add_removable(snapshot_id, marker)
     try:
         existed = _check_removable(repository, snapshot_id, check, intent_name, now_ms, other_ids)
-        markers.open_tombstones(repository.objects).add(snapshot_id, marker)
-        repository.objects.delete(storage.format_manifest_name(snapshot_id))
+        _delete_manifest(repository, marker)
         for drill in list(repository.objects.list_objects(f"{storage.DRILLS}/{snapshot_id}")):
             repository.objects.delete(drill.name)
     except Exception:
-        delete_intents.remove(intent_name)
+        with event_log.warn_on_error("the note of a failed removal stays", QuiesceError):
+            delete_intents.remove(intent_name)
         raise
     # This includes the notes of processes that died while they removed this snapshot.
     for name, _ in delete_intents.list_names(snapshot_id):
         delete_intents.remove(name)
     return existed
+
+
+def _delete_manifest(repository: Repository, marker: markers.DeletionMarker) -> None:
+    tombstones = markers.open_tombstones(repository.objects)
+    tombstone_name = tombstones.add(marker.snapshot_id, marker)
+    try:
+        repository.objects.delete(storage.format_manifest_name(marker.snapshot_id))
+    except RepositoryUnusable:
+        # Otherwise each attempt would leave a tombstone, and the loss of this snapshot would raise no alarm.
+        with event_log.warn_on_error("the tombstone of a failed removal stays", QuiesceError):
+            if has_snapshot(repository, marker.snapshot_id):
+                tombstones.remove(tombstone_name)
+        raise
+    event_log.debug("a manifest is deleted", repository=repository.location, snapshot=marker.snapshot_id)
 
 
 def remove_for_operator(repository: Repository, snapshot_id: str, *, force: bool, now_ms: int) -> bool:
@@ -283,7 +298,7 @@ def pin_while_reading(
         nonlocal name
         while not stopped.wait(READER_PIN_TTL_MS / 6_000):
             # If this renewal fails, the old pin still holds for several rounds.
-            with contextlib.suppress(QuiesceError):
+            with event_log.warn_on_error("a pin is not renewed", QuiesceError, snapshot=snapshot_id):
                 old_name, name = name, write_pin()
                 markers.open_pins(repository.objects).remove(old_name)
 
@@ -295,7 +310,7 @@ def pin_while_reading(
         stopped.set()
         renewer.join(5.0)
         # If this fails, the pin expires by itself.
-        with contextlib.suppress(QuiesceError):
+        with event_log.warn_on_error("a pin is not removed", QuiesceError, snapshot=snapshot_id):
             markers.open_pins(repository.objects).remove(name)
 
 

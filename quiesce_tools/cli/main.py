@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib
 import io
-import logging
+import os
 import sys
 from collections.abc import Sequence
 from itertools import groupby
@@ -13,6 +13,7 @@ from typing import Any
 import click
 from click.shell_completion import CompletionItem, add_completion_class
 
+from quiesce_core.base import event_log
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.base.imports import freeze_imports
 from quiesce_tools.cli.commands.completion import COMPLETION_CLASSES
@@ -166,23 +167,21 @@ cli.params.append(build_context_option())
 _add_shared_options(cli)
 
 
-class _WarningHandler(logging.Handler):
-    """Shows the warnings of the libraries, for example that a repository does not answer. A daemon replaces it."""
+def _print_events(output: Output) -> None:
+    """Show the warnings of the libraries, for example that a repository does not answer. A daemon logs them instead."""
 
-    def __init__(self, output: Output) -> None:
-        super().__init__(logging.WARNING)
-        self._output = output
-
-    def emit(self, record: logging.LogRecord) -> None:
+    def print_event(_level: int, event: str, fields: dict[str, str]) -> None:
         # Standard output may be a file that the command exports.
-        output = self._output.redirect_to_stderr() if self._output.json else self._output
-        output.print_message(record.getMessage())
+        target = output.redirect_to_stderr() if output.json else output
+        target.print_message(event_log.format_event(event, fields))
+
+    event_log.set_sink(print_event, with_debug=bool(os.environ.get(event_log.DEBUG_VARIABLE)))
 
 
 def run(arguments: Sequence[str] | None = None) -> int:
     """Run a command and return its exit code. With None it uses the arguments of the process."""
     output = Output()
-    logging.getLogger("quiesce").handlers = [_WarningHandler(output)]
+    _print_events(output)
     for shell in COMPLETION_CLASSES:
         add_completion_class(shell)
     try:

@@ -115,9 +115,8 @@ class LatencyMonitor:
         except QuiesceError:
             # The next poll asks for the same seconds again.
             return ObservedLatency()
-        except Exception as error:  # noqa: BLE001 — a backup must not fail because of a measurement
-            # Without a traceback, because the error may return every second.
-            log.warning("a node does not report the latency of clients", node=node, error=repr(error))
+        except Exception:  # any error: a backup must not fail because of a measurement
+            log.exception("a node does not report the latency of clients", node=node)
             return ObservedLatency()
         self._since[node] = response.second
         return ObservedLatency(response.seconds, reads, writes)

@@ -12,6 +12,7 @@ from coordinator.jobs.runner import JobRunner
 from quiesce.errors import DeadlineExceeded, LeaseInUse, LeaseLost, OutcomeUnknown, QuiesceError
 from quiesce.text import format_duration
 from quiesce.v1.job_pb2 import Job
+from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.server.daemon_client import DaemonAdmin
 
 # Pause before the next try to release a lease, because the cluster may be electing a leader.
@@ -49,7 +50,7 @@ async def release_own_lease(nodes: DaemonAdmin, job: Job, epoch: int = 0) -> Non
                 raise
             await asyncio.sleep(_RELEASE_PAUSE_S)
     # The node removes its checkpoint when the lease ends. Ask for it too, in case the node has missed that.
-    with contextlib.suppress(QuiesceError, TimeoutError):
+    with warn_on_error("a checkpoint is not deleted yet", QuiesceError, TimeoutError):
         async with asyncio.timeout(2.0):
             await nodes.delete_checkpoint(node_id, epoch)
 

@@ -10,7 +10,6 @@ verified: it restores by itself.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Coroutine, Mapping
 from enum import StrEnum
@@ -33,6 +32,7 @@ from quiesce.text import clock_ms
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job, StepProgress
 from quiesce.v1.node_pb2 import RESTORE_STEP_CHECK, RESTORE_STEP_INDEX, RestoreProgress
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
+from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.daemon.children import ChildFailed
 from quiesce_core.repository.upkeep.summary import DrillError, DrillRecord
 from quiesce_core.snapshot.manifest import Manifest, decode_manifest
@@ -135,7 +135,7 @@ class RunningDrill:
             if has_archive:
                 await self._test_archive()
         except SnapshotRejected as rejected:
-            with contextlib.suppress(QuiesceError):
+            with warn_on_error("the failure of a drill is not recorded in the repository", QuiesceError):
                 await self._store_result_in_repository(rejected.error)
             return build_failure(rejected.error)
         except JobCancelled as reason:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from quiesce.errors import ArchiveDiverged, DamagedObject, RepositoryUnusable
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS, clock_ms
+from quiesce_core.base import event_log
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import markers
@@ -25,6 +26,7 @@ from quiesce_core.repository.archive.window import RecoveryWindow, get_snapshot_
 from quiesce_core.repository.removal import has_snapshot, list_active_pins
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.deletion import Deleter
 from quiesce_core.repository.storage.request_pool import run_ahead
 
 # An archive without a new file for this long has no archiver that waits for its first snapshot.
@@ -184,6 +186,9 @@ def prune_archive(archive: Archive, first_group: int, now_ms: int) -> int:
 
     The groups after a snapshot that is being read stay. This writes the new beginning and then reads the pins. A reader
     writes its pin and then reads the beginning. So a reader fails before it has done any work, or is not disturbed.
+
+    Raises:
+        ObjectsNotDeleted: the storage refuses to delete some objects. All other files were deleted.
     """
     first_group = min(first_group, _find_first_pinned_group(archive, now_ms, first_group))
     groups = [group for group in archive.list_groups() if group < first_group and archive.list_files(group)]
@@ -194,28 +199,40 @@ def prune_archive(archive: Archive, first_group: int, now_ms: int) -> int:
         return 0
     objects = archive.repository.objects
     starts = markers.open_archive_starts(objects, archive.folder)
+    earlier_starts = starts.list_names()
     start_name = _write_start(archive, first_group, now_ms)
     hit_failpoint("archive.prune.announced")
     if _find_first_pinned_group(archive, now_ms, first_group) < first_group:
+        event_log.debug("an archive is not pruned, because a reader has pinned a snapshot", archive=archive.folder)
         starts.remove(start_name)
         return 0
-    deleted = 0
-    for group in groups:
-        # A summary without its files would look like a loss.
-        objects.delete(archive_format.format_summary_name(archive.timeline_id, group))
-        names = list(map(archive.format_name, archive.list_files(group)))
-        deleted += len(names)
-        names += (name for name, _ in archive.open_end_markers(group).list_names())
-        list(run_ahead(objects.delete, ((name, 0) for name in names), archive.repository.location))
-    for name, group_text in starts.list_names():
-        if group_text.isdecimal() and int(group_text) < first_group:
-            starts.remove(name)
+    deleter = Deleter(objects)
+    deleted = sum(_delete_group(archive, group, deleter) for group in groups)
+    # An attempt that has failed has left a note with the same group.
+    for name, group_text in earlier_starts:
+        if group_text.isdecimal() and int(group_text) <= first_group:
+            deleter.delete(name)
+    deleter.raise_failures()
+    return deleted
+
+
+def _delete_group(archive: Archive, group: int, deleter: Deleter) -> int:
+    """Delete the objects of a group, and return the number of deleted change files."""
+    # A summary without its files would look like a loss.
+    if not deleter.delete(archive_format.format_summary_name(archive.timeline_id, group)):
+        return 0
+    file_names = list(map(archive.format_name, archive.list_files(group)))
+    end_names = [name for name, _ in archive.open_end_markers(group).list_names()]
+    requests = ((name, 0) for name in (*file_names, *end_names))
+    outcomes = list(run_ahead(deleter.delete, requests, archive.repository.location))
+    deleted = sum(outcomes[: len(file_names)])
+    event_log.debug("a group of change files is deleted", archive=archive.folder, group=group, files=deleted)
     return deleted
 
 
 def _write_start(archive: Archive, group: int, now_ms: int) -> str:
     starts = markers.open_archive_starts(archive.repository.objects, archive.folder)
-    return starts.add(str(group), markers.ArchiveStart(group, markers.describe_process(), now_ms))
+    return starts.add_removable(str(group), markers.ArchiveStart(group, markers.describe_process(), now_ms))
 
 
 def _find_first_pinned_group(archive: Archive, now_ms: int, default: int) -> int:
@@ -233,18 +250,25 @@ def delete_abandoned_archives(window: RecoveryWindow, cluster_ids: Collection[st
     """Delete those archives of these clusters that have ended, and in which no snapshot lies any more.
 
     The timeline `live_id` stays, whatever the clock says. Return the number of deleted files.
+
+    Raises:
+        ObjectsNotDeleted: the storage refuses to delete some objects. All other files were deleted.
     """
     deleted = 0
+    deleter = Deleter(window.repository.objects)
     # In doubt the files stay, because a damaged snapshot can be repaired.
     for timeline in () if window.damaged_manifests else window.list_timelines(*cluster_ids):
         if timeline.id == live_id:
             continue
         archive, spans = timeline.archive, timeline.outline.spans
-        if not spans:
-            # An earlier deletion may have stopped after its announcement.
-            deleted += prune_archive(archive, archive.read_first_group(), now_ms)
-        elif now_ms - spans[-1].until_ms >= ABANDONED_ARCHIVE_MS and not any(
-            spans[0].after <= get_snapshot_position(snapshot) <= spans[-1].until for snapshot in timeline.snapshots
-        ):
-            deleted += prune_archive(archive, archive_format.get_group(timeline.outline.numbers[-1]) + 1, now_ms)
+        with deleter.defer_failure():
+            if not spans:
+                # An earlier deletion may have stopped after its announcement.
+                deleted += prune_archive(archive, archive.read_first_group(), now_ms)
+            elif now_ms - spans[-1].until_ms >= ABANDONED_ARCHIVE_MS and not any(
+                spans[0].after <= get_snapshot_position(snapshot) <= spans[-1].until for snapshot in timeline.snapshots
+            ):
+                event_log.debug("an archive is abandoned: it has ended, and has no snapshot", archive=archive.folder)
+                deleted += prune_archive(archive, archive_format.get_group(timeline.outline.numbers[-1]) + 1, now_ms)
+    deleter.raise_failures()
     return deleted

@@ -11,7 +11,6 @@ deleted.
 
 from __future__ import annotations
 
-import contextlib
 import zlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -20,6 +19,7 @@ from itertools import chain
 import msgspec
 
 from quiesce.errors import DamagedObject, ObjectArchived, RepositoryFull, RepositoryUnusable, UnknownSnapshot
+from quiesce_core.base import event_log
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive import archive_format
@@ -116,12 +116,12 @@ def report_damage(
             # A cursor after each small change file would cost more than reading the file.
             if entry.name in due and (not entry.archive or (len(selected) - count) % archive_format.GROUP_FILES == 0):
                 # A copy that can only be read can be checked, too. Then each check begins at the same place.
-                with contextlib.suppress(RepositoryUnusable, RepositoryFull):
+                with event_log.warn_on_error("a check cannot store its position", RepositoryUnusable, RepositoryFull):
                     cursors.replace("check", CheckCursor(entry.name, now_ms))
 
     depth = Depth.LISTING | Depth.METADATA | Depth.DATA
     findings = check_repository(repository, depth, window.manifests, window.timelines.values(), read_sample=read_sample)
-    with contextlib.suppress(RepositoryUnusable, RepositoryFull):
+    with event_log.warn_on_error("a check cannot note the damage", RepositoryUnusable, RepositoryFull):
         _note_damage(repository, findings, known_damaged, now_ms)
     return _build_report(window, findings, change_files, read_bytes)
 

@@ -8,17 +8,19 @@ announces the writer of a new snapshot, and finds the objects that it must not r
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 
 import msgspec
 
 from quiesce.errors import DamagedObject, QuiesceError
 from quiesce.v1.retention_pb2 import CollectGarbageResponse
+from quiesce_core.base import event_log
 from quiesce_core.repository import markers
 from quiesce_core.repository.markers import Claim, DeletionMarker, MarkerStore, Sweep
 from quiesce_core.repository.repository import NONCE_BYTES, Repository, list_snapshot_objects
 from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.deletion import Deleter
 from quiesce_core.repository.storage.storage import ObjectInfo, ObjectStore
 from quiesce_core.snapshot.containers import MalformedObject, PackBuilder, seal_json, unseal_json_as
 
@@ -49,6 +51,7 @@ def collect_garbage(
 
     Raises:
         DamagedObject: a manifest or a note cannot be read, so the needed objects are unknown. Nothing was removed.
+        ObjectsNotDeleted: the storage refuses to delete some objects. All other objects were removed.
     """
     objects = repository.objects
     infos = {
@@ -67,11 +70,23 @@ def collect_garbage(
     seen_list_numbers = [writer.value.seen for writer in writers]
     due_names = select_removable(new_list.objects, seen_list_numbers, now_ms=now_ms, grace_ms=grace_ms)
     removed: list[str] = sorted(due_names)
+    event_log.debug(
+        "garbage is selected",
+        repository=repository.location,
+        stored=len(infos),
+        unreferenced=len(unreferenced_names),
+        listed=len(new_list.objects),
+        due=len(due_names),
+        active_writers=len(seen_list_numbers),
+        grace_ms=grace_ms,
+    )
     if not dry_run:
         if new_list.objects != previous_list.objects and not write_garbage_list(objects, new_list):
             return CollectionResult(superseded=True)
-        removed = _sweep_objects(repository, due_names, now_ms)
-        _remove_stale_markers(repository, now_ms)
+        deleter = Deleter(objects)
+        removed = _sweep_objects(repository, due_names, now_ms, deleter)
+        _remove_stale_markers(repository, now_ms, deleter)
+        deleter.raise_failures()
     waiting = unreferenced_names - set(removed)
     return CollectionResult(
         tuple(removed),
@@ -93,52 +108,61 @@ def _list_referenced_objects(repository: Repository) -> list[Iterable[str]]:
     return [*claimed, *map(list_snapshot_objects, repository.list_snapshots())]
 
 
-def _sweep_objects(repository: Repository, due_names: set[str], now_ms: int) -> list[str]:
+def _sweep_objects(repository: Repository, due_names: set[str], now_ms: int, deleter: Deleter) -> list[str]:
+    """Delete those of `due_names` that are still unreferenced, and return the names of the deleted objects."""
     if not due_names:
         return []
-    objects, sweeps = repository.objects, markers.open_sweeps(repository.objects)
-    sweep_name = sweeps.add("sweep", markers.Sweep(markers.describe_process(), now_ms, sorted(due_names)))
-    try:
-        unreferenced_names = find_unreferenced(due_names, _list_referenced_objects(repository))
-    except QuiesceError:
-        sweeps.remove(sweep_name)
-        raise
+    sweeps = markers.open_sweeps(repository.objects)
+    sweep_name = sweeps.add_removable("sweep", markers.Sweep(markers.describe_process(), now_ms, sorted(due_names)))
     removed: list[str] = []
-    for name in sorted(unreferenced_names):
-        if not sweeps.exists(sweep_name):
-            # Another process considered this sweep abandoned. Writers may use these names again.
-            return removed
-        objects.delete(name)
-        removed.append(name)
-    sweeps.remove(sweep_name)
+    try:
+        for name in sorted(find_unreferenced(due_names, _list_referenced_objects(repository))):
+            if not sweeps.exists(sweep_name):
+                # Another process considered this sweep abandoned. Writers may use these names again.
+                event_log.debug("a sweep ends early, because another process has removed its note", note=sweep_name)
+                return removed
+            if deleter.delete(name):
+                event_log.debug("an unused object is deleted", repository=repository.location, object=name)
+                removed.append(name)
+    except QuiesceError:
+        with event_log.warn_on_error("the note of a failed sweep stays", QuiesceError):
+            sweeps.remove(sweep_name)
+        raise
+    deleter.delete(sweep_name)
     return removed
 
 
-def _remove_stale_markers(repository: Repository, now_ms: int) -> None:
-    """Remove the notes of dead processes, and old ones about deleted snapshots."""
-    objects = repository.objects
+def _remove_stale_markers(repository: Repository, now_ms: int, deleter: Deleter) -> None:
+    for name in _iter_stale_markers(repository.objects, now_ms):
+        event_log.debug("a stale note is removed", repository=repository.location, note=name)
+        deleter.delete(name)
+
+
+def _iter_stale_markers(objects: ObjectStore, now_ms: int) -> Iterator[str]:
+    """Yield the names of old garbage lists, of the notes of dead processes, and of old ones about deleted snapshots."""
+    for replaced_list in list_garbage_lists(objects)[:-1]:
+        yield replaced_list.name
     for writer in markers.open_writers(objects).read_all():
         if writer.value.until_ms <= now_ms:
-            markers.open_writers(objects).remove(writer.name)
-    for name_and_subject in markers.open_pins(objects).list_names():
+            yield writer.name
+    pins = markers.open_pins(objects)
+    for name, _ in pins.list_names():
         try:
-            stored_pin = markers.open_pins(objects).read(name_and_subject[0])
+            stored_pin = pins.read(name)
         except DamagedObject:
             continue  # an unreadable pin protects its snapshot until a user removes it
         if stored_pin is not None and stored_pin.until_ms is not None and stored_pin.until_ms <= now_ms:
-            markers.open_pins(objects).remove(name_and_subject[0])
-    _remove_markers_until(markers.open_claims(objects), now_ms - ABANDONED_MS)
-    _remove_markers_until(markers.open_sweeps(objects), now_ms - ABANDONED_MS)
-    _remove_markers_until(markers.open_delete_intents(objects), now_ms - DELETE_INTENT_TTL_MS)
-    _remove_markers_until(markers.open_tombstones(objects), now_ms - ABANDONED_MS)
+            yield name
+    yield from _list_markers_until(markers.open_claims(objects), now_ms - ABANDONED_MS)
+    yield from _list_markers_until(markers.open_sweeps(objects), now_ms - ABANDONED_MS)
+    yield from _list_markers_until(markers.open_delete_intents(objects), now_ms - DELETE_INTENT_TTL_MS)
+    yield from _list_markers_until(markers.open_tombstones(objects), now_ms - ABANDONED_MS)
 
 
-def _remove_markers_until(
+def _list_markers_until(
     marker_store: MarkerStore[Claim] | MarkerStore[Sweep] | MarkerStore[DeletionMarker], until_ms: int
-) -> None:
-    for marker in marker_store.read_all():
-        if marker.value.at_ms <= until_ms:
-            marker_store.remove(marker.name)
+) -> list[str]:
+    return [marker.name for marker in marker_store.read_all() if marker.value.at_ms <= until_ms]
 
 
 _READ_ATTEMPTS = 100
@@ -244,14 +268,8 @@ def read_newest_garbage_list(objects: ObjectStore) -> GarbageList:
 
 
 def write_garbage_list(objects: ObjectStore, garbage_list: GarbageList) -> bool:
-    """Store a list and remove the older ones. Return False if another collector has stored a list with this number."""
-    name = f"{storage.GARBAGE}/{garbage_list.number:012}.json"
-    if not objects.put_if_absent(name, seal_json(garbage_list)):
-        return False
-    for ref in list_garbage_lists(objects):
-        if ref.number < garbage_list.number:
-            objects.delete(ref.name)
-    return True
+    """Store a list. Return False if another collector has stored a list with this number."""
+    return objects.put_if_absent(f"{storage.GARBAGE}/{garbage_list.number:012}.json", seal_json(garbage_list))
 
 
 # A claim or a sweep of this age belongs to a dead process. A coordinator has seen a deletion long before.

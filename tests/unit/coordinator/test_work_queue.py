@@ -6,14 +6,30 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
-from coordinator.upkeep.queue import PLAN_INTERVAL_S, WorkItem, WorkPostponed, WorkQueue
+import pytest
+from structlog.testing import capture_logs
+
+from coordinator.health.conditions import ConditionKind
+from coordinator.health.metrics import build_metrics
+from coordinator.health.state import HealthState
+from coordinator.policies.timetable import RunRetry
+from coordinator.upkeep.queue import (
+    MAX_POSTPONED_MS,
+    PLAN_INTERVAL_S,
+    WorkItem,
+    WorkPostponed,
+    WorkQueue,
+    postpone_on_error,
+)
 from coordinator.upkeep.results import WorkKey, WorkKind, WorkResult
-from quiesce.errors import NoLeader
+from quiesce.errors import NoLeader, RepositoryUnusable
 from quiesce.text import clock_ms
+from quiesce.v1.snapshot_pb2 import RepositoryStatus
 from quiesce_core.server.shares import PRINCIPAL
 from tests.support.cluster import InProcessCluster
+from tests.support.coordinator.health import NOW_MS, find_problems
 from tests.support.coordinator.parts import AnyRepositories, make_context
 
 KEY, OTHER_KEY = WorkKey(WorkKind.CHECK, "a"), WorkKey(WorkKind.CHECK, "b")
@@ -39,7 +55,7 @@ async def test_back_off_doubles_until_the_inputs_change() -> None:
     items = [WorkItem(KEY, run := AsyncMock(side_effect=ValueError("bug")))]
     async with leading(items) as queue:
         await asyncio.sleep(60 + 120 + 200)
-        assert await read_result(queue) == (3, "ValueError('bug')")
+        assert await read_result(queue) == WorkResult(3, "ValueError('bug')")
         run.side_effect, items[0] = None, items[0]._replace(inputs=1)
         await asyncio.sleep(PLAN_INTERVAL_S)
         assert await read_result(queue) == WorkResult()
@@ -100,3 +116,58 @@ async def test_requested_work_does_not_run_as_the_caller() -> None:
         PRINCIPAL.reset(token)
         await queue.wait_idle()
     assert principals == [PRINCIPAL.get()] * 2
+
+
+async def fail_while_postponing() -> None:
+    with postpone_on_error():
+        raise RepositoryUnusable(repository="a", detail="the cause")
+
+
+@pytest.mark.parametrize("kind", WorkKind)
+@pytest.mark.parametrize("fault", ["error", "bug", "postponed"])
+async def test_each_kind_of_work_that_keeps_failing_becomes_a_condition_and_a_metric(
+    kind: WorkKind, fault: str
+) -> None:
+    run = {
+        "error": AsyncMock(side_effect=RepositoryUnusable(repository="a", detail="the cause")),
+        "bug": AsyncMock(side_effect=ValueError("the cause")),
+        "postponed": AsyncMock(side_effect=fail_while_postponing),
+    }[fault]
+    async with leading([WorkItem(WorkKey(kind, "a", "p"), run, retry=RunRetry(max_ms=60_000))]) as queue:
+        await asyncio.sleep(200 + (MAX_POSTPONED_MS / 1000 if fault == "postponed" else 0))
+        results = await queue.load_results()
+        [condition] = find_problems(upkeep=results).values()
+        assert condition.key == (ConditionKind.UPKEEP_FAILED, f"{kind.label}/p/a")
+        assert "the cause" in condition.detail
+        metrics = build_metrics(HealthState(now_ms=NOW_MS, upkeep=results), (), NOW_MS, leads=True)
+        [failures] = (metric for metric in metrics if metric.name == "quiesce_upkeep_failures")
+        assert [sample.labels["work"] for sample in failures.samples if sample.value] == [kind.label]
+        run.side_effect = None
+        await asyncio.sleep(70)
+        assert not find_problems(upkeep=await queue.load_results())
+
+
+async def test_unusable_repository_explains_the_failures_of_its_work() -> None:
+    error = RepositoryUnusable(repository="a", detail="the cause")
+    async with leading([WorkItem(WorkKey(WorkKind.GARBAGE, "a"), AsyncMock(side_effect=error))]) as queue:
+        await asyncio.sleep(200)
+        status = RepositoryStatus(name="a", error_reason=error.reason, error_fields=error.fields)
+        conditions = find_problems(upkeep=await queue.load_results(), repositories=[status])
+    assert [*conditions] == [ConditionKind.REPOSITORY_UNUSABLE]
+
+
+async def test_work_that_an_outage_of_the_cluster_postpones_has_not_failed() -> None:
+    cluster = InProcessCluster()
+    item = WorkItem(KEY, fail_while_postponing, retry=RunRetry(max_ms=60_000))
+    async with leading([item], cluster) as queue:
+        with patch.object(cluster.async_client.admin, "get_replication", side_effect=NoLeader):
+            await asyncio.sleep(2 * MAX_POSTPONED_MS / 1000)
+        await asyncio.sleep(30)
+        assert await read_result(queue) == WorkResult()
+
+
+async def test_unexpected_error_is_logged_with_its_stack() -> None:
+    with capture_logs() as lines:
+        async with leading([WorkItem(KEY, AsyncMock(side_effect=ValueError))]):
+            pass
+    assert [line["event"] for line in lines if line.get("exc_info")] == ["upkeep failed unexpectedly"]
