@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 import subprocess
 import sys
@@ -12,6 +13,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from structlog.testing import capture_logs
 
 from coordinator.api.orientdb import EXPORT, IMPORT, ExportTask, ImportTask
 from coordinator.jobs.drill.archive_proof import PROOF, ProofTask
@@ -114,6 +116,17 @@ parent.warn("a warning")
 parent.report("y" * 10**7)
 """
     assert await collect_reports(code) == ["y" * 10**7]
+
+
+@pytest.mark.parametrize("level", [logging.DEBUG, logging.WARNING])
+async def test_events_reach_the_log_of_the_daemon(level: int, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(level, "quiesce")
+    code = "from quiesce_core.base import event_log; event_log.debug('decided', count=1); event_log.warning('failed')"
+    with capture_logs() as lines:
+        await collect_reports(code)
+    decision = {"event": "decided", "log_level": "debug", "count": "1", "child": "code"}
+    failure = {"event": "failed", "log_level": "warning", "child": "code"}
+    assert lines == ([decision, failure] if level == logging.DEBUG else [failure])
 
 
 async def test_error_keeps_its_type_and_fields() -> None:

@@ -859,20 +859,17 @@ def make_folder_unreadable(site: Production) -> Case:
 
 @provokes(ConditionKind.UPKEEP_FAILED, f"garbage-collection/{LOCAL}")
 def damage_garbage_list(site: Production) -> Case:
-    site.run("policies", "create", _EXTRA_POLICY, "--every", "7d", "--repository", LOCAL)
-    site.run("policies", "run", _EXTRA_POLICY, "--wait")
     garbage_list = get_local_repository(site) / storage.GARBAGE / f"{10**11}.json"
     garbage_list.parent.mkdir(exist_ok=True)
     garbage_list.write_text("damaged")
-    with contextlib.suppress(AssertionError):
-        site.run("snapshots", "prune", "--repository", LOCAL)
+    # Only the repositories of policies are collected.
+    create_extra_policy(site, "--repository", LOCAL)
     condition = yield
     assert garbage_list.name in condition.detail
     garbage_list.unlink()
     site.run("snapshots", "prune", "--repository", LOCAL)
-    site.run("drills", "run", "--policy", _EXTRA_POLICY)
     yield
-    site.run("policies", "delete", _EXTRA_POLICY, "--yes")
+    delete_policy(site)
 
 
 @provokes(ConditionKind.OTHER_LINEAGE, "default", runs_last=True)

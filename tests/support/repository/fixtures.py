@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -101,6 +103,21 @@ def make_address(
 def address(make_address: Callable[[], str]) -> str:
     """The address of a repository for `open_repository(address, create=True)`."""
     return make_address()
+
+
+@pytest.fixture
+def immutable(monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    """The ends of the names of files that nobody can delete, as after `chattr +i`. Permissions do not stop root."""
+    endings: set[str] = set()
+    unlink = os.unlink
+
+    def unlink_unless_immutable(path: Any, **options: Any) -> None:
+        if str(path).endswith(tuple(endings)):
+            raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
+        unlink(path, **options)
+
+    monkeypatch.setattr(os, "unlink", unlink_unless_immutable)
+    return endings
 
 
 @pytest.fixture

@@ -125,9 +125,7 @@ async def fail_while_postponing() -> None:
 
 @pytest.mark.parametrize("kind", WorkKind)
 @pytest.mark.parametrize("fault", ["error", "bug", "postponed"])
-async def test_each_kind_of_work_that_keeps_failing_becomes_a_condition_and_a_metric(
-    kind: WorkKind, fault: str
-) -> None:
+async def test_all_work_that_keeps_failing_becomes_a_condition_and_a_metric(kind: WorkKind, fault: str) -> None:
     run = {
         "error": AsyncMock(side_effect=RepositoryUnusable(repository="a", detail="the cause")),
         "bug": AsyncMock(side_effect=ValueError("the cause")),

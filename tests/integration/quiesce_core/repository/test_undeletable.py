@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import errno
 import logging
-import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -33,21 +30,6 @@ def repository(tmp_path: Path) -> Repository:
     for name in PACK_NAMES:
         opened.objects.put_if_absent(name, b"garbage")
     return opened
-
-
-@pytest.fixture
-def immutable(monkeypatch: pytest.MonkeyPatch) -> set[str]:
-    """The ends of the names of files that nobody can delete, as after `chattr +i`. Permissions do not stop root."""
-    endings: set[str] = set()
-    unlink = os.unlink
-
-    def unlink_unless_immutable(path: Any, **options: Any) -> None:
-        if str(path).endswith(tuple(endings)):
-            raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
-        unlink(path, **options)
-
-    monkeypatch.setattr(os, "unlink", unlink_unless_immutable)
-    return endings
 
 
 @pytest.fixture

@@ -271,6 +271,19 @@ def test_a_reader_that_comes_during_the_announcement_is_not_disturbed(
     assert list(archive.read_changes(ChangePosition(1))) == CHANGES[1:]
 
 
+def test_pruning_continues_past_a_file_that_cannot_be_deleted(tmp_path: Path, immutable: set[str]) -> None:
+    archive = fill(repository := create(tmp_path))
+    immutable.add(Path(archive.format_name(1)).name)
+    for _ in range(3):
+        with raises_error(reasons.objects_not_deleted):
+            prune_archive(archive, 2, clock_ms())
+    assert [*archive.list_files(0), *archive.list_files(1)] == [1]
+    assert len(list(repository.objects.list_objects("starts"))) == 1
+    assert not list_damaged(repository)
+    immutable.clear()
+    assert prune_archive(archive, 2, clock_ms()) == 1
+
+
 @pytest.mark.parametrize("deletions", [0, 1, 3, 5, 7])
 def test_pruning_continues_after_a_crash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, deletions: int) -> None:
     archive = fill(repository := create(tmp_path))
