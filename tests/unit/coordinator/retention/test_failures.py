@@ -18,7 +18,7 @@ from tests.support.errors import raises_error
 async def make_coordinator(tmp_path: Path) -> Coordinator:
     """Return a coordinator whose policy keeps one of four snapshots."""
     coordinator = Coordinator(InProcessCluster(), new_repository(tmp_path))
-    await coordinator.add(last=1)
+    await coordinator.add(keep_last=1)
     for number in range(4):
         coordinator.snapshot(f"s{number}", START + number * HOUR)
     return coordinator
