@@ -64,11 +64,12 @@ class StandbyService(StandbyServicer):
 
     async def _try_repository(self, name: str, call: Callable[[Repository], object]) -> bool:
         """Make a call that may fail or hang, and return whether it has succeeded."""
+        has_succeeded = False
         with warn_on_error("a change of the role continues without a repository", QuiesceError, TimeoutError):
             async with asyncio.timeout(_OPTIONAL_CALL_S):
                 await self._repositories.get(name).run(call)
-                return True
-        return False
+                has_succeeded = True
+        return has_succeeded
 
     # --- on the primary
 

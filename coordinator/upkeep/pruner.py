@@ -399,9 +399,10 @@ class Pruner:
             constraints = await self._load_copy_constraints(repository, policy, now_ms)
 
             def remove_or_defer(opened: Repository) -> bool:
+                is_removed = False
                 with deleter.defer_failure():
-                    return remove_expired_snapshot(opened, owner, constraints, snapshot_id, kept_ids, now_ms)
-                return False
+                    is_removed = remove_expired_snapshot(opened, owner, constraints, snapshot_id, kept_ids, now_ms)
+                return is_removed
 
             return await repository.run(remove_or_defer)
 

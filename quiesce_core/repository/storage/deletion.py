@@ -31,10 +31,11 @@ class Deleter:
 
     def delete(self, name: str) -> bool:
         """Delete an object. Return False if that has failed. Raises RepositoryUnusable if the whole storage fails."""
+        is_deleted = False
         with self.defer_failure():
             self._objects.delete(name)
-            return True
-        return False
+            is_deleted = True
+        return is_deleted
 
     @contextlib.contextmanager
     def defer_failure(self) -> Iterator[None]:
