@@ -402,7 +402,7 @@ class Pruner:
                 is_removed = False
                 with deleter.defer_failure():
                     is_removed = remove_expired_snapshot(opened, owner, constraints, snapshot_id, kept_ids, now_ms)
-                return is_removed
+                return is_removed  # noqa: RET504 - the block may end early
 
             return await repository.run(remove_or_defer)
 

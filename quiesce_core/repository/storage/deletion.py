@@ -35,7 +35,7 @@ class Deleter:
         with self.defer_failure():
             self._objects.delete(name)
             is_deleted = True
-        return is_deleted
+        return is_deleted  # noqa: RET504 - the block may end early
 
     @contextlib.contextmanager
     def defer_failure(self) -> Iterator[None]:
