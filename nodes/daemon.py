@@ -158,7 +158,7 @@ async def _identify_and_run_node(
         identity = await join_cluster(config, data, stop)
         if identity is None:
             return
-    elif identity is None and await needs_restore(config):
+    elif identity is None and await needs_restore(config, data):
         with report_ready_to_systemd():
             identity = await serve_until_restored(config, data, server, stop)
         if identity is None:
@@ -168,6 +168,7 @@ async def _identify_and_run_node(
         identity = create_initial_member(config, data)
     else:
         identity = confirm_identity(config, data, identity)
+    await asyncio.to_thread(data.remove_restore_files)
     if read_bootstrap_record(data.path) is not None:
         with report_ready_to_systemd():
             identity = await agree_on_cluster_id(config, identity, data, server, peer_server, stop)

@@ -15,12 +15,13 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from google.protobuf import json_format
 
 from quiesce import reasons
 from quiesce.addresses import parse_members, parse_node_id
 from quiesce.errors import DamagedStore, DiskFailed, FileUnusable, InvalidConfiguration
 from quiesce.v1 import node_pb2
-from quiesce_core.base.durable_files import sync_directory, write_durably
+from quiesce_core.base.durable_files import remove_tree, sync_directory, write_durably
 from quiesce_core.base.file_locks import lock_directory
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json, unseal_json_as
 from quiesce_core.snapshot.lineage import Lineage
@@ -34,6 +35,10 @@ _FORMAT = 3
 _OLDER_FORMATS = (1, 2)
 _LOCK_FILE = "lock"
 _UNFINISHED_MARKER = "bootstrap.unfinished"
+# What the attempts of a restore pass on to each other.
+_RESTORE_DIRECTORY = "restore"
+# Each attempt adds one id, until the first member has finished. That id is among the latest ones.
+_MAX_PREPARED_CLUSTERS = 100
 # Files that a bootstrap or a restore creates, and that the next attempt removes. The identity comes first: after a
 # crash during the removal, the rest must not look like a node.
 _NODE_FILES = (
@@ -49,6 +54,14 @@ _NODE_FILES = (
     BOOTSTRAP_FILE,
     BOOTSTRAP_FILE + ".part",
     IDENTITY_FILE + ".part",
+)
+_MALFORMED_IDENTITY_ERRORS = (
+    KeyError,
+    TypeError,
+    AttributeError,
+    InvalidConfiguration,
+    msgspec.ValidationError,
+    json_format.ParseError,
 )
 # File systems create this directory at a mount point.
 _IGNORED_FILES = ("lost+found",)
@@ -70,6 +83,8 @@ class DataDirectory:
         self.scrub = path / "scrub"
         # Its parent has all files of the running step of the scrub.
         self.scrub_checkpoint = self.scrub / "step" / "checkpoint"
+        self.downloads = path / _RESTORE_DIRECTORY / "downloads"
+        self._prepared_path = path / _RESTORE_DIRECTORY / "prepared.json"
         self._log_position_path = path / "log_position"
         self._lock_descriptor: int | None = None
 
@@ -109,8 +124,10 @@ class DataDirectory:
         if _UNFINISHED_MARKER not in names and names - {_LOCK_FILE, *_IGNORED_FILES}:
             raise reasons.directory_not_empty(path=self.path)
 
-    def begin_initialization(self) -> None:
+    def begin_initialization(self, *, for_restore: bool = False) -> None:
         """Start to create a node. First remove what an unfinished attempt has left.
+
+        With `for_restore`, the downloads of earlier attempts and the prepared cluster ids stay.
 
         Raises:
             DirectoryNotEmpty: there are files that do not come from an unfinished attempt.
@@ -128,9 +145,13 @@ class DataDirectory:
                     leftover.unlink(missing_ok=True)
         except OSError as error:
             raise reasons.build_disk_error("bootstrap", self.path, error) from error
+        if not for_restore:
+            self.remove_restore_files()
 
-    def discard_contents(self) -> None:
+    def discard_contents(self, *, for_restore: bool = False) -> None:
         """Empty the directory of a node that never took part in a cluster. After a crash, the next start finishes this.
+
+        With `for_restore`, the files for the next attempt stay, as in `begin_initialization`.
 
         Raises:
             DiskFailed: the disk reported an error.
@@ -140,8 +161,46 @@ class DataDirectory:
             sync_directory(self.path)
         except OSError as error:
             raise reasons.build_disk_error("discard", self.path, error) from error
-        self.begin_initialization()
-        self.finish_initialization()
+        self.begin_initialization(for_restore=for_restore)
+        if not (self.path / _RESTORE_DIRECTORY).exists():
+            self.finish_initialization()
+
+    def prepare_restore(self, cluster_id: str) -> None:
+        """Record durably that this directory is meant for a new cluster, and has not taken part in it.
+
+        Without this record, a node whose restore has failed would look like a member that has lost its disk, and with
+        the disk its votes and acknowledgements. Such a member must never return under its old id.
+
+        Raises:
+            DirectoryNotEmpty, DiskFailed: as in `begin_initialization`.
+        """
+        self.check_empty_or_unfinished()
+        cluster_ids = [*self.read_prepared_cluster_ids(), cluster_id][-_MAX_PREPARED_CLUSTERS:]
+        try:
+            (self.path / _UNFINISHED_MARKER).touch()
+            sync_directory(self.path)
+            self._prepared_path.parent.mkdir(exist_ok=True)
+            sync_directory(self.path)
+        except OSError as error:
+            raise reasons.build_disk_error("create", self._prepared_path.parent, error) from error
+        write_durably(self._prepared_path, seal_json(_PreparedRestores(cluster_ids)))
+
+    def read_prepared_cluster_ids(self) -> list[str]:
+        """Return the ids that `prepare_restore` has recorded. A record that cannot be read proves nothing."""
+        try:
+            return unseal_json_as(_PreparedRestores, self._prepared_path.read_bytes()).cluster_ids
+        except (OSError, MalformedObject, ValueError):
+            return []
+
+    def remove_restore_files(self) -> None:
+        """Remove the downloads and the prepared cluster ids durably. Call this before the node takes part in a cluster.
+
+        Raises:
+            DiskFailed: the disk reported an error.
+        """
+        if (self.path / _RESTORE_DIRECTORY).exists():
+            remove_tree(self.path / _RESTORE_DIRECTORY)
+            sync_directory(self.path)
 
     def finish_initialization(self) -> None:
         """Record that the node is complete, after its identity was written.
@@ -218,6 +277,10 @@ class DataDirectory:
             raise reasons.build_disk_error("writing", self._log_position_path, error) from error
 
 
+class _PreparedRestores(msgspec.Struct, frozen=True):
+    cluster_ids: list[str]
+
+
 def _read_boot_id() -> str:
     """Return an id that changes when the machine is started, or "" if the system has none."""
     try:
@@ -234,7 +297,7 @@ class NodeIdentity:
     until the replicated membership is known. `configured` has the members that the configuration named when it was last
     applied; empty if it never named any. `removed` is permanent.
 
-    `cluster_id` is empty until the initial members have agreed on it.
+    `cluster_id` is empty until the initial members have agreed on it. `restored_by` is as in `NodeStatus`.
     """
 
     node_id: int
@@ -244,6 +307,7 @@ class NodeIdentity:
     removed: bool = False
     cluster_name: str = ""
     ancestors: tuple[Ancestor, ...] = ()
+    restored_by: node_pb2.RestoreNodeRequest | None = None
 
     @classmethod
     def from_lineage(
@@ -276,7 +340,7 @@ def read_identity(directory: Path) -> NodeIdentity | None:
         raise DamagedStore(path=path, detail=str(error)) from error
     try:
         identity = _parse_identity(path, document)
-    except (KeyError, TypeError, AttributeError, InvalidConfiguration, msgspec.ValidationError) as error:
+    except _MALFORMED_IDENTITY_ERRORS as error:
         raise DamagedStore(path=path, detail=f"{type(error).__name__}: {error}") from error
     awaits_id = identity.cluster_name and (directory / BOOTSTRAP_FILE).exists()
     if identity.node_id not in identity.members or not (identity.cluster_id or awaits_id):
@@ -304,7 +368,12 @@ def _parse_identity(path: Path, document: Mapping[str, Any]) -> NodeIdentity:
     node_id, cluster_id = parse_node_id("node_id", document["node_id"]), str(document["cluster_id"])
     configured, removed = parse_members("configured", document["configured"]), document["removed"] is True
     ancestors = msgspec.convert(document["ancestors"], tuple[Ancestor, ...])
-    return NodeIdentity(node_id, cluster_id, members, configured, removed, str(document["cluster_name"]), ancestors)
+    restored_by = None
+    if "restored_by" in document:
+        restored_by = node_pb2.RestoreNodeRequest()
+        json_format.ParseDict(document["restored_by"], restored_by, ignore_unknown_fields=True)
+    cluster_name = str(document["cluster_name"])
+    return NodeIdentity(node_id, cluster_id, members, configured, removed, cluster_name, ancestors, restored_by)
 
 
 def write_identity(directory: Path, identity: NodeIdentity) -> None:
@@ -323,6 +392,8 @@ def write_identity(directory: Path, identity: NodeIdentity) -> None:
         "configured": {str(node): address for node, address in sorted(identity.configured.items())},
         "removed": identity.removed,
     }
+    if identity.restored_by is not None:
+        content["restored_by"] = json_format.MessageToDict(identity.restored_by, preserving_proto_field_name=True)
     write_durably(directory / IDENTITY_FILE, seal_json(content))
 
 

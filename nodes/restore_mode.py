@@ -1,15 +1,17 @@
 """A node that was started empty and waits for a snapshot.
 
-It serves Restore and Status. All other calls get a typed error. After the restore it starts as a member of the new
-cluster.
+It serves PrepareRestore, Restore and GetStatus. All other calls get a typed error. After the restore it starts as a
+member of the new cluster. If the restore fails or the node dies, the node waits again, and still has its downloads.
 """
 
 # ruff: noqa: N802
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
+from functools import partial
 from typing import Any
 
 import structlog
@@ -26,7 +28,7 @@ from quiesce.errors import DamagedObject, InvalidConfiguration, InvalidRequest, 
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce.v1 import node_pb2, node_pb2_grpc
-from quiesce_core.base.paths import parse_repository_address, resolve_shared_repository
+from quiesce_core.base.paths import parse_repository_address, resolve_shared_repository, strip_profile
 from quiesce_core.server.access import Authorizer
 from quiesce_core.server.calls import Context
 from quiesce_core.server.daemon_client import DaemonClient
@@ -42,7 +44,7 @@ _STATUS_TIMEOUT_S = 2.0
 _log = structlog.get_logger("restore")
 
 
-async def needs_restore(config: NodeConfig) -> bool:
+async def needs_restore(config: NodeConfig, data: DataDirectory) -> bool:
     """Return whether a node without data must wait for a restore, instead of founding an empty cluster.
 
     Raises:
@@ -60,7 +62,7 @@ async def needs_restore(config: NodeConfig) -> bool:
             cluster_name=config.cluster_name,
             repository=config.repository,
         )
-    await _check_no_member_runs(config)
+    await _check_no_member_runs(config, data.read_prepared_cluster_ids())
     return True
 
 
@@ -81,8 +83,11 @@ def _has_cluster_snapshots(address: str, cluster_name: str) -> bool:
     return any(manifest.cluster_name == cluster_name for manifest in manifests) or bool(damages)
 
 
-async def _check_no_member_runs(config: NodeConfig) -> None:
-    """Raise DirectoryLost if another configured member takes part in a cluster with the configured name."""
+async def _check_no_member_runs(config: NodeConfig, prepared_cluster_ids: Collection[str]) -> None:
+    """Raise DirectoryLost if another configured member takes part in a cluster with the configured name.
+
+    A cluster for which this node was prepared does not count: the node has only not finished its restore.
+    """
     addresses = [to_client_address(address) for node_id, address in config.members.items() if node_id != config.node_id]
     if not addresses:
         return
@@ -90,7 +95,7 @@ async def _check_no_member_runs(config: NodeConfig) -> None:
         requests = (client.admin.status(address, timeout_s=_STATUS_TIMEOUT_S) for address in addresses)
         statuses = await asyncio.gather(*requests, return_exceptions=True)
     for status in statuses:
-        if isinstance(status, BaseException) or not status.cluster_id:
+        if isinstance(status, BaseException) or not status.cluster_id or status.cluster_id in prepared_cluster_ids:
             continue
         if status.cluster_name == config.cluster_name:
             raise reasons.directory_lost(
@@ -120,9 +125,11 @@ async def serve_until_restored(
 
 
 def _build_snapshot_loader(config: NodeConfig, data: DataDirectory) -> LoadSnapshot:
+    from nodes.offline.download_cache import DownloadCache
     from nodes.offline.restore import restore_node
     from quiesce_core.repository import open_repository
     from quiesce_core.repository.storage.protection import Protection
+    from quiesce_core.repository.storage.timeouts import RetryLimit
 
     def load_snapshot(
         identity: NodeIdentity,
@@ -131,21 +138,30 @@ def _build_snapshot_loader(config: NodeConfig, data: DataDirectory) -> LoadSnaps
     ) -> object:
         # With other members in its configuration, the node could not start after the restore.
         resolve_initial_members(identity, config.members)
-        return restore_node(
-            data.path,
-            open_repository(request.repository, expected=Protection.from_message(request.protection)),
-            request.snapshot_id,
-            identity.node_id,
-            identity.cluster_id,
-            identity.members,
-            on_progress,
-            exclusions=request.exclusions,
-            cluster_name=config.cluster_name,
-            with_users=request.with_users,
-            until=ChangePosition.from_until(request),
-            workers=config.restore_workers,
-            standby=request.standby if request.HasField("standby") else None,
-        )
+        restored_by = node_pb2.RestoreNodeRequest()
+        restored_by.CopyFrom(request)
+        restored_by.ClearField("repository")
+        restored_by.ClearField("protection")
+        expected = Protection.from_message(request.protection)
+        repository = open_repository(request.repository, expected=expected, retry_limit=RetryLimit.JOB)
+        with contextlib.closing(DownloadCache(data.downloads)) as downloads:
+            return restore_node(
+                data.path,
+                repository,
+                request.snapshot_id,
+                identity.node_id,
+                identity.cluster_id,
+                identity.members,
+                on_progress,
+                exclusions=request.exclusions,
+                cluster_name=config.cluster_name,
+                with_users=request.with_users,
+                until=ChangePosition.from_until(request),
+                workers=config.restore_workers,
+                standby=request.standby if request.HasField("standby") else None,
+                downloads=None if request.is_drill else downloads,
+                restored_by=restored_by,
+            )
 
     return load_snapshot
 
@@ -165,7 +181,8 @@ class RestoringService(node_pb2_grpc.NodeServicer):
         self._load = load
         self._authorizer = authorizer
         self._started_ms = clock_ms()
-        self._loading = False
+        self._data = DataDirectory(config.data)
+        self._attempt: _Attempt | None = None
 
     async def GetStatus(self, _request: node_pb2.GetStatusRequest, _context: Context) -> node_pb2.NodeStatus:
         """Return a status that says that the node waits for a snapshot. `quiesce restore` reads its members."""
@@ -181,45 +198,57 @@ class RestoringService(node_pb2_grpc.NodeServicer):
             state_changes=[change],
             supported_level=LEVEL,
             staging=self._config.staging,
+            prepared_cluster_ids=self._data.read_prepared_cluster_ids(),
             authority_fingerprints=self._authorizer.list_authority_fingerprints() if self._authorizer else (),
             members=[build_member_message(node_id, address) for node_id, address in self._config.members.items()],
         )
+
+    async def PrepareRestore(
+        self, request: node_pb2.PrepareRestoreRequest, _context: Context
+    ) -> node_pb2.PrepareRestoreResponse:
+        """Record that this node will be a member of a new cluster. See `DataDirectory.prepare_restore`."""
+        if not request.cluster_id:
+            raise InvalidRequest(detail="the cluster id is missing")
+        self._refuse_second_restore()
+        # Not in a thread, so that no load can begin meanwhile. The node has no other work that this would delay.
+        self._data.prepare_restore(request.cluster_id)
+        return node_pb2.PrepareRestoreResponse()
 
     async def Restore(
         self, request: node_pb2.RestoreNodeRequest, _context: Context
     ) -> AsyncIterator[node_pb2.RestoreProgress]:
         """Load a snapshot. After the last message, `done`, the node starts as a member of the new cluster."""
+        from quiesce_core.repository.storage.link import get_link
+
         identity = parse_restore_identity(self._node_id, request)
+        link = get_link(strip_profile(request.repository))
         if self._config.staging and request.with_users:
             raise InvalidRequest(detail=f"node {self._node_id} has the setting `staging`, so it loads no users")
-        if self._loading or self.restored.done():
-            raise reasons.directory_in_use(path=self._config.data, lock="another restore")
-        self._loading = True
-        latest = node_pb2.RestoreProgress(node_id=self._node_id)
-        cancelled = threading.Event()
-
-        def record_progress(report: node_pb2.RestoreProgress) -> None:
-            nonlocal latest
-            latest = report
-            if cancelled.is_set():
-                raise RestoreCancelled
-
-        load_task = asyncio.ensure_future(asyncio.to_thread(self._load, identity, request, record_progress))
-        load_task.add_done_callback(lambda load_task: self._on_load_finished(load_task, identity))
+        self._refuse_second_restore()
+        attempt = _Attempt(partial(self._load, identity, request), self._attempt)
+        attempt.task.add_done_callback(lambda load_task: self._on_load_finished(load_task, identity))
+        self._attempt = attempt
         try:
-            while not (await asyncio.wait([load_task], timeout=_REPORT_INTERVAL_S))[0]:
-                yield _build_progress_report(self._node_id, latest)
-            load_task.result()
-            yield _build_progress_report(self._node_id, latest, done=True)
+            while not attempt.task.done():
+                report = attempt.build_report(self._node_id)
+                if (wait := link.find_wait()) is not None:
+                    report.repository_wait.CopyFrom(wait.to_message())
+                yield report
+                await asyncio.wait([attempt.task], timeout=_REPORT_INTERVAL_S)
+            attempt.task.result()
+            yield attempt.build_report(self._node_id)
         finally:
-            cancelled.set()
+            attempt.cancel()
 
-    def _on_load_finished(self, load_task: asyncio.Future[object], identity: NodeIdentity) -> None:
-        self._loading = False
+    def _refuse_second_restore(self) -> None:
+        if self._attempt is not None and self._attempt.may_succeed():
+            raise reasons.restore_running(node_id=self._node_id)
+
+    def _on_load_finished(self, load_task: asyncio.Future[None], identity: NodeIdentity) -> None:
         error = None if load_task.cancelled() else load_task.exception()
         if error is not None:
             kind = error.name if isinstance(error, QuiesceError) else type(error).__name__
-            _log.warning("restore failed", error=str(error), kind=kind)
+            _log.warning("restore failed; run `quiesce restore` again to continue", error=str(error), kind=kind)
         elif not load_task.cancelled() and not self.restored.done():
             self.restored.set_result(identity)
 
@@ -235,6 +264,52 @@ class RestoringService(node_pb2_grpc.NodeServicer):
 
 class RestoreCancelled(Exception):
     """The caller of Restore has gone. Raised in the loading thread."""
+
+
+class _Attempt:
+    """One load, in a thread. It begins when the thread of the `previous` attempt has ended.
+
+    That thread notices its cancellation only when its next download arrives, which may take minutes on a slow link.
+    """
+
+    def __init__(
+        self, load: Callable[[Callable[[node_pb2.RestoreProgress], None]], object], previous: _Attempt | None
+    ) -> None:
+        self._latest = node_pb2.RestoreProgress()
+        self._cancelled = threading.Event()
+        self._previous = previous
+        self.task = asyncio.ensure_future(self._run(load))
+
+    def cancel(self) -> None:
+        """Stop the load at its next report of progress."""
+        self._cancelled.set()
+
+    def may_succeed(self) -> bool:
+        """Return whether the load has succeeded, or still can. After its last report, it cannot be cancelled."""
+        if self.task.done():
+            return not self.task.cancelled() and self.task.exception() is None
+        return not self._cancelled.is_set() or self._latest.done
+
+    def build_report(self, node_id: int) -> node_pb2.RestoreProgress:
+        """Return the present progress. It is `done` only when the node is complete on the disk."""
+        report = node_pb2.RestoreProgress()
+        report.CopyFrom(self._latest)
+        report.node_id = node_id
+        report.done = self.task.done()
+        return report
+
+    async def _run(self, load: Callable[[Callable[[node_pb2.RestoreProgress], None]], object]) -> None:
+        if self._previous is not None:
+            await asyncio.wait([self._previous.task])
+            self._previous = None
+        self._record_progress(self._latest)
+        await asyncio.to_thread(load, self._record_progress)
+
+    def _record_progress(self, progress: node_pb2.RestoreProgress) -> None:
+        # `may_succeed` relies on this order.
+        self._latest = progress
+        if self._cancelled.is_set():
+            raise RestoreCancelled
 
 
 def parse_restore_identity(node_id: int, request: node_pb2.RestoreNodeRequest) -> NodeIdentity:
@@ -260,12 +335,3 @@ def parse_restore_identity(node_id: int, request: node_pb2.RestoreNodeRequest) -
     if len(members) != len(request.members) or len(set(members.values())) != len(members) or 0 in members:
         raise InvalidRequest(detail="two members have the same id or address, or one has no id")
     return NodeIdentity(node_id, request.cluster_id, members)
-
-
-def _build_progress_report(
-    node_id: int, progress: node_pb2.RestoreProgress, *, done: bool = False
-) -> node_pb2.RestoreProgress:
-    report = node_pb2.RestoreProgress()
-    report.CopyFrom(progress)
-    report.node_id, report.done = node_id, done
-    return report

@@ -804,7 +804,41 @@ def no_checkpoint(*, node_id: object, epoch: object) -> None:
 def not_awaiting_restore(*, node_id: object, address: object) -> None:
     """Node {node_id} at {address} already holds data. A snapshot can be restored into new nodes only.
 
-    Start the node with an empty data directory, or choose other nodes.
+    If an earlier restore has loaded this node, it may have accepted writes since, so keep its data: `quiesce status`
+    shows whether its cluster serves. For another restore, start other nodes with empty data directories.
+    """
+
+
+@_row(NotApplied, Status.FAILED_PRECONDITION)
+def restore_running(*, node_id: object) -> None:
+    """Node {node_id} is being restored by another command.
+
+    Wait until that command has ended, or stop it and repeat this one.
+    """
+
+
+@_row(QuiesceError, Status.ABORTED, exit_code=ExitCode.UNAVAILABLE)
+def restore_incomplete(*, state: object, detail: object, command: object) -> None:
+    """The restore is incomplete. {state}. {detail}.
+
+    Do not empty any node. Correct the cause, and finish the restore with the same command, or with `{command}`.
+    """
+
+
+@_row(NotApplied, Status.FAILED_PRECONDITION)
+def restore_differs(*, state: object, command: object) -> None:
+    """An earlier restore is incomplete, and had another recovery point or other options. {state}.
+
+    All nodes of a cluster must start with the same data. Finish the earlier restore with `{command}`.
+    """
+
+
+@_row(NotApplied, Status.FAILED_PRECONDITION)
+def node_not_prepared(*, node_id: object, cluster_id: object) -> None:
+    """Node {node_id} has no data, and no record of an unfinished restore of cluster {cluster_id}. It may have been a
+    member that has lost its disk, so it cannot take part under this id again.
+
+    Start it with its original directory, or replace it: see docs/runbooks/node-lost.md.
     """
 
 

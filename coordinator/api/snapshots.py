@@ -8,18 +8,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 import msgspec
 
 from coordinator.jobs.feed import ProgressFeed
 from coordinator.jobs.restore import (
+    NewMembers,
     build_node_exclusions,
-    check_awaiting_restore,
     check_members,
     check_standby_base,
+    choose_node_request,
     plan_restore,
     restore_cluster,
+    survey_new_members,
 )
 from coordinator.policies.policies import list_copy_routes
 from coordinator.repositories.access import Lane, RepositoryHandle, require_snapshot_id
@@ -48,7 +51,6 @@ from quiesce_core.server.access import CALLER, require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
 from quiesce_core.server.daemon_client import DaemonAdmin, DaemonClient
-from quiesce_core.snapshot.lineage import generate_cluster_id
 from quiesce_core.snapshot.manifest import LATEST, Manifest, PolicyDocument, decode_manifest, encode_manifest
 
 SNAPSHOTS_SERVICE = snapshot_pb2.DESCRIPTOR.services_by_name["Snapshots"].full_name
@@ -56,6 +58,17 @@ RETENTION_SERVICE = retention_pb2.DESCRIPTOR.services_by_name["Retention"].full_
 MAX_REASON_CHARACTERS = 1_000
 # An answer names at most this many other clusters, and as many of their policies.
 MAX_LISTED_OTHERS = 100
+
+
+@dataclass(frozen=True, slots=True)
+class _CheckedRestore:
+    """A restore that has passed its checks, and has changed nothing yet."""
+
+    repository: RepositoryHandle
+    manifest: Manifest
+    plan: node_pb2.RestorePlan
+    survey: NewMembers
+    node_request: node_pb2.RestoreNodeRequest
 
 
 class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
@@ -140,29 +153,11 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
     async def Restore(
         self, request: snapshot_pb2.RestoreSnapshotRequest, context: Context
     ) -> AsyncIterator[node_pb2.RestoreProgress]:
-        """Restore a snapshot into new nodes."""
-        repository, manifest, plan = await self._plan_restore(request)
-        exclusions = build_node_exclusions(request, plan)
-        node_request = node_pb2.RestoreNodeRequest(
-            repository=repository.address_with_profile,
-            protection=await repository.read_protection(),
-            snapshot_id=manifest.snapshot_id,
-            cluster_id=generate_cluster_id(),
-            members=request.members,
-            exclusions=exclusions,
-            with_users=plan.with_users,
-            until=request.until if request.HasField("until") else None,
-        )
-        if request.standby:
-            source = StandbySource(
-                cluster_id=manifest.cluster_id,
-                timeline_id=manifest.timeline_id,
-                repository=repository.name,
-                with_users=plan.with_users,
-                staging=plan.staging,
-            )
-            node_request.standby.CopyFrom(source)
-        snapshot_pin = repository.pin_temporarily(
+        """Restore a snapshot into new nodes, or into those that an earlier call did not finish."""
+        restore = await self._check_restore(request)
+        node_request = restore.node_request
+        # Not in the lane of jobs: the stream would be silent during an outage. The nodes pin the snapshot, too.
+        snapshot_pin = restore.repository.pin_temporarily(
             node_request.snapshot_id, f"cluster {node_request.cluster_id} is restored from it"
         )
         async with (
@@ -171,9 +166,10 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         ):
             self.running_restores += 1
             try:
-                async with contextlib.aclosing(restore_cluster(nodes, node_request, idle_s=self._idle_s)) as progresses:  # type: ignore[type-var]
+                progresses = restore_cluster(nodes, node_request, restore.survey, idle_s=self._idle_s)
+                async with contextlib.aclosing(progresses):
                     async for progress in progresses:
-                        progress.plan.CopyFrom(plan)
+                        progress.plan.CopyFrom(restore.plan)
                         progress.point_manifest = _hide_policy_settings(progress.point_manifest)
                         yield progress
             finally:
@@ -181,18 +177,18 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
 
     async def PlanRestore(self, request: snapshot_pb2.RestoreSnapshotRequest, context: Context) -> node_pb2.RestorePlan:
         """Check the nodes and the snapshot of a restore, and change nothing."""
-        repository, manifest, plan = await self._plan_restore(request)
-        exclusions = build_node_exclusions(request, plan)
+        restore = await self._check_restore(request)
+        manifest = restore.manifest
+        plan = restore.plan
+        exclusions = restore.node_request.exclusions
         until = ChangePosition.from_until(request)
-        described = await repository.run(lambda opened: check_restorable(opened, manifest, exclusions, until))
+        described = await restore.repository.run(lambda opened: check_restorable(opened, manifest, exclusions, until))
         if described is not manifest:
             plan.point_manifest = _hide_policy_settings(encode_manifest(described))
         return plan
 
-    async def _plan_restore(
-        self, request: snapshot_pb2.RestoreSnapshotRequest
-    ) -> tuple[RepositoryHandle, Manifest, node_pb2.RestorePlan]:
-        """Check that all members wait. Return the repository, the snapshot, and the plan."""
+    async def _check_restore(self, request: snapshot_pb2.RestoreSnapshotRequest) -> _CheckedRestore:
+        """Check the snapshot and the members, and decide what the nodes load."""
         repository = self._repositories.get(request.repository)
         check_members(request.members)
         # Resolve `latest` once, because every node must load the same snapshot.
@@ -206,8 +202,30 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             end = await repository.run(lambda opened: resolve_target(opened, target, snapshot_id=manifest.snapshot_id))
             check_no_later_changes(manifest, end)
         async with _connect_to_new_nodes(request) as nodes:
-            statuses = await check_awaiting_restore(nodes, request.members)
-        return repository, manifest, plan_restore(request, manifest, statuses)
+            survey = await survey_new_members(nodes, request.members)
+        plan = plan_restore(request, manifest, survey.waiting.values())
+        wanted = node_pb2.RestoreNodeRequest(
+            repository=repository.address_with_profile,
+            repository_name=repository.name,
+            protection=await repository.read_protection(),
+            snapshot_id=manifest.snapshot_id,
+            content_id=manifest.content_id,
+            members=request.members,
+            exclusions=build_node_exclusions(request, plan),
+            with_users=plan.with_users,
+        )
+        if ChangePosition.from_until(request) not in (None, ChangePosition(manifest.log_position.index)):
+            wanted.until.CopyFrom(request.until)
+        if request.standby:
+            source = StandbySource(
+                cluster_id=manifest.cluster_id,
+                timeline_id=manifest.timeline_id,
+                repository=repository.name,
+                with_users=plan.with_users,
+                staging=plan.staging,
+            )
+            wanted.standby.CopyFrom(source)
+        return _CheckedRestore(repository, manifest, plan, survey, choose_node_request(wanted, survey))
 
     async def ConfirmNewLineage(
         self, request: snapshot_pb2.ConfirmNewLineageRequest, context: Context

@@ -11,6 +11,7 @@ from coordinator.health.standby_rules import check_demotion, check_standby
 from coordinator.health.state import OBSERVER, ClockOffset, HealthState, compute_clock_skews, get_cluster_levels
 from coordinator.health.upkeep_rules import check_upkeep
 from coordinator.health.window_rules import check_inventories, check_windows, format_run_command
+from coordinator.jobs.restore_texts import format_finish_command
 from coordinator.policies.policies import BackupPolicy, RunKind, find_continuous_policy, format_suggested_policy
 from coordinator.policies.spec import list_repository_names
 from coordinator.policies.timetable import Schedule
@@ -23,6 +24,7 @@ from quiesce.errors import (
     RepositoryMissing,
     RepositoryStalled,
     WrongCluster,
+    is_error,
 )
 from quiesce.text import DAY_MS, format_age, format_duration, format_size, format_time
 from quiesce.v1.health_pb2 import CoordinatorStatus
@@ -112,7 +114,9 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
     silent_members = {member.node_id: member for member in leader.members if not member.active}
     for member, status in state.nodes:
         node = member.node_id
-        if isinstance(status, QuiesceError):
+        if isinstance(status, QuiesceError) and is_error(status, reasons.awaiting_restore):
+            yield _build_unfinished_restore_condition(state, node)
+        elif isinstance(status, QuiesceError):
             yield Condition(
                 Kind.NODE_DOWN, str(node), _ERROR, f"Node {node} at {member.address} does not answer.",
                 "Start it, or open its port. If its machine is lost, replace it: docs/runbooks/node-lost.md",
@@ -132,6 +136,16 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
                 Kind.NODE_DIVERGED, str(node), _ERROR, f"Node {node} has other records than the majority.",
                 "Replace it: docs/runbooks/node-lost.md",
             )  # fmt: skip
+
+
+def _build_unfinished_restore_condition(state: HealthState, node: int) -> Condition:
+    requests = (status.restored_by for status in state.statuses.values() if status.HasField("restored_by"))
+    if (request := next(requests, None)) is None:
+        remedy = "Replace it: docs/runbooks/node-lost.md"
+    else:
+        command = format_finish_command(request)
+        remedy = f"Unless the restore is still running, finish it with `{command}`. Do not empty the other nodes."
+    return Condition(Kind.NODE_DOWN, str(node), _ERROR, f"Node {node} has not finished its restore.", remedy)
 
 
 def _check_serving(status: NodeStatus) -> Iterator[Condition]:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from coordinator.upkeep.results import UpkeepResults
+from quiesce import reasons
 from quiesce.client.admin import AsyncAdmin
 from quiesce.errors import NoAnswer, NotAuthenticated, QuiesceError, Unavailable, WrongCluster
 from quiesce.records.changes import ChangePosition
@@ -181,16 +182,7 @@ async def fetch_node_state(admin: AsyncAdmin, addresses: Sequence[str], cluster_
         answers[address] = status
 
     def explain_absence(address: str) -> QuiesceError:
-        answer = answers[address]
-        if isinstance(answer, QuiesceError):
-            return answer
-        if answer.cluster_id and cluster_id and not statuses:
-            return WrongCluster(actual=answer.cluster_id, expected=cluster_id)
-        if answer.cluster_id:
-            detail = f"{address} is node {answer.node_id} of cluster {answer.cluster_id}"
-        else:
-            detail = f"{address} waits for {'a restore' if _awaits_restore(answer) else 'the other initial members'}"
-        return NoAnswer(addresses=address, seconds=NODE_STATUS_TIMEOUT_S, detail=detail)
+        return _explain_absence(address, answers[address], cluster_id, has_members=bool(statuses))
 
     async with asyncio.TaskGroup() as tasks:
         start_asking(addresses)
@@ -206,6 +198,23 @@ async def fetch_node_state(admin: AsyncAdmin, addresses: Sequence[str], cluster_
     members = sorted(newest_status.members, key=lambda member: member.node_id)
     nodes = [(member, statuses.get(member.node_id) or explain_absence(member.address)) for member in members]
     return HealthState(now_ms=clock_ms(), nodes=nodes, clocks=clocks, replication=newest_status.replication)
+
+
+def _explain_absence(
+    address: str, answer: NodeStatus | QuiesceError, cluster_id: str | None, *, has_members: bool
+) -> QuiesceError:
+    """Return why an answer is not that of a member. `has_members`: other nodes of the cluster have answered."""
+    if isinstance(answer, QuiesceError):
+        return answer
+    if answer.cluster_id and cluster_id and not has_members:
+        return WrongCluster(actual=answer.cluster_id, expected=cluster_id)
+    if has_members and cluster_id in answer.prepared_cluster_ids:
+        return reasons.awaiting_restore(node_id=answer.node_id)
+    if answer.cluster_id:
+        detail = f"{address} is node {answer.node_id} of cluster {answer.cluster_id}"
+    else:
+        detail = f"{address} waits for {'a restore' if _awaits_restore(answer) else 'the other initial members'}"
+    return NoAnswer(addresses=address, seconds=NODE_STATUS_TIMEOUT_S, detail=detail)
 
 
 async def _fetch_status(admin: AsyncAdmin, address: str) -> NodeStatus:

@@ -2,16 +2,8 @@
 
 from __future__ import annotations
 
-from collections import deque
-from dataclasses import dataclass
-
 from quiesce.v1.job_pb2 import Job, StepProgress
-
-# The estimate uses only the recent rate, because an incremental backup skips unchanged pages much faster than it reads
-# changed ones.
-_RATE_WINDOW_S = 30.0
-# Samples that are closer together add nothing to the estimate, and a shorter observation gives no estimate yet.
-_SAMPLE_INTERVAL_S = 0.5
+from quiesce_core.base.rates import RateEstimator
 
 
 def get_current_step(job: Job) -> str:
@@ -25,41 +17,24 @@ def count_recovered_records(job: Job) -> StepProgress | None:
     return StepProgress(done=progress.done, total=progress.total, unit="records") if progress.total else None
 
 
-@dataclass(frozen=True, slots=True)
-class _Sample:
-    time_s: float
-    done: int
-
-
 class ProgressEstimator:
     """Estimates the remaining time of a step from its recent rate. It starts again when other work is counted."""
 
     def __init__(self) -> None:
-        self._samples: deque[_Sample] = deque()
+        self._rate = RateEstimator()
         self._work: tuple[str, str] | None = None
 
     def estimate(self, step: str, counters: StepProgress, now_s: float) -> StepProgress:
         """Return a copy of `counters` with `percent` and `remaining_ms`. `now_s` is from a monotonic clock."""
-        self._add_sample((step, counters.unit), _Sample(now_s, counters.done))
+        if (work := (step, counters.unit)) != self._work:
+            self._work = work
+            self._rate = RateEstimator()
+        self._rate.record(counters.done, now_s)
         progress = StepProgress()
         progress.CopyFrom(counters)
         if not counters.total:
             return progress
-        done = min(counters.done, counters.total)
-        progress.percent = 100 * done // counters.total
-        oldest = self._samples[0]
-        elapsed_s = now_s - oldest.time_s
-        if elapsed_s >= _SAMPLE_INTERVAL_S and done > oldest.done:
-            rate = (done - oldest.done) / elapsed_s
-            progress.remaining_ms = round(1000 * (counters.total - done) / rate)
+        progress.percent = 100 * min(counters.done, counters.total) // counters.total
+        if (remaining_s := self._rate.estimate_remaining_s(counters.total, now_s)) is not None:
+            progress.remaining_ms = round(1000 * remaining_s)
         return progress
-
-    def _add_sample(self, work: tuple[str, str], sample: _Sample) -> None:
-        has_restarted = bool(self._samples) and sample.done < self._samples[-1].done
-        if work != self._work or has_restarted:
-            self._work = work
-            self._samples.clear()
-        if not self._samples or sample.time_s - self._samples[-1].time_s >= _SAMPLE_INTERVAL_S:
-            self._samples.append(sample)
-        while len(self._samples) > 1 and sample.time_s - self._samples[1].time_s >= _RATE_WINDOW_S:
-            self._samples.popleft()

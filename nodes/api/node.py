@@ -92,6 +92,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
             log_time_ms=log_time_ms,
             members=self.members.build_member_list().members,
             version=__version__,
+            restored_by=self.identity.restored_by,
             checkpoints=self.data.list_checkpoint_epochs(),
             state_changes=self.calls.gate.state_changes,
             disk=node_pb2.DiskSpace(
@@ -284,6 +285,12 @@ class NodeService(node_pb2_grpc.NodeServicer):
         """Return how many requests of clients this node has served in each of the last seconds."""
         self.calls.check_cluster_id(context)
         return self.latencies.build_request_rate(request.seconds, time.monotonic())
+
+    async def PrepareRestore(
+        self, _request: node_pb2.PrepareRestoreRequest, _context: Context
+    ) -> node_pb2.PrepareRestoreResponse:
+        """Refuse, because this node has data."""
+        raise reasons.not_awaiting_restore(node_id=self.identity.node_id, address=self.address)
 
     async def Restore(
         self, _request: node_pb2.RestoreNodeRequest, _context: Context

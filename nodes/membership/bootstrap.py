@@ -377,7 +377,7 @@ class BootstrapNodeService(node_pb2_grpc.NodeServicer):
         raise NoLeader
 
     refuse: Any = _refuse_call
-    ListMembers = TransferLeadership = AcquireLease = RenewLease = ReleaseLease = Restore = refuse
+    ListMembers = TransferLeadership = AcquireLease = RenewLease = ReleaseLease = PrepareRestore = Restore = refuse
     AddNode = PromoteNode = RemoveNode = ChangeNodeAddress = HoldLevel = refuse
     Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = RecordVerification = ReleaseSpace = refuse
     GetClientLatency = GetRequestRate = CheckRepository = WatchDrain = refuse

@@ -6,6 +6,8 @@ manifest. See docs/formats/snapshot.md, "Restore". Archived changes are merged i
 The new cluster also gets the policies of the old one, paused. They come from the manifest, because the database
 `system` is not part of a snapshot: it describes the old cluster, its jobs and its leader. Users come from the user
 table and the archived changes, and only if the caller asks for them.
+
+After an interruption, the next attempt starts from the first step, but finds the downloads: see download_cache.py.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ import os
 import shlex
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby, islice
@@ -34,18 +36,19 @@ from nodes.offline.cluster_layout import (
     lock_cluster_directory,
     write_layout,
 )
+from nodes.offline.download_cache import DownloadCache
 from nodes.raft import INDEX_STEP, initialise_log
 from nodes.store import CheckpointReader, StoreLoader, keys
 from nodes.store.loader import UnfitIndex
 from nodes.store.restore_workers import PageSegment, RestoreWorkers, digest_record_pages
 from nodes.worker.walk import compute_store_table
 from quiesce import reasons
-from quiesce.errors import DamagedObject, DamagedStore, InvalidRequest, QuiesceError, is_error
+from quiesce.errors import DamagedObject, DamagedStore, DiskFailed, InvalidRequest, QuiesceError, is_error
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY, ArchiveCursor, Replication, StandbySource
 from quiesce.v1.database_pb2 import Database
-from quiesce.v1.node_pb2 import RestoreExclusions, RestoreProgress, RestoreStep
+from quiesce.v1.node_pb2 import RestoreExclusions, RestoreNodeRequest, RestoreProgress, RestoreStep
 from quiesce_core._native import merge_segments
 from quiesce_core.base.cgroups import count_usable_cores
 from quiesce_core.base.durable_files import sync_directory, sync_path
@@ -121,15 +124,20 @@ def restore_node(
     until: ChangePosition | None = None,
     workers: int = 0,
     standby: StandbySource | None = None,
+    downloads: DownloadCache | None = None,
+    restored_by: RestoreNodeRequest | None = None,
 ) -> RestoreReport:
     """Create node `node_id` of a new cluster in `data_directory`. It contains the snapshot, without `exclusions`.
 
     The caller holds the lock of the directory. `snapshot_id` may be `latest`. `progress` is called after every segment,
     and may raise an error to stop the restore. After a crash no daemon accepts the unfinished directory as a node.
-    After an error the directory is empty. Without `cluster_name`, the cluster gets the name of the snapshot's cluster.
+    After an error the directory is empty, except for the files that the next attempt needs.
+
+    Without `cluster_name`, the cluster gets the name of the snapshot's cluster.
     Without `with_users`, the users of the snapshot are checked, but not loaded. With `until`, from `resolve_target`,
     the node also contains the archived changes up to this position. Up to `workers` processes share the work; 0: one
-    for each processor, at most 4. With `standby`, the cluster follows that archive.
+    for each processor, at most 4. With `standby`, the cluster follows that archive. `downloads` has what earlier
+    attempts have downloaded, and keeps what this one downloads. `restored_by` becomes part of the node's identity.
 
     Raises:
         DirectoryNotEmpty: the directory has other files.
@@ -150,26 +158,48 @@ def restore_node(
     timelines = compute_window(opened_repository).list_timelines(manifest.cluster_id)
     end_index = timelines[0].end.log_index if timelines else 0
     lineage = Lineage.from_manifest(manifest).derive_successor(cluster_id, last_index, cluster_name, end_index)
+    identity = replace(NodeIdentity.from_lineage(node_id, lineage, members, members), restored_by=restored_by)
     data = DataDirectory(data_directory)
+    source = downloads.attach(opened_repository) if downloads else opened_repository
+
+    def report_progress(current: RestoreProgress) -> None:
+        if downloads is not None:
+            downloads.free_space()
+        if progress is not None:
+            progress(current)
+
+    def load_point() -> RestoreReport:
+        data.begin_initialization(for_restore=True)
+        with pin_base_snapshot(source, manifest, f"node {node_id} loads it", _warn_unpinned) as open_at:
+            open_point = partial(open_at, until=until, temporary_directory=data_directory)
+            load = SnapshotLoad(open_point, report_progress, exclusions)
+            if standby is not None:
+                load.replication = _build_standby_state(standby, load.manifest, position)
+            return load_store(data, load, node_id, with_users=with_users, workers=workers)
+
     try:
         data_directory.mkdir(parents=True, exist_ok=True)
-        data.begin_initialization()
+        data.begin_initialization(for_restore=True)
         try:
-            with pin_base_snapshot(opened_repository, manifest, f"node {node_id} loads it", _warn_unpinned) as open_at:
-                open_point = partial(open_at, until=until, temporary_directory=data_directory)
-                load = SnapshotLoad(open_point, progress, exclusions)
-                if standby is not None:
-                    load.replication = _build_standby_state(standby, load.manifest, position)
-                report = load_store(data, load, node_id, with_users=with_users, workers=workers)
-            write_log_and_identity(data, report.manifest, NodeIdentity.from_lineage(node_id, lineage, members, members))
+            report = _retry_after_stale_download(load_point, downloads)
+            write_log_and_identity(data, report.manifest, identity)
         except BaseException:
-            # Leave the directory empty, without the marker of an unfinished attempt.
-            data.begin_initialization()
-            data.finish_initialization()
+            data.discard_contents(for_restore=True)
             raise
     except OSError as error:
         raise reasons.build_disk_error("restore", data_directory, error) from error
     return report
+
+
+def _retry_after_stale_download(load: Callable[[], RestoreReport], downloads: DownloadCache | None) -> RestoreReport:
+    """Call `load` again if an earlier attempt has downloaded a damaged object, which may be repaired by now."""
+    while True:
+        try:
+            return load()
+        except DamagedObject as damage:
+            if downloads is None or not downloads.discard_object(damage.fields["object"]):
+                raise
+            _log.warning("a kept download is damaged, and is downloaded again", object=damage.fields["object"])
 
 
 def _build_standby_state(source: StandbySource, point: Manifest, position: ChangePosition) -> Replication:
@@ -516,15 +546,18 @@ def restore_cluster(
     Raises:
         DirectoryNotEmpty: the directory has files that do not come from an unfinished restore.
         DirectoryInUse: another process restores into the directory, or runs the cluster in it.
-        All errors of `restore_node`. After any error the restored files are removed.
+        All errors of `restore_node`. After any error only the downloads stay, for the next attempt.
     """
     existed = directory.exists()
+    first = min(new_cluster.members)
+    first_node_data = DataDirectory(directory / f"node-{first}")
     with lock_cluster_directory(directory):
-        _prepare_directory(directory)
+        check_restore_directory(directory)
+        downloads = DownloadCache(first_node_data.downloads)
         try:
-            first = min(new_cluster.members)
+            _remove_unfinished_nodes(directory, first_node_data)
             report = restore_node(
-                directory / f"node-{first}",
+                first_node_data.path,
                 repository,
                 snapshot_id,
                 first,
@@ -536,29 +569,42 @@ def restore_cluster(
                 with_users=True,
                 until=until,
                 workers=workers,
+                downloads=downloads,
             )
-            _copy_first_node(directory, sorted(new_cluster.members), report.manifest, progress or (lambda _: None))
+            node_ids = sorted(new_cluster.members)
+            _copy_first_node(directory, node_ids, report.manifest, downloads, progress or (lambda _: None))
             write_layout(directory, new_cluster)
-            (directory / RESTORE_MARKER).unlink()
-            sync_directory(directory)
         except BaseException as error:
-            _remove_unfinished_restore(directory)
-            if not existed:
-                shutil.rmtree(directory)
+            downloads.close()
+            # What cannot be removed now is removed by the next attempt, and the first error says more.
+            with suppress(OSError, DiskFailed):
+                _clean_up_after_failure(directory, first_node_data, keep_directory=existed)
             if isinstance(error, OSError):
                 raise reasons.build_disk_error("restore", directory, error) from error
             raise
+        # The cluster is complete. After a crash from here on, the first start of the node removes the downloads.
+        downloads.close()
+        first_node_data.remove_restore_files()
+        with suppress(OSError):
+            (directory / RESTORE_MARKER).unlink()
+        sync_directory(directory)
     return report
 
 
 def _copy_first_node(
-    directory: Path, node_ids: list[int], manifest: Manifest, report_progress: Callable[[RestoreProgress], None]
+    directory: Path,
+    node_ids: list[int],
+    manifest: Manifest,
+    downloads: DownloadCache,
+    report_progress: Callable[[RestoreProgress], None],
 ) -> None:
     first, *others = node_ids
     first_node_data = DataDirectory(directory / f"node-{first}")
     identity = require_identity(first_node_data.path)
+    store_bytes = sum(path.stat().st_size for path in first_node_data.store.rglob("*"))
     report_progress(RestoreProgress(step=RestoreStep.RESTORE_STEP_COPY, node_id=first))
     for node_id in others:
+        downloads.free_space(store_bytes)
         data = DataDirectory(directory / f"node-{node_id}")
         data.path.mkdir()
         data.begin_initialization()
@@ -585,24 +631,28 @@ def check_restore_directory(directory: Path) -> None:
         raise reasons.directory_not_empty(path=directory)
 
 
-def _prepare_directory(directory: Path) -> None:
-    check_restore_directory(directory)
+def _remove_unfinished_nodes(directory: Path, first_node_data: DataDirectory) -> None:
+    """Mark a directory as unfinished, and remove all that an attempt has written, except for its downloads."""
     (directory / RESTORE_MARKER).touch()
-    sync_directory(directory)
-    _remove_node_directories(directory)
-
-
-def _remove_unfinished_restore(directory: Path) -> None:
     # Remove the cluster file first. With the marker and without that file, the next restore removes the rest.
     (directory / CLUSTER_FILE).unlink(missing_ok=True)
-    _remove_node_directories(directory)
-    (directory / RESTORE_MARKER).unlink(missing_ok=True)
     sync_directory(directory)
-
-
-def _remove_node_directories(directory: Path) -> None:
     for node_directory in directory.glob("node-*"):
-        shutil.rmtree(node_directory)
+        if node_directory == first_node_data.path and first_node_data.downloads.exists():
+            first_node_data.discard_contents(for_restore=True)
+        else:
+            shutil.rmtree(node_directory)
+
+
+def _clean_up_after_failure(directory: Path, first_node_data: DataDirectory, *, keep_directory: bool) -> None:
+    """Leave only the downloads. Without any, leave the directory as the restore has found it."""
+    _remove_unfinished_nodes(directory, first_node_data)
+    if first_node_data.downloads.exists():
+        return
+    (directory / RESTORE_MARKER).unlink()
+    sync_directory(directory)
+    if not keep_directory:
+        shutil.rmtree(directory)
 
 
 def copy_directory_durably(source: Path, target: Path) -> None:

@@ -77,6 +77,12 @@ def parse_time_ms(text: str) -> int:
     return time_ms
 
 
+def is_relative_time(text: str) -> bool:
+    """Return whether `parse_time_ms` gives another result for this text each time."""
+    words = text.lower().split()
+    return words == ["now"] or words[-1:] == ["ago"]
+
+
 def _parse_timestamp(text: str) -> datetime | None:
     zone = None
     try:

@@ -84,6 +84,7 @@ class Node:
     RecordVerification = RpcMethod("Node.RecordVerification", verify_pb2.RecordVerificationRequest, verify_pb2.RecordVerificationResponse)
     GetClientLatency = RpcMethod("Node.GetClientLatency", latency_pb2.GetClientLatencyRequest, latency_pb2.GetClientLatencyResponse)
     GetRequestRate = RpcMethod("Node.GetRequestRate", latency_pb2.GetRequestRateRequest, latency_pb2.RequestRate)
+    PrepareRestore = RpcMethod("Node.PrepareRestore", node_pb2.PrepareRestoreRequest, node_pb2.PrepareRestoreResponse)
     Restore = RpcMethod("Node.Restore", node_pb2.RestoreNodeRequest, node_pb2.RestoreProgress)
 
 

@@ -150,6 +150,8 @@ class NodeStatus(_message.Message):
     DIVERGED_NODES_FIELD_NUMBER: _builtins.int
     STAGING_FIELD_NUMBER: _builtins.int
     AUTHORITY_FINGERPRINTS_FIELD_NUMBER: _builtins.int
+    PREPARED_CLUSTER_IDS_FIELD_NUMBER: _builtins.int
+    RESTORED_BY_FIELD_NUMBER: _builtins.int
     CHANGE_LOG_FIELD_NUMBER: _builtins.int
     SCRUB_FIELD_NUMBER: _builtins.int
     STATE_TRANSFERS_FIELD_NUMBER: _builtins.int
@@ -209,6 +211,14 @@ class NodeStatus(_message.Message):
         """Only while the node waits for a restore: the certificate authorities that it trusts, as in a manifest."""
 
     @_builtins.property
+    def prepared_cluster_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Only while the node waits for a restore: the clusters for which it was prepared, and in which it never took part."""
+
+    @_builtins.property
+    def restored_by(self) -> Global___RestoreNodeRequest:
+        """The request that has restored this node, without `repository` and `protection`. Missing: there was none."""
+
+    @_builtins.property
     def change_log(self) -> _change_pb2.ChangeLogStatus: ...
     @_builtins.property
     def scrub(self) -> Global___ScrubStatus:
@@ -252,14 +262,16 @@ class NodeStatus(_message.Message):
         diverged_nodes: _abc.Iterable[_builtins.int] | None = ...,
         staging: _builtins.bool = ...,
         authority_fingerprints: _abc.Iterable[_builtins.str] | None = ...,
+        prepared_cluster_ids: _abc.Iterable[_builtins.str] | None = ...,
+        restored_by: Global___RestoreNodeRequest | None = ...,
         change_log: _change_pb2.ChangeLogStatus | None = ...,
         scrub: Global___ScrubStatus | None = ...,
         state_transfers: _abc.Iterable[Global___StateTransferStatus] | None = ...,
         replication: _change_pb2.Replication | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "lease", b"lease", "replication", b"replication", "scrub", b"scrub"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "lease", b"lease", "replication", b"replication", "restored_by", b"restored_by", "scrub", b"scrub"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "replication", b"replication", "role", b"role", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "prepared_cluster_ids", b"prepared_cluster_ids", "replication", b"replication", "restored_by", b"restored_by", "role", b"role", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1143,6 +1155,40 @@ class TakeSnapshotRequest(_message.Message):
 Global___TakeSnapshotRequest: _TypeAlias = TakeSnapshotRequest  # noqa: Y015
 
 @_typing.final
+class RepositoryWait(_message.Message):
+    """A request to a repository that has not ended yet."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OPERATION_FIELD_NUMBER: _builtins.int
+    ELAPSED_MS_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    IS_OVERDUE_FIELD_NUMBER: _builtins.int
+    operation: _builtins.str
+    """For example "writing packs/…"."""
+    elapsed_ms: _builtins.int
+    """Since the request began or, if there is a problem, since the problem began."""
+    problem: _builtins.str
+    """The cause of an outage, for people. Empty: the request is within its deadline."""
+    is_overdue: _builtins.bool
+    """The request is past its deadline, and cannot end by itself. A dead mount reports no error."""
+    def __init__(
+        self,
+        *,
+        operation: _builtins.str = ...,
+        elapsed_ms: _builtins.int = ...,
+        problem: _builtins.str = ...,
+        is_overdue: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["elapsed_ms", b"elapsed_ms", "is_overdue", b"is_overdue", "operation", b"operation", "problem", b"problem"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RepositoryWait: _TypeAlias = RepositoryWait  # noqa: Y015
+
+@_typing.final
 class SnapshotProgress(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1285,6 +1331,41 @@ class DeleteCheckpointResponse(_message.Message):
 Global___DeleteCheckpointResponse: _TypeAlias = DeleteCheckpointResponse  # noqa: Y015
 
 @_typing.final
+class PrepareRestoreRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
+    """The id of the new cluster."""
+    def __init__(
+        self,
+        *,
+        cluster_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PrepareRestoreRequest: _TypeAlias = PrepareRestoreRequest  # noqa: Y015
+
+@_typing.final
+class PrepareRestoreResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PrepareRestoreResponse: _TypeAlias = PrepareRestoreResponse  # noqa: Y015
+
+@_typing.final
 class RestoreNodeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1297,12 +1378,20 @@ class RestoreNodeRequest(_message.Message):
     WITH_USERS_FIELD_NUMBER: _builtins.int
     UNTIL_FIELD_NUMBER: _builtins.int
     STANDBY_FIELD_NUMBER: _builtins.int
+    REPOSITORY_NAME_FIELD_NUMBER: _builtins.int
+    CONTENT_ID_FIELD_NUMBER: _builtins.int
+    IS_DRILL_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     snapshot_id: _builtins.str
     cluster_id: _builtins.str
     """The id of the new cluster."""
     with_users: _builtins.bool
     """Load the users of the snapshot. All members must get the same value. Without it, the node only checks them."""
+    repository_name: _builtins.str
+    """The coordinator's name for the repository, and the content id of the snapshot. The node only records them."""
+    content_id: _builtins.str
+    is_drill: _builtins.bool
+    """The restore is a drill, and is never repeated on this node. So the node does not keep its downloads."""
     @_builtins.property
     def protection(self) -> Global___RepositoryProtection:
         """The node refuses a repository that differs from this. Missing: only the node's own key decides."""
@@ -1331,10 +1420,13 @@ class RestoreNodeRequest(_message.Message):
         with_users: _builtins.bool = ...,
         until: _change_pb2.ChangePosition | None = ...,
         standby: _change_pb2.StandbySource | None = ...,
+        repository_name: _builtins.str = ...,
+        content_id: _builtins.str = ...,
+        is_drill: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "protection", b"protection", "standby", b"standby", "until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "exclusions", b"exclusions", "members", b"members", "protection", b"protection", "repository", b"repository", "snapshot_id", b"snapshot_id", "standby", b"standby", "until", b"until", "with_users", b"with_users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "content_id", b"content_id", "exclusions", b"exclusions", "is_drill", b"is_drill", "members", b"members", "protection", b"protection", "repository", b"repository", "repository_name", b"repository_name", "snapshot_id", b"snapshot_id", "standby", b"standby", "until", b"until", "with_users", b"with_users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1419,6 +1511,8 @@ class RestoreProgress(_message.Message):
     DONE_FIELD_NUMBER: _builtins.int
     STEP_FIELD_NUMBER: _builtins.int
     RECORDS_CHECKED_FIELD_NUMBER: _builtins.int
+    REPOSITORY_WAIT_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
     EXCLUSIONS_FIELD_NUMBER: _builtins.int
     PLAN_FIELD_NUMBER: _builtins.int
     POINT_MANIFEST_FIELD_NUMBER: _builtins.int
@@ -1431,8 +1525,14 @@ class RestoreProgress(_message.Message):
     done: _builtins.bool
     step: Global___RestoreStep.ValueType
     records_checked: _builtins.int
+    failure: _builtins.str
+    """Set by the coordinator. Not empty: why this node has failed. The other nodes continue."""
     point_manifest: _builtins.bytes
     """Only with `until`, after the changes were read: a manifest that describes the state there, and names no objects."""
+    @_builtins.property
+    def repository_wait(self) -> Global___RepositoryWait:
+        """Set while a request of the node to the repository is pending."""
+
     @_builtins.property
     def exclusions(self) -> Global___RestoreExclusions:
         """What the node leaves out."""
@@ -1453,13 +1553,15 @@ class RestoreProgress(_message.Message):
         done: _builtins.bool = ...,
         step: Global___RestoreStep.ValueType = ...,
         records_checked: _builtins.int = ...,
+        repository_wait: Global___RepositoryWait | None = ...,
+        failure: _builtins.str = ...,
         exclusions: Global___RestoreExclusions | None = ...,
         plan: Global___RestorePlan | None = ...,
         point_manifest: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "plan", b"plan"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["exclusions", b"exclusions", "plan", b"plan", "repository_wait", b"repository_wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "done", b"done", "exclusions", b"exclusions", "index_entries", b"index_entries", "node_id", b"node_id", "pages_done", b"pages_done", "pages_total", b"pages_total", "plan", b"plan", "point_manifest", b"point_manifest", "records", b"records", "records_checked", b"records_checked", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "done", b"done", "exclusions", b"exclusions", "failure", b"failure", "index_entries", b"index_entries", "node_id", b"node_id", "pages_done", b"pages_done", "pages_total", b"pages_total", "plan", b"plan", "point_manifest", b"point_manifest", "records", b"records", "records_checked", b"records_checked", "repository_wait", b"repository_wait", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -147,6 +147,11 @@ class NodeStub:
                 request_serializer=quiesce_dot_v1_dot_latency__pb2.GetRequestRateRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_latency__pb2.RequestRate.FromString,
                 _registered_method=True)
+        self.PrepareRestore = channel.unary_unary(
+                '/quiesce.v1.Node/PrepareRestore',
+                request_serializer=quiesce_dot_v1_dot_node__pb2.PrepareRestoreRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_node__pb2.PrepareRestoreResponse.FromString,
+                _registered_method=True)
         self.Restore = channel.unary_stream(
                 '/quiesce.v1.Node/Restore',
                 request_serializer=quiesce_dot_v1_dot_node__pb2.RestoreNodeRequest.SerializeToString,
@@ -318,6 +323,14 @@ class NodeServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PrepareRestore(self, request, context):
+        """Only on a node that waits for a restore. Records durably that the node will be a member of a new cluster, and has
+        not taken part in it yet. So the node may finish its restore after the other members have formed the cluster.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Restore(self, request, context):
         """Only on a node that waits for a restore. Loads a snapshot. Then the node starts as a member of the new cluster.
         """
@@ -432,6 +445,11 @@ def add_NodeServicer_to_server(servicer, server):
                     servicer.GetRequestRate,
                     request_deserializer=quiesce_dot_v1_dot_latency__pb2.GetRequestRateRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_latency__pb2.RequestRate.SerializeToString,
+            ),
+            'PrepareRestore': grpc.unary_unary_rpc_method_handler(
+                    servicer.PrepareRestore,
+                    request_deserializer=quiesce_dot_v1_dot_node__pb2.PrepareRestoreRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_node__pb2.PrepareRestoreResponse.SerializeToString,
             ),
             'Restore': grpc.unary_stream_rpc_method_handler(
                     servicer.Restore,
@@ -1012,6 +1030,33 @@ class Node:
             '/quiesce.v1.Node/GetRequestRate',
             quiesce_dot_v1_dot_latency__pb2.GetRequestRateRequest.SerializeToString,
             quiesce_dot_v1_dot_latency__pb2.RequestRate.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PrepareRestore(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Node/PrepareRestore',
+            quiesce_dot_v1_dot_node__pb2.PrepareRestoreRequest.SerializeToString,
+            quiesce_dot_v1_dot_node__pb2.PrepareRestoreResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -99,6 +99,10 @@ class NodeStub:
     """Returns the latencies of client calls on this node in the last seconds."""
     GetRequestRate: _grpc.UnaryUnaryMultiCallable[_latency_pb2.GetRequestRateRequest, _latency_pb2.RequestRate]
     """Returns how many requests of clients this node has served in each of the last seconds."""
+    PrepareRestore: _grpc.UnaryUnaryMultiCallable[_node_pb2.PrepareRestoreRequest, _node_pb2.PrepareRestoreResponse]
+    """Only on a node that waits for a restore. Records durably that the node will be a member of a new cluster, and has
+    not taken part in it yet. So the node may finish its restore after the other members have formed the cluster.
+    """
     Restore: _grpc.UnaryStreamMultiCallable[_node_pb2.RestoreNodeRequest, _node_pb2.RestoreProgress]
     """Only on a node that waits for a restore. Loads a snapshot. Then the node starts as a member of the new cluster."""
 
@@ -171,6 +175,10 @@ class NodeAsyncStub(NodeStub):
     """Returns the latencies of client calls on this node in the last seconds."""
     GetRequestRate: _aio.UnaryUnaryMultiCallable[_latency_pb2.GetRequestRateRequest, _latency_pb2.RequestRate]  # type: ignore[assignment]
     """Returns how many requests of clients this node has served in each of the last seconds."""
+    PrepareRestore: _aio.UnaryUnaryMultiCallable[_node_pb2.PrepareRestoreRequest, _node_pb2.PrepareRestoreResponse]  # type: ignore[assignment]
+    """Only on a node that waits for a restore. Records durably that the node will be a member of a new cluster, and has
+    not taken part in it yet. So the node may finish its restore after the other members have formed the cluster.
+    """
     Restore: _aio.UnaryStreamMultiCallable[_node_pb2.RestoreNodeRequest, _node_pb2.RestoreProgress]  # type: ignore[assignment]
     """Only on a node that waits for a restore. Loads a snapshot. Then the node starts as a member of the new cluster."""
 
@@ -366,6 +374,16 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_latency_pb2.RequestRate, _abc.Awaitable[_latency_pb2.RequestRate]]:
         """Returns how many requests of clients this node has served in each of the last seconds."""
+
+    @_abc_1.abstractmethod
+    def PrepareRestore(
+        self,
+        request: _node_pb2.PrepareRestoreRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_node_pb2.PrepareRestoreResponse, _abc.Awaitable[_node_pb2.PrepareRestoreResponse]]:
+        """Only on a node that waits for a restore. Records durably that the node will be a member of a new cluster, and has
+        not taken part in it yet. So the node may finish its restore after the other members have formed the cluster.
+        """
 
     @_abc_1.abstractmethod
     def Restore(

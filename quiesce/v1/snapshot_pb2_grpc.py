@@ -143,7 +143,8 @@ class SnapshotsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Restore(self, request, context):
-        """Restores a snapshot into nodes that wait for a restore. They form a new cluster.
+        """Restores a snapshot into nodes that wait for a restore. They form a new cluster. If a call has finished only some
+        of them, the same call finishes the others, which then join that cluster.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -49,7 +49,9 @@ class SnapshotsStub:
     Verify: _grpc.UnaryStreamMultiCallable[_snapshot_pb2.VerifySnapshotRequest, _snapshot_pb2.VerifyProgress]
     """Reads and checks every object of a snapshot."""
     Restore: _grpc.UnaryStreamMultiCallable[_snapshot_pb2.RestoreSnapshotRequest, _node_pb2.RestoreProgress]
-    """Restores a snapshot into nodes that wait for a restore. They form a new cluster."""
+    """Restores a snapshot into nodes that wait for a restore. They form a new cluster. If a call has finished only some
+    of them, the same call finishes the others, which then join that cluster.
+    """
     PlanRestore: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.RestoreSnapshotRequest, _node_pb2.RestorePlan]
     """The dry run of Restore: checks the nodes and the snapshot, without its records, and changes nothing."""
     ConfirmNewLineage: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.ConfirmNewLineageRequest, _snapshot_pb2.OtherSnapshots]
@@ -95,7 +97,9 @@ class SnapshotsAsyncStub(SnapshotsStub):
     Verify: _aio.UnaryStreamMultiCallable[_snapshot_pb2.VerifySnapshotRequest, _snapshot_pb2.VerifyProgress]  # type: ignore[assignment]
     """Reads and checks every object of a snapshot."""
     Restore: _aio.UnaryStreamMultiCallable[_snapshot_pb2.RestoreSnapshotRequest, _node_pb2.RestoreProgress]  # type: ignore[assignment]
-    """Restores a snapshot into nodes that wait for a restore. They form a new cluster."""
+    """Restores a snapshot into nodes that wait for a restore. They form a new cluster. If a call has finished only some
+    of them, the same call finishes the others, which then join that cluster.
+    """
     PlanRestore: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.RestoreSnapshotRequest, _node_pb2.RestorePlan]  # type: ignore[assignment]
     """The dry run of Restore: checks the nodes and the snapshot, without its records, and changes nothing."""
     ConfirmNewLineage: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.ConfirmNewLineageRequest, _snapshot_pb2.OtherSnapshots]  # type: ignore[assignment]
@@ -162,7 +166,9 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshot_pb2.RestoreSnapshotRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_node_pb2.RestoreProgress], _abc.AsyncIterator[_node_pb2.RestoreProgress]]:
-        """Restores a snapshot into nodes that wait for a restore. They form a new cluster."""
+        """Restores a snapshot into nodes that wait for a restore. They form a new cluster. If a call has finished only some
+        of them, the same call finishes the others, which then join that cluster.
+        """
 
     @_abc_1.abstractmethod
     def PlanRestore(

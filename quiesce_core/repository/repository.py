@@ -8,6 +8,7 @@ sees the other, even if one of them stands still for any time in between.
 from __future__ import annotations
 
 import contextlib
+import copy
 import dataclasses
 import os
 import uuid
@@ -237,6 +238,17 @@ class Repository:
     def location(self) -> str:
         """The location of the repository, as messages show it to users."""
         return self.objects.location
+
+    def wrap_store(self, wrap: Callable[[ObjectStore], ObjectStore]) -> Repository:
+        """Return the same repository with `wrap` around its storage. The wrapper sees stored names and ciphertext."""
+        wrapped = copy.copy(self)
+        if self.encrypted is None:
+            wrapped.objects = wrap(self.objects)
+        else:
+            wrapped.encrypted = copy.copy(self.encrypted)
+            wrapped.encrypted.inner = wrap(self.encrypted.inner)
+            wrapped.objects = wrapped.encrypted
+        return wrapped
 
     def list_snapshots(self, on_damage: Callable[[DamagedObject], None] | None = None) -> list[Manifest]:
         """Return the manifests of all snapshots, the oldest first.

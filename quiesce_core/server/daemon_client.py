@@ -123,6 +123,11 @@ class DaemonAdmin(AsyncAdmin):
         """
         return await self._call_node(node_id, rpc.Node.GetClientLatency(since=since), timeout_s)
 
+    async def prepare_restore(self, address: str, cluster_id: str, *, timeout_s: float) -> None:
+        """Let a node that waits for a restore record that it will be a member of a new cluster."""
+        call = rpc.Node.PrepareRestore(cluster_id=cluster_id)
+        await self._calls.connections.call(to_client_address(address), call, timeout_s, any_cluster=True)
+
     def restore_node(
         self, address: str, request: RestoreNodeRequest, *, idle_s: float = STREAM_IDLE_S
     ) -> AsyncIterator[RestoreProgress]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import getpass
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -18,15 +19,20 @@ from quiesce.text import (
 )
 from quiesce.v1.database_pb2 import IndexDefinition
 from quiesce.v1.job_pb2 import Job, JobEvent
-from quiesce.v1.node_pb2 import RestoreProgress, RestoreStep
+from quiesce.v1.node_pb2 import RepositoryWait, RestoreProgress, RestoreStep
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_core.base.client_impact import impact_to_json
-from quiesce_tools.cli.output import StagedProgress
+from quiesce_tools.cli.output import Output, StagedProgress
 from quiesce_tools.json_forms import format_enum
 
 if TYPE_CHECKING:
     from quiesce.v1.health_pb2 import ArchivePeriod
     from quiesce_core.repository.archive.window import Period
+
+# A wait is shown after its request has failed, or has been running, for this long.
+_VISIBLE_PROBLEM_MS = 1_000
+_VISIBLE_WAIT_MS = 15_000
+_WAIT_MESSAGE_INTERVAL_S = 30.0
 
 
 def format_index_status(index: IndexDefinition) -> str:
@@ -158,6 +164,27 @@ def format_job_event(event: JobEvent) -> str:
 def format_diverged_nodes(job: Job) -> str:
     """Return the ids of the nodes that diverged, separated by commas."""
     return ", ".join(map(str, job.backup.diverged_nodes))
+
+
+class RepositoryWaitPrinter:
+    """Says what a daemon is waiting for, while its repository is unreachable or slow."""
+
+    def __init__(self, output: Output) -> None:
+        self._output = output
+        # By subject, and by whether there is a problem: the start of an outage must be reported at once.
+        self._next_message_s: dict[tuple[str, bool], float] = {}
+
+    def show(self, wait: RepositoryWait, subject: str = "Waiting") -> None:
+        """Print a wait if it is long enough to matter, and the last message about `subject` is not recent."""
+        if wait.elapsed_ms < (_VISIBLE_PROBLEM_MS if wait.problem else _VISIBLE_WAIT_MS):
+            return
+        key = (subject, bool(wait.problem))
+        if time.monotonic() < self._next_message_s.get(key, 0.0):
+            return
+        self._next_message_s[key] = time.monotonic() + _WAIT_MESSAGE_INTERVAL_S
+        cause = wait.problem or "the link is slow"
+        duration = format_duration(wait.elapsed_ms // 1000)
+        self._output.print_message(f"{subject} for the repository ({duration}): {wait.operation}: {cause}")
 
 
 def show_restore_progress(bars: StagedProgress, progress: RestoreProgress, node_count: int = 0) -> None:

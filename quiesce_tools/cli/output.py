@@ -35,6 +35,7 @@ from quiesce.text import (
     format_progress_details,
     format_time,
 )
+from quiesce_core.base.rates import RateEstimator
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -313,8 +314,6 @@ class Output:
 # Text lines are read in a log. JSON lines come more often, because a program may draw them.
 LINE_INTERVAL_S = 5.0
 JSON_INTERVAL_S = 0.5
-# The rate is not shown before this time, because work that was done before the start would distort it.
-RATE_WARMUP_S = 0.1
 
 
 class ProgressDisplay(Protocol):
@@ -428,6 +427,8 @@ class _ThrottledProgress(Generic[Item]):
         self._done = 0
         self._details: dict[str, object] = {}
         self._started_s = clock()
+        self._rate = RateEstimator()
+        self._rate.record(0, self._started_s)
         self._last_shown_s: float | None = None
         self._dirty = False
 
@@ -442,6 +443,7 @@ class _ThrottledProgress(Generic[Item]):
         """Store the progress, and show it if the interval has passed."""
         previous_state = (self._done, self._total, dict(self._details))
         self._done = done
+        self._rate.record(done, self._clock())
         self._total = total if total is not None else self._total
         self._details.update(details)
         if self._last_shown_s is not None and previous_state == (self._done, self._total, self._details):
@@ -459,9 +461,7 @@ class _ThrottledProgress(Generic[Item]):
         raise NotImplementedError
 
     def _estimate_remaining_s(self, elapsed_s: float) -> float | None:
-        if not self._total or not self._done or elapsed_s < RATE_WARMUP_S:
-            return None
-        return max(self._total - self._done, 0) * elapsed_s / self._done
+        return self._rate.estimate_remaining_s(self._total, self._started_s + elapsed_s)
 
 
 class LineProgress(_ThrottledProgress[str]):
@@ -478,8 +478,8 @@ class LineProgress(_ThrottledProgress[str]):
         parts = [f"{self._title}: {done}"]
         if self._total:
             parts.append(f"of {format_with_unit(self._total)} ({self._done / self._total:.0%})")
-        if elapsed_s >= RATE_WARMUP_S and self._done:
-            parts.append(f"at {format_with_unit(self._done / elapsed_s)}/s")
+        if (rate := self._rate.estimate_rate(self._started_s + elapsed_s)) is not None:
+            parts.append(f"at {format_with_unit(rate)}/s")
         if (remaining_s := self._estimate_remaining_s(elapsed_s)) is not None and remaining_s > 0:
             parts.append(f"{format_duration(round(remaining_s))} left")
         parts += format_progress_details(self._details)

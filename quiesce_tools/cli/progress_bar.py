@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Self
 
 from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, RenderResult
 from rich.measure import Measurement
-from rich.progress import BarColumn, ProgressColumn, Task, TextColumn, TimeRemainingColumn
+from rich.progress import BarColumn, ProgressColumn, Task, TextColumn
 from rich.progress import Progress as Bars
 from rich.table import Column
 from rich.text import Text
 
 from quiesce.text import escape_to_single_line, format_amount, format_progress_details
+from quiesce_core.base.rates import RateEstimator
 
 
 class _AmountColumn(ProgressColumn):
@@ -28,9 +31,19 @@ class _AmountColumn(ProgressColumn):
         unit = self._unit if self._unit == "bytes" else ""
         text = f"{format_amount(task.completed, unit)}/" if task.total else ""
         text += format_amount(task.total or task.completed, self._unit)
-        if (speed := task.finished_speed or task.speed) is not None:
-            text += f", {format_amount(speed, unit)}/s"
+        if (rate := task.fields["rate"]) is not None:
+            text += f", {format_amount(rate, unit)}/s"
         return Text(text)
+
+
+class _TimeColumn(ProgressColumn):
+    """The remaining time, and at the end the time that the work has taken."""
+
+    def render(self, task: Task) -> Text:
+        seconds = task.finished_time if task.finished else task.fields["remaining_s"]
+        if seconds is None:
+            return Text("-:--:--" if task.total else "", style="progress.remaining")
+        return Text(str(timedelta(seconds=int(seconds))), style="progress.remaining")
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,11 +75,13 @@ class BarProgress:
             TextColumn("{task.description}", markup=False, table_column=Column(no_wrap=True)),
             BarColumn(bar_width=20),
             _AmountColumn(unit),
-            TimeRemainingColumn(elapsed_when_finished=True, table_column=Column(no_wrap=True)),
+            _TimeColumn(Column(no_wrap=True)),
             _DetailsColumn(),
             console=console,
         )
-        self._task = self._bars.add_task(title, total=total, facts=[])
+        self._task = self._bars.add_task(title, total=total, facts=[], rate=None, remaining_s=None)
+        self._total = total
+        self._rate = RateEstimator()
         self._details: dict[str, object] = {}
 
     def __enter__(self) -> Self:
@@ -79,9 +94,14 @@ class BarProgress:
     def update(self, done: int, total: int | None = None, **details: object) -> None:
         """Move the bar to `done` units, and show `details` beside it."""
         self._details.update(details)
+        self._total = total or self._total
+        now_s = time.monotonic()
+        self._rate.record(done, now_s)
         self._bars.update(
             self._task,
             completed=done,
             total=total,
+            rate=self._rate.estimate_rate(now_s),
+            remaining_s=self._rate.estimate_remaining_s(self._total, now_s),
             facts=list(map(escape_to_single_line, format_progress_details(self._details))),
         )

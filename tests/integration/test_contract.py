@@ -101,6 +101,7 @@ LIMITS = {
     "NodeStatus.authority_fingerprints": 200,
     "NodeStatus.checkpoints": 10,
     "NodeStatus.diverged_nodes": NODES,
+    "NodeStatus.prepared_cluster_ids": 100,
     "NodeStatus.state_changes": 64,
     "NodeStatus.members": NODES,
     "NodeStatus.state_transfers": NODES,
@@ -118,6 +119,7 @@ LIMITS = {
     "RepositoryStatus.error_fields": 10,
     "RestoreExclusions.databases": REQUEST_BYTES // REQUEST_TEXT,  # These two repeat a request.
     "RestoreExclusions.indexes": REQUEST_BYTES // REQUEST_TEXT,
+    "RestoreNodeRequest.members": NODES,
     "RetentionDecision.reasons": 100,
     "ScanIndexResponse.entries": 40,
     "FileNotice.facts": REQUEST_TEXT,

@@ -18,7 +18,7 @@ import msgspec
 from coordinator.jobs.drill.archive_proof import PROOF, ProofResult, ProofTask
 from coordinator.jobs.drill.assertion_process import ASSERTION_CHECK, AssertionTask
 from coordinator.jobs.drill.assertions import DrillAssertion
-from coordinator.jobs.restore import check_awaiting_restore, restore_cluster
+from coordinator.jobs.restore import restore_cluster, survey_new_members
 from coordinator.state.scratch import ScratchDirectory
 from quiesce import reasons
 from quiesce.errors import DeadlineExceeded, Unavailable, suppress_errors
@@ -130,16 +130,17 @@ class TemporaryCluster:
             cluster_id=generate_cluster_id(),
             members=[Member(node_id=_NODE_ID, address=self._address)],
             until=until,
+            is_drill=True,
         )
 
         async def load_snapshot() -> RestoreProgress:
             progress = RestoreProgress()
-            async with (
-                DaemonClient([self._address]) as client,
-                contextlib.aclosing(restore_cluster(client.admin, request, idle_s=self._idle_s)) as progresses,  # type: ignore[type-var]
-            ):
-                async for progress in progresses:
-                    on_progress(progress)
+            async with DaemonClient([self._address]) as client:
+                survey = await survey_new_members(client.admin, request.members)
+                progresses = restore_cluster(client.admin, request, survey, idle_s=self._idle_s)
+                async with contextlib.aclosing(progresses):
+                    async for progress in progresses:
+                        on_progress(progress)
             return progress
 
         async def load_once_connected() -> RestoreProgress:
@@ -243,7 +244,7 @@ class TemporaryCluster:
         async with DaemonClient([self._address]) as client:
             while True:
                 with contextlib.suppress(Unavailable, DeadlineExceeded):
-                    await check_awaiting_restore(client.admin, [Member(node_id=_NODE_ID, address=self._address)])
+                    await survey_new_members(client.admin, [Member(node_id=_NODE_ID, address=self._address)])
                     return
                 await asyncio.sleep(_POLL_S)
 

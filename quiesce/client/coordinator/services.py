@@ -173,6 +173,13 @@ class AsyncSnapshots(ServiceClient):
         the users are left out, and nodes that trust a certificate authority of the snapshot's cluster are refused.
         With `until`, the archived changes up to this position are restored, too: `get` finds it for a time.
         With `standby`, the new cluster then follows the archive, and refuses writes.
+
+        After a failure, call this again with the same arguments. The nodes keep what they have downloaded, and those
+        that have not finished join the cluster of the others.
+
+        Raises:
+            RestoreIncomplete: only some nodes have finished. The error says whether their cluster serves.
+            RestoreDiffers: some nodes have finished an earlier restore, with other arguments.
         """
         request = _build_restore_request(
             snapshot_id, members, repository, exclusions, until, staging=staging, standby=standby

@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from quiesce.text import format_duration
+from quiesce.v1 import node_pb2
 from quiesce_core.base.paths import is_bucket_address
 from quiesce_core.repository.storage.timeouts import get_store_timeouts
 
@@ -43,6 +44,15 @@ class RepositoryWait:
     problem: str = ""
     # True if the caller should give up, because the request cannot end by itself. A dead mount reports no error.
     is_overdue: bool = False
+
+    def to_message(self) -> node_pb2.RepositoryWait:
+        """Return the wait as workers and jobs report it."""
+        return node_pb2.RepositoryWait(
+            operation=self.operation,
+            elapsed_ms=round(self.elapsed_s * 1000),
+            problem=self.problem,
+            is_overdue=self.is_overdue,
+        )
 
 
 @dataclass(slots=True, eq=False)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.peer_pb2 import Command, Outcome
-from quiesce_core.repository import open_repository
+from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.snapshot.manifest import Manifest
 from scripts.harness.archives import get_position
@@ -20,9 +20,9 @@ START_MS = 1_700_000_000_000
 class ArchivedReplica:
     """Cluster `c1`. Each command comes one second after the one before."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, repository: Repository | None = None) -> None:
         self.replica = LoggingReplica(directory / "source")
-        self.repository = open_repository(directory / "repository", create=True)
+        self.repository = repository or open_repository(directory / "repository", create=True)
         self.now_ms = START_MS
         self.archive = Archive(self.repository, "c1", lambda: self.now_ms)
         self.end = self.archive.start(self.replica.position, self.now_ms)

@@ -1,4 +1,4 @@
-"""The Job of `bootstrap.recovery`: runs `quiesce restore` with these arguments as soon as all nodes wait for it.
+"""The Job of `bootstrap.recovery`: runs `quiesce restore` with these arguments as soon as all nodes answer.
 
 Kubernetes may run a Job again, also after its work is done. So a cluster that is restored already is no error.
 """
@@ -26,12 +26,10 @@ def fetch_waiting_states(client: Client) -> dict[str, bool]:
 
 
 def needs_restore(client: Client) -> bool:
-    """Return True if all nodes wait for a restore, and False if they form a restored cluster. Otherwise exit."""
-    waiting_states = fetch_waiting_states(client)
-    if all(waiting_states.values()):
+    """Return True if a node waits for a restore, and False if all form a restored cluster. Otherwise exit."""
+    if any(fetch_waiting_states(client).values()):
+        # If other nodes have data, the command finishes their restore, or refuses to change anything.
         return True
-    if waiting_addresses := [address for address, is_waiting in waiting_states.items() if is_waiting]:
-        sys.exit(f"Only a part of the nodes has data. Without data: {', '.join(waiting_addresses)}. {REMEDY}")
     if not Lineage.from_member_list(client.admin.members()).ancestors:
         sys.exit(f"The volumes have the data of a cluster that was never restored. Nothing was changed. {REMEDY}")
     return False

@@ -11,6 +11,7 @@ import sys
 import time
 from pathlib import Path
 
+from nodes.data_directory import DataDirectory
 from quiesce import Client, QuiesceError
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.base.durable_files import sync_directory
@@ -76,11 +77,22 @@ def fetch_statuses() -> list[NodeStatus]:
     return [status for _, status in statuses if not isinstance(status, QuiesceError)]
 
 
+def has_unfinished_restore(statuses: list[NodeStatus]) -> bool:
+    """Return whether the other nodes have finished a restore that this volume has begun."""
+    cluster_ids = {status.cluster_id for status in statuses}
+    directories = map(DataDirectory, VOLUME.glob("node-*"))
+    return any(cluster_ids.intersection(directory.read_prepared_cluster_ids()) for directory in directories)
+
+
 def choose_node_options() -> list[str]:
     """Return the options that say which node this is, and how it starts for the first time."""
     if node_id := prepare_volume():
         return ["--node-id", node_id]
     statuses = fetch_statuses()
+    if has_unfinished_restore(statuses):
+        # The node keeps its id and its downloads, and waits until the restore is repeated.
+        os.environ["QUIESCE_NODE_AWAIT_RESTORE"] = "true"
+        return build_initial_member_options()
     # One answer is not enough, because a node that has just started knows no leader yet.
     if any(status.leader_id for status in statuses):
         # Each attempt looks for a second whether the old node is still running.
@@ -97,6 +109,11 @@ def choose_node_options() -> list[str]:
             "docs/guide/kubernetes.md#the-volumes-of-a-majority-are-lost"
         )
     # There is no cluster yet. If there is one that does not answer now, its nodes refuse this node later.
+    return build_initial_member_options()
+
+
+def build_initial_member_options() -> list[str]:
+    """Return the options for a node that is one of the initial members of its cluster."""
     initial_ids = {address: number for number, address in enumerate(INITIAL_ADDRESSES.split(","), 1)}
     if ADDRESS not in initial_ids:
         sys.exit(f"There is no cluster that this node could join. First start or restore {INITIAL_ADDRESSES}.")

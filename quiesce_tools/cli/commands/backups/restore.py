@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 import click
 
+from coordinator.jobs.restore_texts import describe_partial_cluster
 from quiesce import reasons
 from quiesce.addresses import format_members, parse_members, to_client_address
 from quiesce.client import Client
@@ -31,7 +32,14 @@ from quiesce.errors import (
 )
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_amount, format_protection
-from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, RestoreExclusions, RestorePlan, RestoreProgress
+from quiesce.v1.node_pb2 import (
+    SERVING_STATE_AWAITING_RESTORE,
+    NodeStatus,
+    RestoreExclusions,
+    RestoreNodeRequest,
+    RestorePlan,
+    RestoreProgress,
+)
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, build_past_address
@@ -40,7 +48,7 @@ from quiesce_core.repository.snapshots.targets import check_no_later_changes, re
 from quiesce_core.snapshot.manifest import LATEST, Manifest, decode_manifest
 from quiesce_tools.cli.clients import connect_cluster, connect_coordinator
 from quiesce_tools.cli.completion import complete_snapshots
-from quiesce_tools.cli.formatting import format_snapshot_protection, show_restore_progress
+from quiesce_tools.cli.formatting import RepositoryWaitPrinter, format_snapshot_protection, show_restore_progress
 from quiesce_tools.cli.options import (
     DIRECTORY,
     DURATION,
@@ -60,13 +68,22 @@ from quiesce_tools.cli.options import (
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
 from quiesce_tools.cli.restore_summary import RestoreOptions, RestoreSummary
 from quiesce_tools.cli.source.files import open_user_file
-from quiesce_tools.cli.source.options import add_point_options, pass_source
+from quiesce_tools.cli.source.options import add_point_options, has_relative_time, pass_source
 from quiesce_tools.cli.source.point import Source, print_point
 from quiesce_tools.cli.source.routes import DirectRoute
 
 Result = TypeVar("Result")
 _CONNECT_PAUSE_S = 0.5
+_STATUS_TIMEOUT_S = 2.0
 _END = RecoveryTarget(end=True)
+# These errors themselves say what the nodes hold.
+_ERRORS_WITH_STATE = (
+    reasons.restore_incomplete,
+    reasons.restore_differs,
+    reasons.restore_running,
+    reasons.not_awaiting_restore,
+    reasons.node_not_prepared,
+)
 _LOGIN_CHECK_HINT = (
     "Nothing was restored. With TLS, a coordinator cannot check the token of a user while its cluster is down. Run "
     "this command on the machine of a daemon, with QUIESCE_CERTIFICATES set to its certificate directory."
@@ -213,7 +230,7 @@ def restore_snapshot(
     The command restores into nodes that have no data and wait for it. With --repository and --data, it restores into
     directories on this machine, and `quiesce up` starts the cluster. With --data alone, SNAPSHOT is a file of
     `quiesce snapshots save`.
-    If the hosts are lost, begin with `quiesce init --from-kit`.
+    If the hosts are lost, begin with `quiesce init --from-kit`. To continue an interrupted restore, repeat it.
     """
     source = source.select(snapshot, *(targets or ([_END] if standby else [])))
     if data and standby:
@@ -302,13 +319,18 @@ def _parse_member_options(members: tuple[str, ...]) -> dict[int, str]:
 def _fetch_waiting_members(cluster: str, wait: DaemonStartWait) -> dict[int, str]:
     """Return the members of the new cluster, as the first node at these addresses has them in its configuration.
 
+    If a node has finished an earlier restore, they are the members of its cluster.
+
     Raises:
-        NotAwaitingRestore: the node has data.
+        NotAwaitingRestore: the node has data that no restore has loaded.
         Unavailable: it does not answer. A restore needs all nodes.
     """
-    address = split_addresses(cluster)[0]
-    status = wait.call(partial(connect_cluster(cluster).admin.status, address))
-    if status.serving != SERVING_STATE_AWAITING_RESTORE:
+    addresses = split_addresses(cluster)
+    address = addresses[0]
+    client = connect_cluster(cluster)
+    restored = (status for status in _fetch_statuses(client, addresses) if status.HasField("restored_by"))
+    status = next(restored, None) or wait.call(partial(client.admin.status, address))
+    if status.serving != SERVING_STATE_AWAITING_RESTORE and not status.HasField("restored_by"):
         raise reasons.not_awaiting_restore(node_id=status.node_id, address=address)
     if not status.members:
         raise click.UsageError(f"The node at {address} has no `members` setting. Give --member for each node.")
@@ -317,12 +339,75 @@ def _fetch_waiting_members(cluster: str, wait: DaemonStartWait) -> dict[int, str
     )
 
 
-def _wait_for_members(members: dict[int, str], coordinator: str, wait: DaemonStartWait) -> None:
-    """Wait until all members listen. The coordinator reports errors, because only it must be able to reach them."""
+def _connect_to_members(members: dict[int, str], coordinator: str) -> Client:
     addresses = list(map(to_client_address, members.values()))
-    with suppress(QuiesceError), Client(addresses, timeout_s=TIMEOUT_S, **find_credentials(coordinator)) as client:
+    return Client(addresses, timeout_s=TIMEOUT_S, **find_credentials(coordinator))
+
+
+def _wait_for_members(client: Client, addresses: list[str], wait: DaemonStartWait) -> None:
+    """Wait until all members listen. The coordinator reports errors, because only it must be able to reach them."""
+    with suppress(QuiesceError):
         for address in addresses:
             wait.call(partial(client.admin.status, address))
+
+
+def _fetch_statuses(client: Client, addresses: Iterable[str]) -> list[NodeStatus]:
+    """Return the statuses of the nodes that answer."""
+    statuses = []
+    for address in addresses:
+        with suppress(QuiesceError):
+            statuses.append(client.admin.status(address, timeout_s=_STATUS_TIMEOUT_S))
+    return statuses
+
+
+def _find_earlier_restore(output: Output, statuses: list[NodeStatus]) -> RestoreNodeRequest | None:
+    """Return the request of a restore that only some of these nodes have finished, and tell the user about it."""
+    finished = [status for status in statuses if status.HasField("restored_by")]
+    if not finished or not any(finished[0].cluster_id in status.prepared_cluster_ids for status in statuses):
+        return None
+    request = finished[0].restored_by
+    state = describe_partial_cluster([status.node_id for status in finished], len(request.members))
+    output.print_message(f"Continuing the earlier restore from snapshot {request.snapshot_id}. {state}.")
+    return request
+
+
+def _select_earlier_point(source: Source, earlier: RestoreNodeRequest) -> Source:
+    """Return the source in which `latest`, `end` and a relative time mean what they meant for the earlier restore.
+
+    An id or a fixed time stays as it is. If it means another state, the coordinator refuses it.
+    """
+    if source.snapshot not in (LATEST, earlier.snapshot_id):
+        return source
+    target = source.target
+    is_latest = target is None and source.snapshot == LATEST
+    if is_latest or target == _END or has_relative_time():
+        target = RecoveryTarget(position=earlier.until) if earlier.HasField("until") else None
+    return replace(source, snapshot=earlier.snapshot_id, source_cluster="", target=target)
+
+
+@contextmanager
+def _explain_cluster_state_after_failure(output: Output, client: Client, addresses: list[str]) -> Iterator[None]:
+    """If the block fails, say whether a cluster serves. Nodes may have finished although the command has failed."""
+    try:
+        yield
+    except (QuiesceError, KeyboardInterrupt) as error:
+        if not is_error(error, *_ERRORS_WITH_STATE):
+            output.print_message(_describe_cluster_state(_fetch_statuses(client, addresses), len(addresses)))
+        raise
+
+
+def _describe_cluster_state(statuses: list[NodeStatus], member_count: int) -> str:
+    finished_ids = [status.node_id for status in statuses if status.cluster_id]
+    waiting_count = len(statuses) - len(finished_ids)
+    if len(finished_ids) == member_count:
+        return "All nodes have finished, so the new cluster serves. Check it with `quiesce status`."
+    if 2 * len(finished_ids) <= member_count < 2 * (member_count - waiting_count):
+        state = "Some nodes do not answer, so the new cluster may serve. Check it with `quiesce status`"
+    elif finished_ids:
+        state = describe_partial_cluster(finished_ids, member_count)
+    else:
+        state = "The restore has not finished, and no new cluster serves"
+    return f"{state}. The nodes keep their downloads: do not empty them, and run the same command again to continue."
 
 
 def _suggest_other_repositories(output: Output, coordinator: str, repository: str) -> None:
@@ -373,7 +458,7 @@ def _restore_into_directories(
         )
         lines = [f"{summary.format_headline()}.", f"{new_cluster} would be created in {data}."]
     else:
-        with ExitStack() as stack:
+        with _explain_local_failure(output, data), ExitStack() as stack:
             bars = StagedProgress(output, stack)
             report = restore_cluster(
                 data,
@@ -401,12 +486,36 @@ def _restore_into_directories(
     output.print_result(summary.to_json() | result_json, "\n".join(lines))
 
 
+@contextmanager
+def _explain_local_failure(output: Output, directory: Path) -> Iterator[None]:
+    """If the block fails and leaves downloads in the directory, say how to continue."""
+    from nodes.offline.cluster_layout import RESTORE_MARKER
+
+    try:
+        yield
+    except (QuiesceError, KeyboardInterrupt) as error:
+        is_refused = is_error(error, reasons.directory_in_use, reasons.directory_not_empty)
+        if not is_refused and os.path.lexists(directory / RESTORE_MARKER):
+            output.print_message(
+                f"No cluster was created. The downloads stay in {directory}: run the same command again to continue, "
+                "or delete that directory."
+            )
+        raise
+
+
 def _restore_into_waiting_nodes(
     output: Output, source: Source, members: dict[int, str], options: RestoreOptions, wait: DaemonStartWait
 ) -> None:
     # For `latest`, a new coordinator first reads every manifest in the bucket.
     snapshots = connect_coordinator(source.coordinator, LONG_TIMEOUT_S).snapshots
     get_snapshot = partial(snapshots.get, repository=source.repository)
+    node_client = partial(_connect_to_members, members, source.coordinator)
+    addresses = list(map(to_client_address, members.values()))
+    with node_client() as client:
+        earlier_request = _find_earlier_restore(output, _fetch_statuses(client, addresses))
+    if earlier_request is not None:
+        source = _select_earlier_point(source, earlier_request)
+        options = replace(options, target=source.target)
     try:
         details = wait.call(
             lambda: get_snapshot(source.snapshot, source_cluster=source.source_cluster, at=source.target)
@@ -417,10 +526,12 @@ def _restore_into_waiting_nodes(
         elif is_error(error, UnknownSnapshot, RepositoryUnusable):
             _suggest_other_repositories(output, source.coordinator, source.repository)
         raise
-    _wait_for_members(members, source.coordinator, wait)
     manifest = decode_manifest(details.manifest)
     point = details.point if details.HasField("point") else None
-    _check_later_changes(output, source, manifest, lambda: get_snapshot(manifest.snapshot_id, at=_END).point)
+    if earlier_request is None:
+        with node_client() as client:
+            _wait_for_members(client, addresses, wait)
+        _check_later_changes(output, source, manifest, lambda: get_snapshot(manifest.snapshot_id, at=_END).point)
     print_point(output, point)
     until = point and ChangePosition.from_message(point.position)
     has_changes = until is not None and until != ChangePosition(manifest.log_position.index)
@@ -434,7 +545,12 @@ def _restore_into_waiting_nodes(
     if options.dry_run:
         plan = snapshots.plan_restore(manifest.snapshot_id, members, **arguments)
     else:
-        with _suggest_earlier_snapshot(output, point), _show_slowest_node(output) as show_progress:
+        with (
+            node_client() as client,
+            _explain_cluster_state_after_failure(output, client, addresses),
+            _suggest_earlier_snapshot(output, point),
+            _show_slowest_node(output) as show_progress,
+        ):
             plan = snapshots.restore(manifest.snapshot_id, members, on_progress=show_progress, **arguments)
     restored = decode_manifest(plan.point_manifest) if has_changes else manifest
     summary = RestoreSummary(manifest, restored, point, options, plan)
@@ -449,11 +565,18 @@ def _restore_into_waiting_nodes(
 
 @contextmanager
 def _show_slowest_node(output: Output) -> Iterator[Callable[[RestoreProgress], None]]:
-    """Yield a function that takes the reports of all nodes, and shows the progress of the slowest."""
+    """Yield a function that takes the reports of all nodes. It shows the progress of the slowest, and all problems."""
     latest_by_node: dict[int, RestoreProgress] = {}
+    waits = RepositoryWaitPrinter(output)
 
     def show_progress(progress: RestoreProgress) -> None:
-        latest_by_node[progress.node_id] = progress
+        node_id = progress.node_id
+        if progress.failure:
+            latest_by_node.pop(node_id, None)
+            output.print_message(f"Node {node_id} has failed: {progress.failure}", node_id=node_id)
+            return
+        waits.show(progress.repository_wait, f"Node {node_id} is waiting")
+        latest_by_node[node_id] = progress
         slowest = min(latest_by_node.values(), key=attrgetter("step", "pages_done", "records_checked"))
         show_restore_progress(bars, slowest)
 

@@ -350,7 +350,7 @@ async def test_node_awaiting_restore(tmp_path):
                 await call
             assert is_error(from_rpc_error(caught.value, addresses=""), reasons.awaiting_restore)
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await node.Restore(restore_request(snapshot_id="bad")).read()
+            _ = [report async for report in node.Restore(restore_request(snapshot_id="bad"))]
         assert isinstance(from_rpc_error(caught.value, addresses=""), NoLeader)
         reports = [report async for report in node.Restore(restore_request())]
         assert (reports[-1].done, reports[-1].pages_done, reports[-1].node_id) == (True, 3, 2)

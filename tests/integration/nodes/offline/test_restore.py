@@ -157,16 +157,7 @@ def test_crash_at_any_step_leaves_no_node_and_restore_can_be_repeated(
     with monkeypatch.context() as patch:
         patch.setattr(node_module, step, kill)
         # A process that is killed cleans nothing up.
-        begin = DataDirectory.begin_initialization
-        calls = []
-
-        def begin_once(self: DataDirectory) -> None:
-            calls.append(self)
-            if len(calls) > 1:
-                raise Killed
-            begin(self)
-
-        patch.setattr(DataDirectory, "begin_initialization", begin_once)
+        patch.setattr(DataDirectory, "discard_contents", kill)
         with pytest.raises(Killed):
             restore_node(tmp_path / "n1", repository, "s1", 1, "new", MEMBERS)
     assert read_identity(tmp_path / "n1") is None

@@ -9,7 +9,7 @@ from typing import cast
 import pytest
 
 from coordinator.jobs.backup.cluster import survey_cluster
-from coordinator.jobs.restore import check_awaiting_restore, check_members, restore_cluster
+from coordinator.jobs.restore import NewMembers, check_members, restore_cluster, survey_new_members
 from quiesce import errors, reasons
 from quiesce.v1 import node_pb2
 from quiesce.v1.node_pb2 import (
@@ -71,6 +71,9 @@ class FakeNodes:
         state = node_pb2.SERVING_STATE_SERVING if node in self.holding else node_pb2.SERVING_STATE_AWAITING_RESTORE
         return NodeStatus(node_id=int(str(node)[2:]), serving=state)
 
+    async def prepare_restore(self, address: str, cluster_id: str, *, timeout_s: float) -> None:
+        assert not self.started, "a node could finish before all are prepared"
+
     async def restore_node(
         self, address: str, request: RestoreNodeRequest, *, idle_s: float = 60.0
     ) -> AsyncIterator[RestoreProgress]:
@@ -90,7 +93,8 @@ class FakeNodes:
 
 
 async def collect(nodes: FakeNodes) -> list[RestoreProgress]:
-    return [progress async for progress in restore_cluster(nodes, REQUEST, idle_s=1)]
+    survey = NewMembers({member.node_id: NodeStatus() for member in MEMBERS})
+    return [progress async for progress in restore_cluster(nodes, REQUEST, survey, idle_s=1)]
 
 
 async def test_restore_ends_with_done_for_each_node() -> None:
@@ -102,10 +106,26 @@ async def test_restore_ends_with_done_for_each_node() -> None:
         assert [progress.pages_done for progress in own] == sorted(progress.pages_done for progress in own)
 
 
-async def test_first_node_failure_ends_restore() -> None:
+@pytest.mark.parametrize(
+    ("failed", "error", "text"),
+    [
+        (["n:2"], reasons.restore_incomplete, "Nodes 1, 3 have finished. That is a quorum.*Node 2 has failed"),
+        (["n:2", "n:3"], reasons.restore_incomplete, "Node 1 has finished. That is no quorum"),
+        (["n:1", "n:2", "n:3"], errors.DamagedObject, "is damaged"),
+    ],
+)
+async def test_other_nodes_continue_after_a_failure(failed: list[str], error: errors.ErrorKind, text: str) -> None:
     nodes = FakeNodes()
-    nodes.fail["n:2"] = errors.DamagedObject(object="o", repository="/r", detail="x")
-    with pytest.raises(errors.DamagedObject):
+    nodes.hang.set()
+    nodes.fail = dict.fromkeys(failed, errors.DamagedObject(object="o", repository="/r", detail="x"))
+    with raises_error(error, match=text):
+        await collect(nodes)
+
+
+async def test_restore_stops_if_another_command_has_a_node() -> None:
+    nodes = FakeNodes()
+    nodes.fail["n:3"] = reasons.restore_running(node_id=3)
+    with raises_error(reasons.restore_running):
         await asyncio.wait_for(collect(nodes), 5)
     assert nodes.left == nodes.started == {"n:1", "n:2", "n:3"}
 
@@ -142,7 +162,7 @@ async def test_restore_fails_if_disconnected_node_is_not_in_new_cluster(
     cluster_id: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coordinator.jobs.restore.CONFIRM_TIMEOUT_S", 0.5)
-    with pytest.raises(errors.Unavailable, match="Broken pipe"):
+    with raises_error(reasons.restore_incomplete, match="Broken pipe"):
         await collect(DisconnectingNodes(cluster_id))
 
 
@@ -150,9 +170,9 @@ async def test_restore_checks_all_members_first() -> None:
     nodes = FakeNodes()
     nodes.holding.add("n:3")
     with raises_error(reasons.not_awaiting_restore):
-        await check_awaiting_restore(nodes, MEMBERS)
+        await survey_new_members(nodes, MEMBERS)
     with pytest.raises(errors.InvalidRequest, match="has the id 2"):
-        await check_awaiting_restore(nodes, [Member(node_id=1, address="n:2")])
+        await survey_new_members(nodes, [Member(node_id=1, address="n:2")])
 
 
 @pytest.mark.parametrize(

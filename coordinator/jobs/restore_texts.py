@@ -1,0 +1,42 @@
+"""What errors, conditions and commands say about a restore that only some nodes have finished.
+
+This is apart from restore.py, because `quiesce status` needs it, and must not load the code of repositories.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Collection
+
+from quiesce.records.changes import ChangePosition
+from quiesce.v1.node_pb2 import RestoreNodeRequest
+from quiesce_core.base.paths import DEFAULT_REPOSITORY
+
+
+def describe_partial_cluster(finished_ids: Collection[int], member_count: int) -> str:
+    """Say whether the nodes that have finished a restore are enough to serve."""
+    ids = ", ".join(map(str, sorted(finished_ids)))
+    finished = f"Node {ids} has finished" if len(finished_ids) == 1 else f"Nodes {ids} have finished"
+    if 2 * len(finished_ids) > member_count:
+        return f"{finished}. That is a quorum, so the new cluster serves, and may have accepted writes"
+    return f"{finished}. That is no quorum of {member_count} nodes, so the new cluster does not serve until more join"
+
+
+def format_finish_command(request: RestoreNodeRequest) -> str:
+    """Return the command that gives the remaining nodes the same data as a node got from this request."""
+    words = ["quiesce", "restore", request.snapshot_id]
+    if until := ChangePosition.from_until(request):
+        words += ["--at", str(until)]
+    if request.repository_name not in ("", DEFAULT_REPOSITORY):
+        words += ["--repository", request.repository_name]
+    for name in request.exclusions.databases:
+        words += ["--without-database", name]
+    for name in request.exclusions.indexes:
+        words += ["--without-index", name]
+    if request.exclusions.staging:
+        words.append("--staging")
+    elif request.exclusions.users:
+        words.append("--without-users")
+    if request.HasField("standby"):
+        words.append("--standby")
+    return shlex.join(words)
