@@ -282,17 +282,24 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
 
     async def _open_database(self, repository: RepositoryHandle, key: _DatabaseKey) -> _OpenDatabase:
         """Return an open database, if the caller may read its recovery point. Raises NotAllowed."""
-        # The databases of one point share its page table and its changes.
-        points = (other.point for other_key, other in self._open_databases.items() if other_key[:3] == key[:3])
-        point = next(points, None)
-        manifest = point.snapshot if point else await repository.find_manifest(key.snapshot_id)
+        # The points of one snapshot share its page table. But each database has its own changes and its own limit for
+        # them, so that the writers of one database cannot block the readers of another.
+        points = (other.point for other_key, other in self._open_databases.items() if other_key[:2] == key[:2])
+        sibling = next(points, None)
+        manifest = sibling.snapshot if sibling else await repository.find_manifest(key.snapshot_id)
         _authorize_snapshot(await self._fetch_lineage(), manifest, key.until)
 
         def open_in_repository(repository: Repository) -> _OpenDatabase:
-            own_point = point or RecoveryPoint(
-                repository, manifest, until=key.until, is_pinned=False, max_change_bytes=SERVED_CHANGES_BYTES
+            point = RecoveryPoint(
+                repository,
+                manifest,
+                until=key.until,
+                is_pinned=False,
+                max_change_bytes=SERVED_CHANGES_BYTES,
+                only_database=key.name,
+                table=sibling.table if sibling else None,
             )
-            return _OpenDatabase(own_point, own_point.open_database(key.name))
+            return _OpenDatabase(point, point.open_database(key.name))
 
         if (opened := self._open_databases.get(key)) is None:
             # Reading the changes may take longer than a call. Its repetition must not begin again.

@@ -84,6 +84,9 @@ class RecoveryPoint:
         on_progress: is called often while changes are read or merged. It may raise an error to stop that.
         temporary_directory: for the changed records. None: the default directory for temporary files.
         max_change_bytes: the limit for the changed records. None: no limit.
+        only_database: the name of the one database that the caller will open. The changed records of other databases
+            then take no space, and do not count for `max_change_bytes`. Empty: the caller may open any database.
+        table: the `table` of another point of the same snapshot, which saves its download and its memory.
 
     Attributes:
         snapshot: the manifest of the snapshot. `table` is its page table.
@@ -107,41 +110,55 @@ class RecoveryPoint:
         on_progress: Callable[[], None] = lambda: None,
         temporary_directory: Path | None = None,
         max_change_bytes: int | None = None,
+        only_database: str = "",
+        table: PageTable | None = None,
     ) -> None:
         self._is_pinned = is_pinned
         self._on_progress = on_progress
         self.repository = repository
         self.snapshot = self.manifest = manifest
         self.position = ChangePosition(manifest.log_position.index)
-        self.table = read_checked_table(repository, manifest)
+        self.table = table or read_checked_table(repository, manifest)
         self._fetcher = PackFetcher(repository, manifest, self.table)
         self._cache = _SegmentCache()
-        self._replay = ChangeReplay(manifest, temporary_directory, max_change_bytes)
-        self.account_changes = self._replay.accounts.values()
+        self._create_replay = partial(ChangeReplay, manifest, temporary_directory, max_change_bytes)
+        self._replay = self._create_replay()
         # The databases that the changes have touched, and their rows after the merge, by name.
         self._changed: dict[str, ReplayedDatabase] = {}
         self._merged_rows: dict[str, list[SegmentRow]] = {}
         self._merge_lock = threading.Lock()
         if until is not None and until != self.position:
-            self._replay_changes(until)
+            self._apply_changes(until, only_database)
+        self.account_changes = self._replay.accounts.values()
 
-    def _replay_changes(self, until: ChangePosition) -> None:
-        snapshot, replay = self.snapshot, self._replay
+    def _apply_changes(self, until: ChangePosition, only_database: str) -> None:
+        snapshot = self.snapshot
         if until < self.position or not snapshot.complete:
             problem = "is from after it" if snapshot.complete else "has only some databases"
             raise InvalidRequest(
                 detail=f"snapshot {snapshot.snapshot_id} cannot give log position {until}: it {problem}"
             )
+        replay = self._replay_changes(until, lambda database: only_database in ("", database.name))
+        selected = next((database for database in replay.databases.values() if database.name == only_database), None)
+        if selected is not None and selected.is_incomplete:
+            # An import or a recovery has filled it under another name. Its id is only known now.
+            replay = self._replay_changes(until, lambda database: database.id == selected.id)
+        self._replay = replay
+        self.manifest = replay.finish(until)
+        self.position = until
+        self._changed = {database.name: database for database in replay.databases.values() if database.is_changed}
+
+    def _replay_changes(self, until: ChangePosition, is_needed: Callable[[ReplayedDatabase], bool]) -> ChangeReplay:
+        replay = self._create_replay(is_needed)
         replay.begin(self.table)
-        archive = Archive(self.repository, snapshot.timeline_id)
-        with archive.explain_damage(snapshot):
-            archive.check_base(snapshot)
+        archive = Archive(self.repository, self.snapshot.timeline_id)
+        with archive.explain_damage(self.snapshot):
+            archive.check_base(self.snapshot)
             for count, change in enumerate(archive.read_changes(self.position, until, with_secrets=True)):
                 replay.apply(change)
                 if count % _CHANGES_PER_PROGRESS == 0:
                     self._on_progress()
-        self.manifest, self.position = replay.finish(until), until
-        self._changed = {database.name: database for database in replay.databases.values() if database.is_changed}
+        return replay
 
     @property
     def has_changes(self) -> bool:
@@ -263,7 +280,10 @@ class RecoveryPoint:
             if self.has_changes:
                 raise reasons.database_not_at_point(database=name, position=self.position)
             raise reasons.database_not_in_snapshot(database=name, snapshot_id=self.snapshot.snapshot_id)
-        name = self._changed[name].snapshot_name if name in self._changed else name
+        if (changed := self._changed.get(name)) is not None:
+            if changed.is_incomplete:
+                raise AssertionError(f"this recovery point was opened for another database than {name}")
+            name = changed.snapshot_name
         number = next((n for n, database in enumerate(self.table.databases) if database.name == name), None)
         if number is None:
             return []

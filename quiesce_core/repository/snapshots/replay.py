@@ -6,7 +6,7 @@ It reads no record of the snapshot. `RecoveryPoint` merges the result into the p
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -44,6 +44,8 @@ class ReplayedDatabase:
     # What the nodes had: the last values in a change, or else those of the snapshot.
     tallies: dict[int, RecordTally] = field(default_factory=dict)
     is_changed: bool = False
+    # Some of its changed records were left out, so it must not be read.
+    is_incomplete: bool = False
     # The last definition in a change. None: that of the snapshot.
     definition: Database | None = None
     # Only those that have moved since that definition.
@@ -66,7 +68,8 @@ class ChangeReplay:
     Args:
         snapshot: a snapshot of all databases.
         directory: gets a temporary file for the changed records. None: the default directory for such files.
-        max_bytes: the limit for all changed records, as they count in memory. None: no limit.
+        max_bytes: the limit for the changed records that are kept, as they count in memory. None: no limit.
+        is_needed: whether the records of a change in this database are kept. Definitions and counts always are.
 
     Raises:
         ChangesDoNotFit: a change is of a database that does not exist.
@@ -74,8 +77,15 @@ class ChangeReplay:
         DiskFailed: the temporary file cannot be written.
     """
 
-    def __init__(self, snapshot: Manifest, directory: Path | None, max_bytes: int | None) -> None:
+    def __init__(
+        self,
+        snapshot: Manifest,
+        directory: Path | None,
+        max_bytes: int | None,
+        is_needed: Callable[[ReplayedDatabase], bool] = lambda _: True,
+    ) -> None:
         self._snapshot = snapshot
+        self._is_needed = is_needed
         self.file = SpillFile(directory)
         # By id, because a publication changes names.
         self.databases: dict[int, ReplayedDatabase] = {}
@@ -105,6 +115,15 @@ class ChangeReplay:
             database = self._apply_definition(change)
         database.is_changed = True
         for records in change.clusters:
+            database.tallies[records.cluster] = RecordTally(records.records, records.checksum)
+            database.next_positions[records.cluster] = records.next_position
+        if self._is_needed(database):
+            self._keep_records(database, change)
+        elif change.clusters or change.key_owners:
+            database.is_incomplete = True
+
+    def _keep_records(self, database: ReplayedDatabase, change: Change) -> None:
+        for records in change.clusters:
             cluster = records.cluster
             if (pages := database.pages.get(cluster)) is None:
                 pages = database.pages[cluster] = ChangedPages(self.file)
@@ -112,8 +131,6 @@ class ChangeReplay:
                 self._buffered_bytes += pages.add(records)
             except (ValueError, struct.error) as error:
                 raise self._build_error(change, "has malformed records") from error
-            database.tallies[cluster] = RecordTally(records.records, records.checksum)
-            database.next_positions[cluster] = records.next_position
         for owner in change.key_owners:
             rid = (owner.cluster, owner.position) if owner.HasField("cluster") else None
             database.buffered_owners.setdefault(owner.index_id, {})[owner.key] = rid

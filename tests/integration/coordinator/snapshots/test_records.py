@@ -279,6 +279,31 @@ async def test_point_between_snapshots_is_served_within_its_history_and_limit(
         await site.service.Get(request, NO_CONTEXT)
 
 
+async def test_changes_of_one_database_do_not_block_the_past_of_another(
+    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(records, "SERVED_CHANGES_BYTES", 5_000)
+    with closing(ArchivedReplica(tmp_path / "c1")) as source:
+        for name in ("busy", "quiet", "third"):
+            source.apply_ok(new_database(name), alter(new_class("A"), database=name))
+        source.back_up("s9")
+        source.apply_ok(write(create("A", n="x" * 10_000), database="busy"))
+        until = source.apply_ok(*(write(create("A", n=name), database=name) for name in ("quiet", "third")))
+        source.write_file()
+    shutil.rmtree(site.other_repository.location)
+    shutil.copytree(source.repository.location, site.other_repository.location)
+
+    def query(database: str) -> list[object]:
+        with Coordinator(site.address, insecure=True) as client:
+            served = client.snapshot_records.open("latest", database, repository="other", at=str(until))
+            return [row["n"] for row in served.query("SELECT FROM A")]
+
+    assert await asyncio.to_thread(query, "quiet") == ["quiet"]
+    assert await asyncio.to_thread(query, "third") == ["third"]
+    with raises_error(reasons.too_many_changes):
+        await asyncio.to_thread(query, "busy")
+
+
 async def test_reader_of_many_snapshots_closes_only_its_own(site: Site) -> None:
     await site.get("s1")
     PRINCIPAL.set(Principal(CallerClass.USER, "eve"))

@@ -207,6 +207,9 @@ def test_snapshot_inside_an_import_restores_after_it(source: ArchivedReplica) ->
     point = RecoveryPoint(source.repository, snapshot, until=until)
     check_point(point, describe_store(source.replica))
     assert len(point.open_database("shop").get_records([(9, 1), (9, 5)])) == 2
+    # Its changes have another name than the one that the reader asks for.
+    only_shop = RecoveryPoint(source.repository, snapshot, until=until, only_database="shop")
+    assert len(only_shop.open_database("shop").get_records([(9, 1), (9, 5)])) == 2
     with raises_error(reasons.database_not_at_point, match=f"`hidden` at log position {until}"):
         point.open_database("hidden")
     with pytest.raises(InvalidRequest, match="from after it"):
