@@ -60,8 +60,11 @@ SNAPSHOT_READS = 6
 SNAPSHOT_READ_S = 45
 SNAPSHOT_READ_BYTES = 4 * MEBIBYTE
 OPEN_SNAPSHOT_DATABASES = 4
-# The changed records that a coordinator reads for one time between snapshots. They go into a temporary file.
+# The changed records of one database that a coordinator reads for one time between snapshots. They go into a temporary
+# file.
 SERVED_CHANGES_BYTES = 2048 * MEBIBYTE
+# The pages with records in one snapshot. A backup of more pages is refused before it uploads anything.
+SNAPSHOT_PAGES = 2_000_000
 # Any message to a client that sets no `max_response_bytes`. gRPC clients refuse larger ones by default.
 RESPONSE_BYTES = 4 * MEBIBYTE
 

@@ -558,8 +558,8 @@ def later_changes_exist(*, time: object, snapshot_id: object) -> None:
 
 @_row(QuiesceError, Status.RESOURCE_EXHAUSTED)
 def too_many_changes(*, limit: object, snapshot_id: object) -> None:
-    """More than {limit} of changes lie between snapshot {snapshot_id} and this time. That is the coordinator's limit
-    for queries.
+    """The database has more than {limit} of changes between snapshot {snapshot_id} and this time. That is the
+    coordinator's limit for queries.
 
     Give the address of the repository with `--repository`, or recover the database under another name.
     """
@@ -1299,6 +1299,14 @@ def snapshot_too_large(*, object: object, size: object, limit: object) -> None:
     """The snapshot is too large: its {object} has {size} bytes, and the limit is {limit}.
 
     Back up each database separately.
+    """
+
+
+@_row(QuiesceError, Status.FAILED_PRECONDITION, exit_code=ExitCode.LIMIT)
+def too_many_pages(*, pages: object, limit: object) -> None:
+    """The databases have {pages} pages, and a snapshot can have {limit}. Nothing was uploaded.
+
+    Back up each database separately, or move some databases to another cluster.
     """
 
 

@@ -157,6 +157,9 @@ class ConditionKind(StrEnum):
     # A backup or a check has found an object of a snapshot damaged or missing. Severity: error. Subject: repository.
     # See docs/runbooks/repository-damaged.md.
     SNAPSHOT_DAMAGED = "snapshot-damaged", Topic.REPOSITORIES
+    # A recent snapshot has reached 70 % of the largest possible size. Above that size, backups fail. Severity: warning;
+    # error from 90 %. Subject: repository. See docs/limits.md#the-size-of-a-snapshot.
+    SNAPSHOT_LARGE = "snapshot-large", Topic.REPOSITORIES
     # The coordinator cannot check the repository, so damage would go unnoticed. Severity: error. Subject: repository.
     # See docs/runbooks/repository-damaged.md.
     CHECK_FAILED = "check-failed", Topic.REPOSITORIES

@@ -15,6 +15,9 @@ from quiesce.text import format_amount, format_duration, format_time
 _ERROR, _WARNING = Severity.ERROR, Severity.WARNING
 # Change files are copied every ten seconds.
 _MAX_COPY_LAG_MS = 300_000
+# Splitting a cluster takes planning, so the warning comes early.
+_SIZE_WARNING_PERCENT = 70
+_SIZE_ERROR_PERCENT = 90
 
 
 def format_run_command(policy: BackupPolicy) -> str:
@@ -104,6 +107,14 @@ def check_inventories(state: HealthState) -> Iterator[Condition]:
                 "Repair it, with --from if it has a copy. Delete the snapshots that stay damaged. While a manifest is "
                 "damaged, retention frees no space: docs/runbooks/repository-damaged.md",
                 shlex.join(["quiesce", "repository", "repair", inventory.location]),
+            )  # fmt: skip
+        if inventory.size_limit_percent >= _SIZE_WARNING_PERCENT:
+            severity = _ERROR if inventory.size_limit_percent >= _SIZE_ERROR_PERCENT else _WARNING
+            yield Condition(
+                Kind.SNAPSHOT_LARGE, name, severity,
+                f"A snapshot in repository {name} has {inventory.size_limit_percent} % of the largest possible size.",
+                "Backups fail above that size. Delete records, move databases to another cluster, or back up each "
+                "database separately: docs/limits.md",
             )  # fmt: skip
         if inventory.strangers:
             yield Condition(

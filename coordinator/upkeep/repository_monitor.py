@@ -81,6 +81,8 @@ class RepositoryInventory(msgspec.Struct, frozen=True):
     strangers: list[str] = []
     # The scrub has read the objects whose turn was before this time.
     scrubbed_ms: int = 0
+    # How close the cluster's recent snapshots are to the largest possible size.
+    size_limit_percent: int = 0
 
 
 Document = TypeVar("Document", RepositoryInventory, WindowState)
@@ -230,6 +232,7 @@ class RepositoryMonitor:
                 if active
                 else [],
                 scrubbed_ms=watch.scrubbed_ms or before.scrubbed_ms or self._context.clock(),
+                size_limit_percent=_measure_size_limit_percent(window, lineage.cluster_id, own),
             )
             for snapshot_id in inventory.missing.keys() - before.missing.keys():
                 log.error("a snapshot has disappeared", snapshot=snapshot_id, repository=watch.location)
@@ -353,6 +356,14 @@ class RepositoryMonitor:
             for snapshot_id, since_ms in self._missing.get(location, {}).items()
             if snapshot_id not in present_ids
         ]
+
+
+def _measure_size_limit_percent(window: RecoveryWindow, cluster_id: str, policies: Sequence[BackupPolicy]) -> int:
+    """Return how close the cluster's newest snapshot, or the last one of a policy, is to the largest possible size."""
+    manifests = [manifest for manifest in window.manifests if manifest.cluster_id == cluster_id]
+    last_ids = {policy.last_snapshot_id for policy in policies}
+    recent = [manifest for manifest in manifests if manifest is manifests[-1] or manifest.snapshot_id in last_ids]
+    return int(100 * max((manifest.size_limit_fraction for manifest in recent), default=0))
 
 
 def _read_outlines(window: RecoveryWindow, caches: dict[str, dict[Any, Any]]) -> dict[str, dict[Any, Any]]:

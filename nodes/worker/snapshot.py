@@ -16,7 +16,9 @@ from msgspec.structs import replace
 from nodes.worker.deltas import EncodedSegment, SignatureFetcher, SignedBase, encode_segment
 from nodes.worker.reuse import ReusableContent, SegmentLocation
 from nodes.worker.walk import CheckpointWalk, SnapshotCounts, SnapshotSource
+from quiesce import reasons
 from quiesce.errors import DamagedObject
+from quiesce.limits import SNAPSHOT_PAGES
 from quiesce.v1.database_pb2 import Database
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, markers
@@ -73,6 +75,7 @@ class SnapshotBuilder:
         self._source = source
         self._repository = repository
         self._reusable = reusable
+        self._progress = progress
         self._walk = CheckpointWalk(source, reusable.base, throttle, progress, cores)
         self._last_table: PageTable | None = None
 
@@ -87,11 +90,13 @@ class SnapshotBuilder:
         Raises:
             UnknownDatabase: a requested database does not exist.
             DamagedStore: the checkpoint has another log position.
+            TooManyPages: the page table could become too large. Nothing was uploaded.
             RepositoryFull, RepositoryUnusable: the repository does not accept more data.
             DamagedObject: a pack that the snapshot needs is incomplete or missing.
             TallyMismatch: the records do not match their checksums or counts.
         """
         databases = self._walk.begin(request.log_position, request.databases)
+        self._check_page_count(databases)
         table = self._walk.build_checked_table(databases, partial(self._upload_pages, databases))
         table_digest, table_size = self._repository.put_table(table, self._reusable.excluded_names)
         pack_sizes = self._repository.list_pack_sizes()
@@ -103,6 +108,19 @@ class SnapshotBuilder:
         if manifest.complete:
             user_table = put_user_table(self._repository, self._source.list_accounts(), self._reusable.excluded_names)
         return replace(manifest, user_table=user_table)
+
+    def _check_page_count(self, databases: Sequence[Database]) -> None:
+        """Raise TooManyPages now, because `encode_table` would refuse the page table only after hours of uploads."""
+        if self.counts.pages_total <= SNAPSHOT_PAGES:
+            return
+        # That total includes the pages whose records were all deleted. They get no row in the table.
+        pages = 0
+        for database in databases:
+            for _ in self._source.iter_occupied_pages(database.id):
+                pages += 1
+                self._progress(self.counts)
+        if pages > SNAPSHOT_PAGES:
+            raise reasons.too_many_pages(pages=f"{pages:,}", limit=f"{SNAPSHOT_PAGES:,}")
 
     def _build_source_state(self, databases: Iterable[Database]) -> SourceState:
         unbuilt = [

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 import msgspec
 
 from quiesce import reasons
-from quiesce.limits import DATABASES
+from quiesce.limits import DATABASES, SNAPSHOT_PAGES
 from quiesce_core.snapshot.containers import (
     MAX_PACK_BYTES,
     MAX_SEALED_BYTES,
@@ -21,7 +21,7 @@ from quiesce_core.snapshot.containers import (
     unseal_json,
     unseal_json_as,
 )
-from quiesce_core.snapshot.pages import MAX_TABLE_BYTES, PageTable
+from quiesce_core.snapshot.pages import GUARANTEED_TABLE_ROWS, MAX_TABLE_BYTES, PageTable
 
 # This stands for the newest snapshot, so it cannot be an id.
 LATEST = "latest"
@@ -63,6 +63,9 @@ MAX_NAMED_INDEXES = 1_000
 # Older ancestors are forgotten, and count as unrelated clusters.
 MAX_ANCESTORS = 100
 MAX_KNOWN_REPOSITORIES = 1_000
+MAX_USER_TABLE_BYTES = 128 << 20
+# This many packs fit into a manifest of MAX_SEALED_BYTES, beside its other fields.
+GUARANTEED_PACKS = 140_000
 Name = Annotated[str, msgspec.Meta(max_length=512)]
 NodeId = Annotated[str, msgspec.Meta(pattern="^[0-9]{1,20}$")]
 
@@ -107,7 +110,7 @@ class UserTableSummary(msgspec.Struct, frozen=True, omit_defaults=True):
     """The object with the users, and the numbers of users and tokens in it. Its name is the BLAKE3-256 of its bytes."""
 
     digest: Digest
-    size: Annotated[int, msgspec.Meta(ge=0, le=MAX_TABLE_BYTES)]
+    size: Annotated[int, msgspec.Meta(ge=0, le=MAX_USER_TABLE_BYTES)]
     user_count: Count
     token_count: Count
     # Whether the cluster's change log has the later changes of users. The first archives lacked them.
@@ -195,6 +198,15 @@ class SnapshotContent(msgspec.Struct, frozen=True, kw_only=True):
     user_table: UserTableSummary | None = None
     totals: Totals
     format: int = FORMAT_VERSION
+
+    @property
+    def size_limit_fraction(self) -> float:
+        """How close the snapshot is to the nearest limit of its size: pages, segments or packs. 1 is the limit."""
+        return max(
+            self.totals.pages / SNAPSHOT_PAGES,
+            self.table.rows / GUARANTEED_TABLE_ROWS,
+            len(self.packs) / GUARANTEED_PACKS,
+        )
 
     def contains_databases_of(self, other: SnapshotContent) -> bool:
         """Return whether this snapshot contains all databases of the other one, and can therefore replace it."""

@@ -209,9 +209,12 @@ def decode_key_owners(raw: bytes) -> list[KeyOwner]:
 # Used instead of a record cluster for the pages without records: page 0 describes the database, and the others are
 # owner pages. They sort before the records.
 DATABASE_PAGE = -1
-# The size before compression. A row takes about 110 bytes, so this is enough for 1.2 million pages. That of a delta
-# takes about 160.
-MAX_TABLE_BYTES = 128 << 20
+# The size before compression, and the number of rows that always fit: the largest possible row, a delta, takes 174
+# bytes. That leaves a million rows beyond SNAPSHOT_PAGES for the pages that have several segments.
+MAX_TABLE_BYTES = 512 << 20
+GUARANTEED_TABLE_ROWS = 3_000_000
+# LZ4 cannot compress anything by a larger factor.
+_MAX_LZ4_RATIO = 256
 CHECKSUM_BYTES = 16
 _TABLE_MAGIC, _TABLE_WITH_DELTAS_MAGIC = b"QPT\x01", b"QPT\x02"
 _SKIPPABLE_FRAME = struct.Struct("<II")
@@ -372,7 +375,9 @@ def decode_table(data: bytes) -> PageTable:
         known = f"{_TABLE_MAGIC.hex()} or {_TABLE_WITH_DELTAS_MAGIC.hex()}"
         raise MalformedObject(f"a page table begins with {data[:4].hex()}, not {known}")
     try:
-        packed, _ = decompress_frame(data[len(_TABLE_MAGIC) :], MAX_TABLE_BYTES)
+        # The library reserves as much memory as the limit allows, and that counts for the limits of child processes.
+        limit = min(MAX_TABLE_BYTES, _MAX_LZ4_RATIO * len(data))
+        packed, _ = decompress_frame(data[len(_TABLE_MAGIC) :], limit)
         table = msgspec.msgpack.decode(packed, type=PageTable)
     except (ValueError, RecursionError) as error:
         raise MalformedObject(f"a page table cannot be read: {error}") from error

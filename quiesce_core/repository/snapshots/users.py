@@ -17,8 +17,7 @@ from quiesce.v1.peer_pb2 import Account, UserTable
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.containers import compute_digest
-from quiesce_core.snapshot.manifest import Manifest, SnapshotContent, UserTableSummary
-from quiesce_core.snapshot.pages import MAX_TABLE_BYTES
+from quiesce_core.snapshot.manifest import MAX_USER_TABLE_BYTES, Manifest, SnapshotContent, UserTableSummary
 
 _MAGIC = b"QUT\x01"
 
@@ -44,8 +43,8 @@ def put_user_table(
             break
         # Not random, so that the next snapshots find the same name.
         table.nonce = bytes.fromhex(digest)
-    if len(data) > MAX_TABLE_BYTES:
-        raise reasons.snapshot_too_large(object="user table", size=len(data), limit=MAX_TABLE_BYTES)
+    if len(data) > MAX_USER_TABLE_BYTES:
+        raise reasons.snapshot_too_large(object="user table", size=len(data), limit=MAX_USER_TABLE_BYTES)
     repository.put_content_addressed(storage.format_user_table_name(digest), data)
     return UserTableSummary(digest, len(data), len(table.accounts), _count_tokens(table.accounts), changes_logged=True)
 

@@ -22,17 +22,22 @@ from typing import NamedTuple
 
 import grpc
 import pytest
+from msgspec.structs import replace
 
 from coordinator.health.conditions import Condition, ConditionKind
 from nodes.store import keys
 from nodes.store.engine import PAGES, RECORDS, Engine
 from nodes.store.store import StoreFileSystem, find_current_directory
 from quiesce.errors import QuiesceError
+from quiesce.limits import SNAPSHOT_PAGES
 from quiesce.records import delete
 from quiesce.text import clock_ms
 from quiesce.v1.record_pb2 import OpenViewRequest, ScanRequest
 from quiesce.v1.record_pb2_grpc import RecordsStub
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.keys.key_files import read_key_file
 from quiesce_core.repository.storage import storage
+from quiesce_core.snapshot.manifest import encode_manifest
 from scripts.harness.archiving import find_archiver
 from scripts.harness.daemon import Daemon
 from scripts.harness.waiting import until
@@ -844,6 +849,21 @@ def damage_base_of_delta(site: Production) -> Case:
         assert "--from" in condition.remedy
         site.run(*shlex.split(condition.command)[1:], "--from", str(copy), QUIESCE_KEY_FILE=key_file)
         client.drop_database("deltas")
+    site.run("backup")
+
+
+@provokes(ConditionKind.SNAPSHOT_LARGE, LOCAL)
+def overstate_pages_of_snapshot(site: Production) -> Case:
+    repository = open_repository(get_local_repository(site), key=read_key_file(Path(format_key_option(site)[1])))
+    real = repository.read_manifest(site.run_json("backup", "--repository", LOCAL)["snapshot"]["id"])
+    totals = replace(real.totals, pages=SNAPSHOT_PAGES * 3 // 4)
+    large = replace(real, snapshot_id=f"{real.snapshot_id}-large", totals=totals)
+    repository.objects.put_if_absent(storage.format_manifest_name(large.snapshot_id), encode_manifest(large))
+    # The coordinator checks all repositories after each backup.
+    site.run("backup")
+    condition = yield
+    assert "75 %" in condition.summary
+    site.run("snapshots", "delete", large.snapshot_id, "--force", "--yes", "--repository", LOCAL)
     site.run("backup")
 
 

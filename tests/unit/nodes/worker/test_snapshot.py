@@ -5,6 +5,7 @@ import tempfile
 import threading
 from pathlib import Path
 
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -13,6 +14,7 @@ from nodes.worker import snapshot as snapshot_module
 from nodes.worker.reuse import SPARSE_FRACTION, find_reusable_content
 from nodes.worker.snapshot import SegmentPipeline, SnapshotBuilder, SnapshotRequest
 from nodes.worker.walk import SnapshotCounts
+from quiesce import reasons
 from quiesce.errors import DamagedStore, RepositoryFull, UnknownDatabase
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce_core.base.throttle import Throttle
@@ -21,10 +23,11 @@ from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.upkeep.garbage import StoredPack
 from quiesce_core.snapshot import containers
 from quiesce_core.snapshot.containers import PackBuilder
-from quiesce_core.snapshot.manifest import ManifestPosition
-from quiesce_core.snapshot.pages import SegmentRow
+from quiesce_core.snapshot.manifest import GUARANTEED_PACKS, ManifestPosition, PackSummary, encode_manifest
+from quiesce_core.snapshot.pages import GUARANTEED_TABLE_ROWS, MAX_TABLE_BYTES, DeltaBase, SegmentRow
 from quiesce_tools.cli.main import run
 from scripts.harness.reference_segments import PAGE_POSITIONS
+from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import (
     RECORD_CHANGES,
     MemoryStore,
@@ -52,6 +55,33 @@ def test_first_snapshot_uploads_everything(tmp_path: Path) -> None:
     assert (manifest.totals.pages_reused, manifest.totals.pages_matched, manifest.base) == (0, 0, None)
     assert [(database.name, database.id) for database in manifest.databases] == [("atlas", 2), ("world", 1)]
     assert manifest.complete
+
+
+def test_too_many_pages_are_refused_before_any_upload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot_module, "SNAPSHOT_PAGES", _PAGES)
+    store = build_sample_store()
+    store.put(1, 3, 8 * PAGE_POSITIONS, b"{}")
+    with raises_error(reasons.too_many_pages, match=f"{_PAGES + 1} pages"):
+        take_snapshot(store, tmp_path, "s1")
+    assert not packs(tmp_path)
+    # A page without records does not count.
+    store.put(1, 3, 8 * PAGE_POSITIONS, None)
+    take_snapshot(store, tmp_path, "s2")
+
+
+def test_largest_rows_and_packs_fit_their_objects(tmp_path: Path) -> None:
+    """The check before an upload, and the condition `snapshot-large`, rely on these numbers."""
+    digest, length = bytes(32), containers.MAX_PACK_BYTES
+    base = DeltaBase(digest, length, GUARANTEED_PACKS, length, length, length)
+    place = 999, 32_767, 1 << 52, 1_023
+    row = SegmentRow(
+        *place, digest, 1_024, length, GUARANTEED_PACKS, length, length, 1 << 62, bytes(16), base, (length, length)
+    )
+    row_bytes, pack_bytes = (len(msgspec.msgpack.encode(item)) for item in (row, digest))
+    assert GUARANTEED_TABLE_ROWS * row_bytes + GUARANTEED_PACKS * pack_bytes + (1 << 20) < MAX_TABLE_BYTES
+    manifest, _ = take_snapshot(build_sample_store(pages=1), tmp_path, "s1")
+    hundredth = msgspec.structs.replace(manifest, packs=[PackSummary(digest.hex(), length)] * (GUARANTEED_PACKS // 100))
+    assert 100 * len(encode_manifest(hundredth)) + (1 << 20) < containers.MAX_SEALED_BYTES
 
 
 def test_same_records_from_another_replica_upload_nothing(tmp_path: Path) -> None:
