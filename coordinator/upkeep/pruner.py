@@ -39,7 +39,6 @@ from quiesce_core.repository.removal import (
     read_pin_reasons,
     remove_snapshot,
 )
-from quiesce_core.repository.repository import ObjectListing
 from quiesce_core.repository.storage.deletion import Deleter
 from quiesce_core.repository.upkeep.archive_upkeep import (
     delete_abandoned_archives,
@@ -116,14 +115,13 @@ def plan_repository_retention(
 ) -> list[RetentionDecision]:
     """Return a decision for each snapshot of the policy, newest first. `upcoming` is one that does not exist yet."""
     # Skip unreadable manifests. Their snapshots may belong to another policy.
-    manifests = repository.list_snapshots(lambda _: None)
-    return _plan_from_manifests(
-        repository, owner, constraints, manifests, read_pin_reasons(repository, now_ms), now_ms, upcoming
-    )
+    window = compute_window(repository)
+    pins = read_pin_reasons(repository, now_ms)
+    return _plan_from_manifests(window, owner, constraints, window.manifests, pins, now_ms, upcoming)
 
 
 def _plan_from_manifests(
-    repository: Repository,
+    window: RecoveryWindow,
     owner: SnapshotOwner,
     constraints: CopyConstraints,
     manifests: list[Manifest],
@@ -132,19 +130,19 @@ def _plan_from_manifests(
     upcoming: RetentionCandidate | None = None,
 ) -> list[RetentionDecision]:
     own_manifests = [manifest for manifest in manifests if owner.owns_snapshot(manifest)]
-    intact_ids = {manifest.snapshot_id for manifest in filter(ObjectListing(repository).is_intact, own_manifests)}
-    verified = read_verified_times(repository, intact_ids)
-    window_starts = owner.find_window_starts(compute_window(repository)) if owner.spec.continuous_ms else {}
+    intact_ids = {manifest.snapshot_id for manifest in own_manifests} - window.damaged_ids
+    verified = read_verified_times(window.repository, intact_ids)
+    window_starts = owner.find_window_starts(window) if owner.spec.continuous_ms else {}
 
     def explain_window(manifest: Manifest) -> str:
         # The first snapshot would be enough without gaps. But a restore would then read all changes of the window.
-        window = f"the recovery window of {format_exact_duration(owner.spec.continuous_ms)}"
+        title = f"the recovery window of {format_exact_duration(owner.spec.continuous_ms)}"
         start = window_starts.get(manifest.timeline_id)
         if start is None or not manifest.complete or manifest.log_position.index < start:
             return ""
         if manifest.log_position.index > start:
-            return f"in {window}"
-        return f"{window} starts from it, and older change files are deleted"
+            return f"in {title}"
+        return f"{title} starts from it, and older change files are deleted"
 
     snapshots = [
         RetentionCandidate(
@@ -189,27 +187,29 @@ def remove_expired_snapshot(
 ) -> bool:
     """Remove a snapshot if the rules still allow it. Return False if it does not exist any longer.
 
-    Only the snapshots that the plan keeps, `kept_ids`, may replace it. So a long plan does not read all manifests again
-    for each removal.
+    Only the snapshots that the plan keeps, `kept_ids`, may replace it, because the others are about to be removed too.
 
     Raises:
         StillRetained: the rules keep the snapshot now.
         LastSnapshot, SnapshotPinned: too few snapshots would be left, or the snapshot is in use.
     """
-    check_minimum = build_min_redundancy_check(repository, owner.spec.retention.minimum, owner.owns_snapshot)
+
+    def is_replacement(manifest: Manifest) -> bool:
+        return manifest.snapshot_id in kept_ids and owner.owns_snapshot(manifest)
+
+    check_minimum = build_min_redundancy_check(repository, owner.spec.retention.minimum, is_replacement)
 
     def check_still_expired(state: RemovalContext) -> None:
         if state.target is None or not owner.owns_snapshot(state.target):
             raise StillRetained("its manifest cannot be read, or is not that of a run of the policy")
-        decisions = _plan_from_manifests(
-            repository, owner, constraints, [*state.remaining, state.target], state.pins, now_ms
-        )
+        manifests = [*filter(is_replacement, state.remaining), state.target]
+        decisions = _plan_from_manifests(state.window, owner, constraints, manifests, state.pins, now_ms)
         for decision in decisions:
             if decision.snapshot_id == snapshot_id and decision.keep:
                 raise StillRetained(", ".join(decision.reasons))
         check_minimum(state)
 
-    return remove_snapshot(repository, snapshot_id, check_still_expired, now_ms=now_ms, other_ids=kept_ids)
+    return remove_snapshot(repository, snapshot_id, check_still_expired, now_ms=now_ms)
 
 
 # A policy's event log is short, so it lists this many removals. The log has all of them.

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 import structlog
@@ -44,7 +44,6 @@ from quiesce.text import format_time
 from quiesce.v1.health_pb2 import ArchiveStatus
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_core.base.failpoints import hit_failpoint
-from quiesce_core.base.paths import is_bucket_address
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.archive.archive_format import GROUP_FILES, ChangeFileHeader
@@ -54,7 +53,7 @@ from quiesce_core.repository.upkeep.damage import scrub_repository
 
 log = structlog.get_logger("check")
 
-# A check lists each group of change files. For a long archive, the pause grows by ten seconds for each group.
+# A check costs more for a long archive, so the pause grows by ten seconds for each group of change files.
 CHECK_INTERVAL_S, MAX_CHECK_INTERVAL_S, _PAUSE_PER_GROUP_S = 600.0, 1_800.0, 10.0
 _RETRY_S = 30.0
 # However often operators ask for the status, their checks take at most this part of the time.
@@ -113,8 +112,6 @@ class _Watch:
     timeline: Timeline | None = None
     new_files: deque[ChangeFileHeader] = field(default_factory=lambda: deque(maxlen=GROUP_FILES))
     promise: WindowPromise = WindowPromise()  # noqa: RUF009 - immutable
-    # By timeline: the cache of its `Archive`.
-    headers: dict[str, dict[Any, Any]] = field(default_factory=dict)
     # The number of groups of change files.
     groups: float = 0
     # What the last check has left for the scrub, with the repositories from which this one gets copies.
@@ -217,7 +214,9 @@ class RepositoryMonitor:
         def read_window(repository: Repository) -> tuple[RecoveryWindow, RepositoryInventory, list[ArchiveStatus]]:
             window = compute_window(repository)
             window.get_timeline(timeline_id)
-            watch.headers = _read_outlines(window, watch.headers) if policies else {}
+            # Outlines are read at their first use, which must not happen in the event loop.
+            outlines = [timeline.outline for timeline in window.timelines.values() if policies]
+            watch.groups = sum(len(outline.numbers) for outline in outlines) / GROUP_FILES
             is_known = entry is not None and entry.value.repository_id == repository.id
             before = entry.value if entry and is_known else RepositoryInventory(watch.location, repository.id, [], {})
             present_ids = {manifest.snapshot_id for manifest in window.manifests} | window.damaged_manifests.keys()
@@ -261,7 +260,6 @@ class RepositoryMonitor:
             sources = {self._locate_all(policy)[0] for policy in active} - {watch.location, ""}
             watch.checked = window, inventory, list(map(self._context.get_repository, sources))
             self._queue.request(WorkKind.SCRUB, watch.location)
-        watch.groups = sum(len(other.outline.numbers) for other in window.timelines.values() if policies) / GROUP_FILES
 
     def _locate_all(self, policy: BackupPolicy) -> list[str]:
         """Return the addresses of the repositories of a policy. An unknown name gives an empty one."""
@@ -364,19 +362,6 @@ def _measure_size_limit_percent(window: RecoveryWindow, cluster_id: str, policie
     last_ids = {policy.last_snapshot_id for policy in policies}
     recent = [manifest for manifest in manifests if manifest is manifests[-1] or manifest.snapshot_id in last_ids]
     return int(100 * max((manifest.size_limit_fraction for manifest in recent), default=0))
-
-
-def _read_outlines(window: RecoveryWindow, caches: dict[str, dict[Any, Any]]) -> dict[str, dict[Any, Any]]:
-    """Read all archives of a window, and return the headers that the next check need not read again.
-
-    Only requests to a bucket are worth saving. After damage, a number may belong to another file.
-    """
-    is_bucket, reusable_headers = is_bucket_address(window.repository.location), {}
-    for timeline in window.timelines.values():
-        timeline.archive.headers = caches.get(timeline.id, {})
-        if not timeline.outline.lost_numbers and timeline.outline.spans and is_bucket:
-            reusable_headers[timeline.id] = timeline.archive.headers
-    return reusable_headers
 
 
 async def _load_document(store: DocumentStore[Document], location: str) -> StoredDocument[Document] | None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
@@ -151,6 +151,16 @@ class MarkerStore(Generic[Marker]):
         return [
             StoredMarker(name, marker_subject, marker) for name, marker_subject, marker in entries if marker is not None
         ]
+
+    def iter_oldest_first(self) -> Iterator[tuple[str, Marker]]:
+        """Yield (name, note) in the order in which the storage got the notes. They are read as they are needed.
+
+        Raises:
+            DamagedObject: a note cannot be read.
+        """
+        for info in sorted(self._objects.list_objects(self._prefix), key=lambda info: info.modified_ms):
+            if info.name.endswith(_SUFFIX) and (marker := self.read(info.name)) is not None:
+                yield info.name, marker
 
     def read(self, name: str) -> Marker | None:
         """Return a note; None if it has been removed.

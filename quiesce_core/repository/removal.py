@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from itertools import islice
 
 from quiesce import reasons
 from quiesce.errors import (
@@ -21,37 +22,50 @@ from quiesce.errors import (
 )
 from quiesce.text import clock_ms
 from quiesce_core.base import event_log
+from quiesce_core.base.cached_attribute import cached_attribute
 from quiesce_core.repository import markers
+from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
 from quiesce_core.repository.markers import Pin, StoredMarker
-from quiesce_core.repository.repository import ObjectListing, Repository
+from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import Manifest, is_snapshot_id
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class RemovalContext:
-    """The state of a repository before a snapshot is removed. `remaining` omits other snapshots under removal.
+    """The state of a repository after the removal of a snapshot was announced.
 
-    `target` is the manifest of the snapshot; None if it cannot be read.
+    `pins` has the reasons by snapshot id. `deleting_ids` are the snapshots under removal, including this one.
     """
 
-    target: Manifest | None
-    remaining: list[Manifest]
+    repository: Repository
+    snapshot_id: str
     pins: dict[str, str]
+    deleting_ids: set[str]
+
+    @cached_attribute
+    def window(self) -> RecoveryWindow:
+        """The snapshots, their damage, and the archives. All checks of one removal share this look."""
+        return compute_window(self.repository)
+
+    @property
+    def target(self) -> Manifest | None:
+        """The manifest of the snapshot; None if it cannot be read."""
+        return next((manifest for manifest in self.window.manifests if manifest.snapshot_id == self.snapshot_id), None)
+
+    @property
+    def remaining(self) -> list[Manifest]:
+        """The manifests of the snapshots that are not under removal, the oldest first."""
+        return [manifest for manifest in self.window.manifests if manifest.snapshot_id not in self.deleting_ids]
 
 
 def remove_snapshot(
-    repository: Repository,
-    snapshot_id: str,
-    check: Callable[[RemovalContext], None],
-    *,
-    now_ms: int,
-    other_ids: Collection[str] | None = None,
+    repository: Repository, snapshot_id: str, check: Callable[[RemovalContext], None], *, now_ms: int
 ) -> bool:
     """Remove a snapshot. Return False if it did not exist. The call can be repeated after a crash.
 
     The removal is written before `check` looks at the repository. So a process that later changes what `check` has seen
-    also sees the removal. `other_ids` are the ids of the other snapshots that `check` gets (default: all).
+    also sees the removal.
 
     Raises:
         SnapshotPinned: the snapshot is pinned, or is being read.
@@ -63,7 +77,7 @@ def remove_snapshot(
     marker = markers.DeletionMarker(snapshot_id, markers.describe_process(), now_ms)
     intent_name = delete_intents.add_removable(snapshot_id, marker)
     try:
-        existed = _check_removable(repository, snapshot_id, check, intent_name, now_ms, other_ids)
+        existed = _check_removable(repository, snapshot_id, check, intent_name, now_ms)
         _delete_manifest(repository, marker)
         for drill in list(repository.objects.list_objects(f"{storage.DRILLS}/{snapshot_id}")):
             repository.objects.delete(drill.name)
@@ -105,7 +119,6 @@ def _check_removable(
     check: Callable[[RemovalContext], None],
     intent_name: str,
     now_ms: int,
-    other_ids: Collection[str] | None,
 ) -> bool:
     """Return whether the snapshot exists. Raise an error if it must stay."""
     pins = read_pin_reasons(repository, now_ms)
@@ -113,30 +126,15 @@ def _check_removable(
         raise reasons.snapshot_pinned(snapshot_id=snapshot_id, repository=repository.location, reason=pins[snapshot_id])
     if not has_snapshot(repository, snapshot_id):
         return False
-    check(_read_removal_context(repository, snapshot_id, pins, other_ids))
+    # Read the removals before the manifests. If a removal is already gone, its manifest is gone too, or will stay.
+    deleting_ids = {subject for _, subject in markers.open_delete_intents(repository.objects).list_names()}
+    check(RemovalContext(repository, snapshot_id, pins, deleting_ids))
     if not markers.open_delete_intents(repository.objects).exists(intent_name):
         # Another process considered this removal abandoned. The snapshot may have been pinned since.
         raise reasons.snapshot_being_removed(
             snapshot_id=snapshot_id, repository=repository.location, by="another process"
         )
     return True
-
-
-def _read_removal_context(
-    repository: Repository, snapshot_id: str, pins: dict[str, str], other_ids: Collection[str] | None
-) -> RemovalContext:
-    deleting_ids = {subject for _, subject in markers.open_delete_intents(repository.objects).list_names()}
-    if other_ids is None:
-        manifests = repository.list_snapshots(lambda _: None)
-    else:
-        manifests = []
-        for other_id in {snapshot_id, *other_ids}:
-            with contextlib.suppress(DamagedObject, UnknownSnapshot):
-                manifests.append(repository.read_manifest(other_id))
-    target = next((manifest for manifest in manifests if manifest.snapshot_id == snapshot_id), None)
-    return RemovalContext(
-        target, [manifest for manifest in manifests if manifest.snapshot_id not in deleting_ids], pins
-    )
 
 
 # Longer than the difference between clocks. If a reader dies, its pin holds for this long.
@@ -324,18 +322,27 @@ def build_min_redundancy_check(
     `is_same_cluster` says which snapshots count as those of the same cluster, if some were handed over.
     """
 
+    def is_still_readable(manifest: Manifest) -> bool:
+        # The manifest may come from the cache, which does not notice bit rot.
+        try:
+            repository.read_manifest(manifest.snapshot_id)
+        except (DamagedObject, UnknownSnapshot):
+            return False
+        return True
+
     def check_redundancy(context: RemovalContext) -> None:
         target = context.target
         if target is None:
             return
         replacements = [
             manifest
-            for manifest in context.remaining
+            for manifest in reversed(context.remaining)
             if (is_same_cluster(manifest) if is_same_cluster else manifest.cluster_id == target.cluster_id)
             and target.policy in ("", manifest.policy)
             and manifest.contains_databases_of(target)
+            and manifest.snapshot_id not in context.window.damaged_ids
         ]
-        intact_count = sum(map(ObjectListing(repository).is_intact, replacements))
+        intact_count = len(list(islice(filter(is_still_readable, replacements), min_snapshots)))
         if intact_count < min_snapshots:
             owner = f"policy {target.policy}" if target.policy else f"cluster {target.cluster_id}"
             raise reasons.last_snapshot(

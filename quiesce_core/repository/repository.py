@@ -14,7 +14,7 @@ import os
 import uuid
 from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from itertools import filterfalse
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from quiesce import reasons
 from quiesce.errors import DamagedObject, LeaseLost, RepositoryUnusable, UnknownSnapshot
 from quiesce.text import DAY_MS, clock_ms
-from quiesce_core.base.paths import Bucket, parse_repository_address, supports_versions
+from quiesce_core.base.paths import Bucket, is_bucket_address, parse_repository_address, supports_versions
 from quiesce_core.repository import markers
 from quiesce_core.repository.keys.key_files import KeyFile, read_configured_key_file
 from quiesce_core.repository.storage import storage
@@ -73,10 +73,9 @@ if TYPE_CHECKING:
 
 # Manifests are read in parallel, because a request to a bucket takes some 20 ms.
 READ_AHEAD = 8
-# Manifests by the name and the version of their object. None: the object is no snapshot.
-_ManifestCache = dict[tuple[str, str], Manifest | None]
-# The manifests of the last listing, by repository. Otherwise a daemon would download all manifests
-# again for each backup. Only buckets are cached, because only their objects have versions.
+# Manifests by the entry of their object in a listing, which includes its version. None: the object is no snapshot.
+_ManifestCache = dict[ObjectInfo, Manifest | None]
+# By repository. Otherwise a daemon would download and decode all manifests again for each backup and each check.
 _MANIFEST_CACHES: dict[tuple[str, Protection], _ManifestCache] = {}
 # The length of a nonce. With a nonce, an object with the same content gets another name.
 NONCE_BYTES = 16
@@ -276,38 +275,43 @@ class Repository:
             info for info in self.objects.list_objects(storage.SNAPSHOTS) if storage.parse_manifest_name(info.name)
         ]
         infos.sort(key=lambda info: info.name, reverse=True)
-        old_cache, new_cache = _MANIFEST_CACHES.get((self.location, self.protection), {}), {}
-        # Snapshots share most of their packs. With separate objects, a thousand snapshots would take a gigabyte.
-        packs = {pack: pack for manifest in old_cache.values() if manifest is not None for pack in manifest.packs}
+        cache = self._get_manifest_cache()
+        for outdated in set(cache).difference(infos):
+            cache.pop(outdated, None)
+        shared_packs: dict[PackSummary, PackSummary] = {}
         with ThreadPoolExecutor(READ_AHEAD, thread_name_prefix="manifests") as pool:
-            # Only objects in buckets have a version. Files are read faster without threads.
-            read_all = pool.map if infos and infos[0].version else map
-            for start in range(0, len(infos), READ_AHEAD):
-                batch = infos[start : start + READ_AHEAD]
-                for info, result in zip(
-                    batch, read_all(partial(self._read_listed_manifest, old_cache), batch), strict=True
-                ):
+            # Files are read faster without threads.
+            read_all = pool.map if is_bucket_address(self.location) else map
+            # A backup usually needs only the newest manifest, so that one is read alone.
+            batches = [infos[:1], *(infos[start : start + READ_AHEAD] for start in range(1, len(infos), READ_AHEAD))]
+            for batch in batches:
+                for info, result in zip(batch, read_all(self._read_listed_manifest, batch), strict=True):
                     if isinstance(result, DamagedObject):
                         if on_damage is None:
                             raise result
                         on_damage(result)
                         continue
-                    if info.version:
-                        new_cache[info.name, info.version] = result
-                    if result is not None:
-                        result.packs[:] = [packs.setdefault(pack, pack) for pack in result.packs]
-                        yield result
-        _MANIFEST_CACHES[self.location, self.protection] = new_cache
+                    if result is not None and info not in cache:
+                        _share_packs(result, shared_packs, cache)
+                    manifest = cache.setdefault(info, result) if info.version else result
+                    if manifest is not None:
+                        yield manifest
 
     def evict_manifests(self, is_selected: Callable[[str], bool]) -> None:
         """Let the next listing read the manifests with these object names again. Bit rot changes no version."""
-        cache = _MANIFEST_CACHES.get(key := (self.location, self.protection), {})
-        _MANIFEST_CACHES[key] = {entry: manifest for entry, manifest in cache.items() if not is_selected(entry[0])}
+        cache = self._get_manifest_cache()
+        for info in list(cache):
+            if is_selected(info.name):
+                cache.pop(info, None)
 
-    def _read_listed_manifest(self, cache: _ManifestCache, info: ObjectInfo) -> Manifest | DamagedObject | None:
+    def _get_manifest_cache(self) -> _ManifestCache:
+        """Return the cache of this repository. Other threads change it at any time, so iterate only over a copy."""
+        return _MANIFEST_CACHES.setdefault((self.location, self.protection), {})
+
+    def _read_listed_manifest(self, info: ObjectInfo) -> Manifest | DamagedObject | None:
         """Return the manifest in a listed object, the error if it is damaged, or None if there is no snapshot."""
-        if (info.name, info.version) in cache:
-            return cache[info.name, info.version]
+        with contextlib.suppress(KeyError):
+            return self._get_manifest_cache()[info]
         try:
             return self.read_manifest(storage.parse_manifest_name(info.name) or "")
         except UnknownSnapshot:
@@ -515,6 +519,36 @@ class Repository:
         return DamagedObject(object=self.objects.to_stored_name(name), repository=self.location, detail=detail)
 
 
+def _share_packs(manifest: Manifest, shared_packs: dict[PackSummary, PackSummary], cache: _ManifestCache) -> None:
+    """Replace the packs in a new manifest by the equal objects of other manifests, which `shared_packs` collects.
+
+    Snapshots share most of their packs. With separate objects, 720 snapshots of a terabyte would take 4 GB.
+    """
+    if not shared_packs:
+        cached = [other for other in list(cache.values()) if other is not None]
+        shared_packs.update((pack, pack) for pack in _collect_packs(cached))
+    manifest.packs[:] = map(shared_packs.setdefault, manifest.packs, manifest.packs)
+
+
+def _collect_packs(manifests: Iterable[SnapshotContent]) -> set[PackSummary]:
+    packs: set[PackSummary] = set()
+    for manifest in manifests:
+        packs.update(manifest.packs)
+    return packs
+
+
+def list_objects_of_snapshots(
+    manifests: Collection[SnapshotContent],
+) -> dict[str, TableSummary | UserTableSummary | PackSummary]:
+    """Return the union of `list_snapshot_objects` for many snapshots, much faster than a call for each of them."""
+    objects: dict[str, TableSummary | UserTableSummary | PackSummary] = {}
+    for manifest in manifests:
+        objects.update(list_snapshot_tables(manifest))
+    for pack in sorted(_collect_packs(manifests), key=lambda pack: (pack.digest, pack.size)):
+        objects[storage.format_pack_name(pack.digest)] = pack
+    return objects
+
+
 def list_snapshot_objects(manifest: SnapshotContent) -> dict[str, TableSummary | UserTableSummary | PackSummary]:
     """Return all objects that a snapshot needs, without its manifest, by their names."""
     return {
@@ -589,11 +623,22 @@ class ObjectListing:
         self.unusable_names = markers.read_damaged_objects(objects) if unusable_names is None else unusable_names
         infos = (info for folder in (storage.PACKS, storage.TABLES) for info in objects.list_objects(folder))
         self.sizes = {info.name: info.size for info in infos}
+        self._intact_packs: set[PackSummary] = set()
 
     def find_missing(self, snapshot: SnapshotContent) -> set[str]:
         """Return the objects of a snapshot that are missing, are unusable, or have a wrong length."""
-        entries = list_snapshot_objects(snapshot).items()
-        return {name for name, entry in entries if self.sizes.get(name) != entry.size or name in self.unusable_names}
+        tables = list_snapshot_tables(snapshot)
+        missing_names = {name for name, table in tables.items() if not self._has_object(name, table.size)}
+        for pack in filterfalse(self._intact_packs.__contains__, snapshot.packs):
+            name = storage.format_pack_name(pack.digest)
+            if self._has_object(name, pack.size):
+                self._intact_packs.add(pack)
+            else:
+                missing_names.add(name)
+        return missing_names
+
+    def _has_object(self, name: str, size: int) -> bool:
+        return self.sizes.get(name) == size and name not in self.unusable_names
 
     def is_intact(self, snapshot: SnapshotContent) -> bool:
         """Return whether no object of a snapshot is missing."""

@@ -119,8 +119,12 @@ class UserTableSummary(msgspec.Struct, frozen=True, omit_defaults=True):
     lost_users: tuple[str, ...] = ()
 
 
-class PackSummary(msgspec.Struct, frozen=True):
-    """A pack to which the page table refers. Its name is the BLAKE3-256 of its bytes."""
+class PackSummary(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
+    """A pack to which the page table refers. Its name is the BLAKE3-256 of its bytes.
+
+    Hourly snapshots of a terabyte have 20 million of these entries after a month, and nearly all are repetitions. So
+    code that visits all manifests puts them into sets, and does its real work once for each distinct pack.
+    """
 
     digest: Digest
     size: Annotated[int, msgspec.Meta(ge=0, le=MAX_PACK_BYTES)]

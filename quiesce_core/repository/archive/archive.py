@@ -327,9 +327,13 @@ class Archive:
 
     def list_files(self, group: int) -> dict[int, int]:
         """Return the lengths in bytes of the files of a group, by ascending number."""
+        return {number: info.size for number, info in self.list_file_objects(group).items()}
+
+    def list_file_objects(self, group: int) -> dict[int, storage.ObjectInfo]:
+        """Return the listing of the files of a group, by ascending number."""
         infos = self.repository.objects.list_objects(archive_format.format_group_name(self.timeline_id, group))
-        parsed = ((archive_format.parse_change_file_name(info.name), info.size) for info in infos)
-        return dict(sorted((name[1], size) for name, size in parsed if name is not None))
+        parsed = ((archive_format.parse_change_file_name(info.name), info) for info in infos)
+        return dict(sorted((name[1], info) for name, info in parsed if name is not None))
 
     def list_range(self, numbers: range) -> Iterator[tuple[int, int]]:
         """Yield the number and the length of each file in a range. A forged end may make the range huge."""

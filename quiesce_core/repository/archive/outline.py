@@ -2,12 +2,16 @@
 
 A summary describes a full group of change files. It can be built again, and no restore depends on it. If it is missing
 or damaged, the headers of the files are read instead.
+
+A month of steady writes gives 1,300 groups, and a coordinator needs the outline several times an hour. So each process
+remembers the headers that it has read, and lists the groups that it has found complete only in turns.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections import Counter
+import math
+from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
@@ -19,17 +23,25 @@ from quiesce.records.changes import ChangePosition
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive import archive_format
-from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive.archive_format import ArchiveSpan, ChangeFileHeader, SummaryHeader
 from quiesce_core.repository.archive.clocks import merge_intervals
 from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.repository.storage.request_pool import run_ahead
+from quiesce_core.repository.storage.storage import ObjectInfo
 
 # If the changes of a group are longer without their bodies, its summary lacks them. Such a group has large files,
 # so the number of requests no longer decides how long it takes to read them.
 MAX_SUMMARY_BYTES = 8 << 20
 # The memory that is reserved for the listing of a group. So 16 of them run at a time.
 _LISTING_BYTES = 2 << 20
+# Each outline lists this many of the groups that were complete before, and more if a round would otherwise take more
+# than _MAX_TURNS outlines. A coordinator checks at least 48 times a day, so it notices a lost file within a day.
+RELISTED_GROUPS = 32
+_MAX_TURNS = 48
+# Enough for the groups that have no summary yet.
+_MAX_REMEMBERED_FILES = 5_000
 
 
 class SummarizedFile(msgspec.Struct, frozen=True, array_like=True):
@@ -104,12 +116,53 @@ def _get_span(header: ChangeFileHeader) -> ArchiveSpan:
     return span
 
 
+@dataclass(slots=True)
+class _ArchiveMemory:
+    """What this process has learned about one archive. Other threads use it at the same time.
+
+    Headers are remembered by the entry of their object in a listing, and only if that entry has a version. So an object
+    that was replaced is read again.
+    """
+
+    summaries: dict[ObjectInfo, SummaryHeader] = field(default_factory=dict)
+    files: dict[ObjectInfo, ChangeFileHeader] = field(default_factory=dict)
+    # The digests of the summaries whose groups had all their files. The group that was listed longest ago comes first.
+    complete_groups: dict[int, str] = field(default_factory=dict)
+
+    def select_skipped_groups(self, groups: Sequence[int], summaries: dict[int, SummaryHeader]) -> set[int]:
+        """Return the complete groups whose turn has not come."""
+        digests = {group: summaries[group].digest for group in groups if group in summaries}
+        for group, digest in list(self.complete_groups.items()):
+            if digests.get(group) != digest:
+                self.complete_groups.pop(group, None)
+        waiting = list(self.complete_groups)
+        due_count = max(RELISTED_GROUPS, math.ceil(len(waiting) / _MAX_TURNS))
+        # A lifecycle rule of the bucket deletes the oldest files first, so the oldest group is never skipped.
+        return (digests.keys() & waiting[due_count:]).difference(groups[:1])
+
+    def record_listing(self, group: int, summary: SummaryHeader | None) -> None:
+        """Note that a group was listed, and that it matches this summary. None: it matches none."""
+        self.complete_groups.pop(group, None)
+        if summary is not None:
+            self.complete_groups[group] = summary.digest
+
+
+_MEMORIES: dict[tuple[str, Protection, str], _ArchiveMemory] = {}
+
+
+def _get_memory(archive: Archive) -> _ArchiveMemory:
+    key = archive.repository.location, archive.repository.protection, archive.timeline_id
+    return _MEMORIES.setdefault(key, _ArchiveMemory())
+
+
 def describe_archive(
     archive: Archive, damaged_names: Collection[str] | None = None, *, trust_summaries: bool = True
 ) -> ArchiveOutline:
     """Return the outline of an archive, from listings and headers. `damaged_names` default to the damage notes.
 
     It shows each file that is missing or has a wrong length. A changed byte may show only after a check has noted it.
+    In an archive with more than RELISTED_GROUPS groups, a file that is lost after this process has listed it may show
+    only in a later call. Without `trust_summaries`, this lists all groups and reads the headers of all files.
     """
     if damaged_names is None:
         damaged_names = markers.read_damaged_objects(archive.repository.objects)
@@ -121,20 +174,38 @@ def describe_archive(
     first_number = archive_format.list_group_numbers(first_group).start
     outline, groups = ArchiveOutline(range(first_number, first_number)), archive.list_groups(first_group)
     next_number = archive_format.list_group_numbers(max(summaries, default=-1)).stop
-    listings = run_ahead(archive.list_files, ((group, _LISTING_BYTES) for group in groups), archive.repository.location)
-    for group, sizes in zip(groups, listings, strict=True):
-        next_number, group_bytes = max(next_number, max(sizes, default=-1) + 1), sum(sizes.values())
-        outline.listed_bytes += group_bytes
-        is_summarized = trust_summaries and group in summaries and summaries[group].group_bytes == group_bytes
-        if is_summarized and damaged.isdisjoint(sizes):
-            outline.add_header(summaries[group])
+    memory = _get_memory(archive) if trust_summaries else _ArchiveMemory()
+    skipped_groups = memory.select_skipped_groups(groups, summaries) - set(map(archive_format.get_group, damaged))
+    requests = ((group, _LISTING_BYTES) for group in groups if group not in skipped_groups)
+    listings = run_ahead(archive.list_file_objects, requests, archive.repository.location)
+    read_files: deque[tuple[ObjectInfo, ChangeFileHeader]] = deque(maxlen=_MAX_REMEMBERED_FILES)
+    has_new_loss = False
+    for group in groups:
+        summary = summaries.get(group) if trust_summaries else None
+        if summary is not None and group in skipped_groups:
+            outline.listed_bytes += summary.group_bytes
+            outline.add_header(summary)
             continue
-        # A listing may lack a file that was written during it, and yet have the next one. That can only happen
-        # after the recorded end, so those numbers are read too, without a known size.
-        unlisted = range(max(recorded_end.number + 1, min(sizes)), max(sizes)) if recorded_end and sizes else ()
-        for header in read_file_headers(archive, {n: sizes.get(n, 0) for n in sorted({*sizes, *unlisted} - damaged)}):
-            if isinstance(header, ChangeFileHeader):
-                outline.add_header(header)
+        infos = next(listings)
+        next_number = max(next_number, max(infos, default=-1) + 1)
+        group_bytes = sum(info.size for info in infos.values())
+        outline.listed_bytes += group_bytes
+        if summary is not None and summary.group_bytes == group_bytes and damaged.isdisjoint(infos):
+            outline.add_header(summary)
+            memory.record_listing(group, summary if all(info.version for info in infos.values()) else None)
+            continue
+        has_new_loss |= group in memory.complete_groups
+        memory.record_listing(group, None)
+        for header in _read_listed_headers(archive, infos, recorded_end, damaged, memory):
+            outline.add_header(header)
+            if (info := infos.get(header.number)) and info.version:
+                read_files.append((info, header))
+    listings.close()
+    memory.files = dict(read_files)
+    if has_new_loss and skipped_groups:
+        # Whatever has damaged one group may have damaged others.
+        memory.complete_groups.clear()
+        return describe_archive(archive, damaged_names)
     # Files after the last readable one are lost if the recorded end, a summary or a listing shows that they existed.
     if recorded_end and recorded_end.number >= outline.numbers.stop:
         outline.add_loss(recorded_end.number + 1, recorded_end.position, recorded_end.time_ms)
@@ -144,6 +215,30 @@ def describe_archive(
     # Files that retention has deleted meanwhile are not lost.
     was_pruned = outline.lost_numbers and archive.read_first_group() > first_group
     return describe_archive(archive, damaged_names, trust_summaries=trust_summaries) if was_pruned else outline
+
+
+def _read_listed_headers(
+    archive: Archive,
+    infos: dict[int, ObjectInfo],
+    recorded_end: ArchiveEnd | None,
+    damaged: set[int],
+    memory: _ArchiveMemory,
+) -> list[ChangeFileHeader]:
+    """Return the readable headers of the files in the listing of a group, in order, except the `damaged` numbers."""
+    # A listing may lack a file that was written during it, and yet have the next one. That can only happen after the
+    # recorded end, so those numbers are read too, without a known size.
+    unlisted = range(max(recorded_end.number + 1, min(infos)), max(infos)) if recorded_end and infos else ()
+    headers: list[ChangeFileHeader] = []
+    unread_sizes: dict[int, int] = {}
+    for number in sorted({*infos, *unlisted} - damaged):
+        if number not in infos:
+            unread_sizes[number] = 0
+        elif (remembered := memory.files.get(infos[number])) is not None:
+            headers.append(remembered)
+        else:
+            unread_sizes[number] = infos[number].size
+    headers += (header for header in read_file_headers(archive, unread_sizes) if isinstance(header, ChangeFileHeader))
+    return sorted(headers, key=lambda header: header.number)
 
 
 def join_spans(spans: Iterable[ArchiveSpan]) -> list[ArchiveSpan]:
@@ -179,17 +274,26 @@ def read_file_headers(archive: Archive, sizes: dict[int, int]) -> Iterator[Chang
 def read_summary_headers(archive: Archive, first_group: int = 0) -> dict[int, SummaryHeader]:
     """Return the headers of the summaries from a group on, as far as they can be read."""
     infos = archive.repository.objects.list_objects(f"{storage.SUMMARIES}/{archive.folder}")
-    sizes = {archive_format.parse_summary_group(info.name): info.size for info in infos}
-    groups = (group for group in sizes if group is not None and group >= first_group)
+    infos_by_group = {
+        group: info for info in infos if (group := archive_format.parse_summary_group(info.name)) is not None
+    }
+    memory = _get_memory(archive)
+    remembered = memory.summaries
+    headers = {group: remembered[info] for group, info in infos_by_group.items() if info in remembered}
 
     def read_header(group: int) -> SummaryHeader | None:
         name = archive_format.format_summary_name(archive.timeline_id, group)
         with contextlib.suppress(DamagedObject):
-            return archive.read_header(name, group, SummaryHeader, sizes[group])
+            return archive.read_header(name, group, SummaryHeader, infos_by_group[group].size)
         return None
 
-    headers = run_ahead(read_header, ((group, 0) for group in groups), archive.repository.location)
-    return {header.number: header for header in headers if header is not None}
+    requests = [(group, 0) for group in infos_by_group if group >= first_group and group not in headers]
+    for header in filter(None, run_ahead(read_header, requests, archive.repository.location)):
+        headers[header.number] = header
+    memory.summaries = {
+        info: headers[group] for group, info in infos_by_group.items() if group in headers and info.version
+    }
+    return {group: header for group, header in headers.items() if group >= first_group}
 
 
 def read_summarized_files(archive: Archive, group: int) -> list[SummarizedFile] | None:

@@ -11,7 +11,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
-from functools import cached_property
 from itertools import filterfalse
 from typing import NamedTuple
 
@@ -20,6 +19,7 @@ import msgspec
 from quiesce import reasons
 from quiesce.errors import DamagedObject, suppress_errors
 from quiesce.records.changes import ChangePosition
+from quiesce_core.base.cached_attribute import cached_attribute
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
@@ -85,7 +85,7 @@ class Timeline:
         """The id of the timeline."""
         return self.archive.timeline_id
 
-    @cached_property
+    @cached_attribute
     def outline(self) -> ArchiveOutline:
         """What the archive covers."""
         return describe_archive(self.archive, self.damaged_names)
@@ -98,7 +98,7 @@ class Timeline:
         vars(self).pop("ranges", None)
         return bool(header.previous) and not header.span.gap
 
-    @cached_property
+    @cached_attribute
     def ranges(self) -> list[RecoveryRange]:
         """The positions that can be restored, in order: one range for each undamaged snapshot of this timeline."""
         ranges: list[RecoveryRange] = []

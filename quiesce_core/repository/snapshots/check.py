@@ -29,7 +29,7 @@ from quiesce_core.repository.archive.archive_format import SummaryHeader
 from quiesce_core.repository.archive.clocks import subtract_intervals
 from quiesce_core.repository.archive.outline import describe_archive
 from quiesce_core.repository.archive.window import Timeline
-from quiesce_core.repository.repository import ObjectListing, Repository, list_snapshot_objects
+from quiesce_core.repository.repository import ObjectListing, Repository, list_objects_of_snapshots
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.users import read_user_table
 from quiesce_core.repository.storage import storage
@@ -172,7 +172,7 @@ def _read_records(
 
 def _probe_archived_packs(repository: Repository, snapshots: Sequence[Manifest], findings: RepositoryFindings) -> None:
     """Find the packs that are archived and not thawed."""
-    needed_names = chain.from_iterable(map(list_snapshot_objects, snapshots))
+    needed_names = list_objects_of_snapshots(snapshots)
     for name in repository.objects.list_archived_objects(storage.PACKS).intersection(needed_names):
         # The listing shows the packs that are missing.
         with findings.collect_damage(name), contextlib.suppress(FileNotFoundError):
@@ -209,8 +209,7 @@ def _list_needed_objects(
     repository: Repository, snapshots: Sequence[Manifest], timelines: Collection[Timeline]
 ) -> Iterator[NeededObject]:
     """Yield the packs, tables and change files that a restore may need."""
-    entries = {name: entry for manifest in snapshots for name, entry in list_snapshot_objects(manifest).items()}
-    for name, entry in entries.items():
+    for name, entry in list_objects_of_snapshots(snapshots).items():
         yield NeededObject(name, entry.size, partial(repository.get_verified, name, entry.digest, entry.size))
     for timeline in timelines:
         archive, outline = timeline.archive, timeline.outline

@@ -15,7 +15,7 @@ from bisect import bisect_left, bisect_right
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
-from functools import cached_property, partial
+from functools import partial
 from itertools import chain, groupby, islice, tee
 from operator import attrgetter
 from pathlib import Path
@@ -30,6 +30,7 @@ from quiesce.records.schema import Schema
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.record_pb2 import Record
 from quiesce_core._native import segment_checksum, segment_rows
+from quiesce_core.base.cached_attribute import cached_attribute
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.removal import has_snapshot, pin_while_reading
 from quiesce_core.repository.repository import Repository
@@ -420,7 +421,7 @@ class SnapshotDatabase:
         self._snapshot_rows = rows
         self._cache = cache
 
-    @cached_property
+    @cached_attribute
     def rows(self) -> list[SegmentRow]:
         """The result of `RecoveryPoint.list_rows`."""
         return self._point.list_rows(self.definition.name)
@@ -437,7 +438,7 @@ class SnapshotDatabase:
         """Return the pages that have records, in the order of their record ids."""
         return self._pages
 
-    @cached_property
+    @cached_attribute
     def _pages(self) -> list[PageSummary]:
         pages = (list(rows) for (cluster, _), rows in groupby(self.rows, _get_page) if cluster != DATABASE_PAGE)
         return [_summarise_page(rows) for rows in pages]

@@ -146,6 +146,7 @@ BALLAST_FILE = ".ballast"
 _BALLAST_BYTES, _BALLAST_DISK_SHARE = 4 << 20, 1 / 16
 # What a note needs besides its bytes: whole blocks, and new folders.
 _NOTE_OVERHEAD_BYTES = 16 << 10
+_FILE_TIME_RESOLUTION_S = 2.0
 _AT_FDCWD = -100
 _RENAME_NOREPLACE = 1
 
@@ -267,7 +268,8 @@ class DirectoryStore:
                     detail = f"{prefix} contains more than {MAX_LISTED_OBJECTS} files"
                     raise RepositoryUnusable(repository=self.location, detail=detail)
                 if is_object_name(name):
-                    yield ObjectInfo(name, file_stat.st_size, file_stat.st_mtime_ns // 1_000_000)
+                    modified_ms = file_stat.st_mtime_ns // 1_000_000
+                    yield ObjectInfo(name, file_stat.st_size, modified_ms, _derive_file_version(file_stat))
 
     def list_folders(self, prefix: str) -> list[str]:
         """Return the names of the folders directly below `prefix/`."""
@@ -432,6 +434,16 @@ class DirectoryStore:
         if error.errno in _DISK_FULL_ERRNOS:
             return RepositoryFull(repository=self.location, detail=detail)
         return RepositoryUnusable(repository=self.location, detail=detail)
+
+
+def _derive_file_version(file_stat: os.stat_result) -> str:
+    """Return a text that changes whenever a file does. It is empty for a file that has just changed.
+
+    File times are coarse, so a second change within the same tick would be invisible. Git's index has the same rule.
+    """
+    if time.time() - file_stat.st_ctime < _FILE_TIME_RESOLUTION_S:
+        return ""
+    return f"{file_stat.st_ino}-{file_stat.st_ctime_ns}"
 
 
 def read_range(descriptor: int, offset: int, length: int) -> bytes:

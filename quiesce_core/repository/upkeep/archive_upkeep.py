@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import NamedTuple
 
@@ -170,15 +171,18 @@ def _check_same_chain(source: Archive, target: Archive, source_end: ArchiveEnd, 
 
 def find_first_needed_group(archive: Archive, position: ChangePosition) -> int:
     """Return the first group that has the checkpoint at a position, or later changes. The last group always counts."""
-    needed_group = 0
-    for group in archive.list_groups():
-        number = archive_format.list_group_numbers(group).start
-        # If this file cannot be read, a later group decides.
-        with contextlib.suppress(DamagedObject):
-            if archive.read_file_header(number).span.after.log_index >= position.log_index:
-                break
-            needed_group = group
-    return needed_group
+    groups = archive.list_groups()
+
+    def begins_later(index: int) -> bool:
+        for group in groups[index:]:
+            # If this file cannot be read, a later group decides.
+            with contextlib.suppress(DamagedObject):
+                header = archive.read_file_header(archive_format.list_group_numbers(group).start)
+                return header.span.after.log_index >= position.log_index
+        return True
+
+    earlier_count = bisect_left(range(len(groups)), True, key=begins_later)
+    return groups[earlier_count - 1] if earlier_count else 0
 
 
 def prune_archive(archive: Archive, first_group: int, now_ms: int) -> int:

@@ -26,7 +26,7 @@ from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
 from quiesce_core.repository.markers import MarkerStore
-from quiesce_core.repository.repository import Repository, list_snapshot_objects
+from quiesce_core.repository.repository import Repository, list_objects_of_snapshots, list_snapshot_objects
 from quiesce_core.repository.snapshots.check import Depth, NeededObject, RepositoryFindings, check_repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.request_pool import run_ahead
@@ -142,9 +142,10 @@ def _build_report(
     window: RecoveryWindow, findings: RepositoryFindings, change_files: int, read_bytes: int
 ) -> CheckReport:
     snapshots_by_object: dict[str, list[str]] = {}
-    for manifest in window.manifests:
-        for name in list_snapshot_objects(manifest):
+    for manifest in window.manifests if findings.errors else ():
+        for name in list_snapshot_objects(manifest).keys() & findings.errors.keys():
             snapshots_by_object.setdefault(name, []).append(manifest.snapshot_id)
+    needed_objects = list_objects_of_snapshots(window.manifests)
     manifest_sizes = [info.size for info in window.repository.objects.list_objects(storage.SNAPSHOTS)]
     pack_sizes = {name: size for name, size in findings.sizes.items() if storage.parse_pack_name(name)}
     lengths = {name: segments.values() for name, segments in findings.used_segments.items()}
@@ -158,7 +159,7 @@ def _build_report(
         unique_bytes=sum(raw for raw, _ in chain(*lengths.values())),
         compressed_bytes=sum(stored for _, stored in chain(*lengths.values())),
         unused_bytes=sum(max(size - used_bytes.get(name, 0), 0) for name, size in pack_sizes.items()),
-        garbage_bytes=sum(size for name, size in pack_sizes.items() if name not in snapshots_by_object),
+        garbage_bytes=sum(size for name, size in pack_sizes.items() if name not in needed_objects),
         change_files=change_files,
         change_bytes=change_bytes,
         read_bytes=read_bytes,

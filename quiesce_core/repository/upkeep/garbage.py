@@ -18,7 +18,7 @@ from quiesce.v1.retention_pb2 import CollectGarbageResponse
 from quiesce_core.base import event_log
 from quiesce_core.repository import markers
 from quiesce_core.repository.markers import Claim, DeletionMarker, MarkerStore, Sweep
-from quiesce_core.repository.repository import NONCE_BYTES, Repository, list_snapshot_objects
+from quiesce_core.repository.repository import NONCE_BYTES, Repository, list_objects_of_snapshots
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.deletion import Deleter
 from quiesce_core.repository.storage.storage import ObjectInfo, ObjectStore
@@ -105,7 +105,7 @@ def _find_running_uploads(objects: ObjectStore, infos: Iterable[ObjectInfo], wri
 def _list_referenced_objects(repository: Repository) -> list[Iterable[str]]:
     # Read the claims first. If a claim is already gone, its manifest has been published, or never will be.
     claimed: list[Iterable[str]] = [claim.value.objects for claim in markers.open_claims(repository.objects).read_all()]
-    return [*claimed, *map(list_snapshot_objects, repository.list_snapshots())]
+    return [*claimed, list_objects_of_snapshots(repository.list_snapshots())]
 
 
 def _sweep_objects(repository: Repository, due_names: set[str], now_ms: int, deleter: Deleter) -> list[str]:
@@ -156,7 +156,17 @@ def _iter_stale_markers(objects: ObjectStore, now_ms: int) -> Iterator[str]:
     yield from _list_markers_until(markers.open_claims(objects), now_ms - ABANDONED_MS)
     yield from _list_markers_until(markers.open_sweeps(objects), now_ms - ABANDONED_MS)
     yield from _list_markers_until(markers.open_delete_intents(objects), now_ms - DELETE_INTENT_TTL_MS)
-    yield from _list_markers_until(markers.open_tombstones(objects), now_ms - ABANDONED_MS)
+    yield from _iter_expired_tombstones(objects, now_ms)
+
+
+def _iter_expired_tombstones(objects: ObjectStore, now_ms: int) -> Iterator[str]:
+    """Yield the old notes about deleted snapshots. An hourly policy has 720 newer ones, which are not all read."""
+    for name, tombstone in markers.open_tombstones(objects).iter_oldest_first():
+        if tombstone.at_ms <= now_ms - ABANDONED_MS:
+            yield name
+        elif tombstone.at_ms <= now_ms:
+            # Only a note from the past ends the search. A clock that was ahead must not keep all later notes.
+            return
 
 
 def _list_markers_until(

@@ -196,6 +196,9 @@ async def test_a_long_plan_reads_each_manifest_a_few_times(
     await coordinator.add(keep_last=1)
     for number in range(30):
         coordinator.snapshot(f"s{number}", START + number * HOUR)
+    # A file that has just been written has no version yet, and is not cached.
+    objects = open_repository(coordinator.repository).objects
+    await async_until(lambda: all(info.version for info in objects.list_objects("snapshots")))
     read_manifest, reads = Repository.read_manifest, []
     monkeypatch.setattr(Repository, "read_manifest", lambda *given: reads.append(given) or read_manifest(*given))
     assert len((await client.apply("nightly")).removed) == 29
