@@ -27,7 +27,6 @@ from benchmarks import (
     quiet_day,
     recovery,
     repositories,
-    repository_check,
     scale,
 )
 from benchmarks.cases import CASES
@@ -48,6 +47,7 @@ from benchmarks.profile import require_profiler
 from benchmarks.report import write_json
 from benchmarks.restic import require_restic
 from benchmarks.summary import Case, render_summary
+from benchmarks.terabyte import operations as terabyte
 from scripts.harness.paths import ROOT
 
 PEERS = {
@@ -69,9 +69,9 @@ OTHERS: dict[str, Callable[[Path], None]] = {
     "recover": recovery.run_recoveries,
     "recover-ten-million": recovery.run_tenfold,
     "replay": recovery.run_replay,
-    "repository-check": repository_check.run,
     "repositories": repositories.run,
     "scale": scale.run,
+    "terabyte": terabyte.run,
 }
 
 
