@@ -68,6 +68,8 @@ _LEASE_STATES_OF_LIVE_LEADER = 4
 _SILENCE_S = 2 * UPLOAD_S
 _CONNECT_S = 2.0
 _PROGRESS_TIMEOUT_S = 2.0
+# A replaced leader that is alive answers within this time. Without its answer, the outcome of the call is unknown.
+_LAST_RESPONSE_S = 3.0
 _PACKAGE = "/quiesce.v1."
 
 
@@ -267,6 +269,7 @@ class _IncomingCall:
         """Return the next response, or None after the last one.
 
         A suspended leader keeps its connections open. So the wait also ends when another coordinator has taken over.
+        A new leader at the same address does not count, because that process may be the one that has got the call.
         """
         reading = asyncio.ensure_future(anext(responses, None))
         try:
@@ -277,6 +280,8 @@ class _IncomingCall:
                 if self._upload_error is not None:
                     raise self._upload_error
                 if self._leadership.has_successor(leader):
+                    if (await asyncio.wait([reading], timeout=_LAST_RESPONSE_S))[0]:
+                        return reading.result()
                     detail = "another coordinator has taken over"
                     raise Unavailable(addresses=leader.address, seconds=f"{TTL_MS / 1000:g}", detail=detail)
         finally:

@@ -132,8 +132,8 @@ class Leadership:
         return self._leader if self.is_follower else None
 
     def has_successor(self, leader: LeaderLease) -> bool:
-        """Return whether any coordinator has acquired the lease since `leader` held it."""
-        return self._leader is not None and self._leader.term > leader.term
+        """Return whether a coordinator at another address has acquired the lease since `leader` held it."""
+        return self._leader is not None and self._leader.term > leader.term and self._leader.address != leader.address
 
     def build_not_leading_error(self) -> CoordinatorNotLeader:
         """Return the error that names the leader, if it is known."""

@@ -23,6 +23,8 @@ BATCH_BYTES = MEBIBYTE
 # Enough to keep the leader's disk and two followers busy. Each batch needs memory on both sides.
 BATCHES_IN_FLIGHT = 8
 WRITE_TIMEOUT_S = 60.0
+# A write that takes longer has waited for other writes. The leader throttles a user whose writes take about so long.
+_SLOW_WRITE_S = 2.0
 
 # Record cluster, position, version, kind and body. A tuple, because a `Record` takes longer to create than to load.
 RecordTuple: TypeAlias = tuple[int, int, int, RecordKind.ValueType, bytes, *tuple[Any, ...]]
@@ -40,6 +42,9 @@ async def load_records(
 ) -> None:
     """Write records in batches, several at a time.
 
+    A slow cluster gets fewer batches at a time. It refuses those that wait too long, and a refused batch starts again
+    behind the others. With a fixed number of batches, one of them could be refused until its timeout.
+
     Args:
         client: the client of the cluster.
         database: the name of the database.
@@ -53,17 +58,25 @@ async def load_records(
     """
     writes: set[asyncio.Task[None]] = set()
     written_count = 0
+    max_window = 1 if ordered else BATCHES_IN_FLIGHT
+    # The number of batches in flight follows the rule of TCP: additive increase, multiplicative decrease.
+    window = max_window
+    clock = asyncio.get_running_loop().time
 
     async def write_and_report(batch: list[RecordTuple]) -> None:
-        nonlocal written_count
+        nonlocal written_count, window
+        started_s = clock()
         await _write_batch(client, database, batch)
+        is_slow = clock() - started_s > _SLOW_WRITE_S
+        window = max(window // 2, 1) if is_slow else min(window + 1, max_window)
         written_count += len(batch)
         on_progress(written_count)
 
     batches = _split_into_batches(records)
     try:
         while batch := await asyncio.to_thread(next, batches, None) if read_in_thread else next(batches, None):
-            await _wait_for_writes(writes, 0 if ordered else BATCHES_IN_FLIGHT - 1)
+            while len(writes) >= window:
+                await _wait_for_writes(writes, len(writes) - 1)
             writes.add(asyncio.create_task(write_and_report(batch)))
         await _wait_for_writes(writes, 0)
     finally:

@@ -1,0 +1,50 @@
+"""A forwarded call that must not be repeated gets the answer of the leader, if the leader changes meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from coordinator.api.forwarding import LeaderForwarder
+from coordinator.state.leadership import LEASE_NAME, LeaderLease, Leadership
+from quiesce.errors import OutcomeUnknown
+from quiesce.rpc.credentials import Credentials
+from quiesce.text import clock_ms
+from quiesce.v1.policy_pb2 import Policy, RunPolicyRequest
+
+LEADER = "first:7100"
+
+
+async def run_policy_during_takeover(successor_address: str, answer_s: float) -> Any:
+    """Forward a call to a leader that answers after `answer_s`. Meanwhile, the follower learns of a new term."""
+    leadership = Leadership(mock.Mock(), holder="follower", address="follower:7100", clock_ms=clock_ms)
+    leadership._leader = LeaderLease(LEASE_NAME, "old process", LEADER, 1, 0)
+
+    async def refuse(_request: object, _context: object) -> None:
+        raise leadership.build_not_leading_error()
+
+    async def answer_late(*_arguments: object) -> Policy:
+        leadership._leader = LeaderLease(LEASE_NAME, "new process", successor_address, 2, 0)
+        await asyncio.sleep(answer_s)
+        return Policy(paused=True)
+
+    forwarder = LeaderForwarder(leadership, mock.Mock(), Credentials(ca="", token="", insecure=True))
+    forwarder.connections = mock.Mock(call=answer_late)
+    context = mock.Mock(invocation_metadata=tuple, time_remaining=lambda: None, peer=lambda: "ipv4:127.0.0.1:1")
+    return await forwarder.wrap_handler("/quiesce.v1.Policies/Run", refuse)(RunPolicyRequest(name="nightly"), context)
+
+
+async def test_leader_that_has_restarted_may_take_its_time() -> None:
+    assert (await run_policy_during_takeover(LEADER, answer_s=60)).paused
+
+
+async def test_replaced_leader_that_is_alive_may_still_answer() -> None:
+    assert (await run_policy_during_takeover("second:7100", answer_s=1)).paused
+
+
+async def test_replaced_leader_that_is_silent_is_abandoned() -> None:
+    with pytest.raises(OutcomeUnknown):
+        await run_policy_during_takeover("second:7100", answer_s=60)
