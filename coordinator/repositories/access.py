@@ -72,6 +72,7 @@ from quiesce_core.repository.upkeep.summary import (
 )
 from quiesce_core.server.daemon_certificate import get_process_certificate
 from quiesce_core.server.daemon_client import DaemonClient
+from quiesce_core.server.shares import OWN_WORK, PRINCIPAL
 from quiesce_core.snapshot.containers import MalformedObject
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Manifest, PolicyDocument, decode_manifest
@@ -95,7 +96,7 @@ class Lane(Enum):
     BACKUP = auto()
     # Retention, copies and checks.
     UPKEEP = auto()
-    # Drills, recoveries, restores and verifications, which outlast an outage as the two kinds above do.
+    # Drills, recoveries and verifications. Their requests outlast an outage, as do those of backups and upkeep.
     JOBS = auto()
     # Short commands of operators.
     REQUESTS = auto()
@@ -196,6 +197,9 @@ class RepositoryHandle:
         self._owner = owner
         self._known = owner.known
         self._lane = lane
+        # An operator can also start retention, and then waits for the answer.
+        is_own_upkeep = lane is Lane.UPKEEP and PRINCIPAL.get() == OWN_WORK
+        self._outlasts_outages = is_own_upkeep or lane in (Lane.BACKUP, Lane.JOBS)
 
     @property
     def name(self) -> str:
@@ -290,7 +294,7 @@ class RepositoryHandle:
         )
 
     def _choose_retry_limit(self) -> RetryLimit:
-        if self._lane not in (Lane.BACKUP, Lane.UPKEEP, Lane.JOBS):
+        if not self._outlasts_outages:
             return RetryLimit.CALL
         # The address of a repository that the cluster has never used may be wrong.
         return RetryLimit.JOB if self.expected_protection.id else RetryLimit.COMMAND

@@ -392,11 +392,18 @@ class Coordinator(BlockingClient[AsyncCoordinator]):
         insecure: bool = False,
         timeout_s: float | None = None,
         idle_s: float | None = None,
+        repository_wait_s: float = 0.0,
     ) -> None:
         """Create a client. AsyncCoordinator describes the arguments."""
         super().__init__(
             lambda: AsyncCoordinator(
-                addresses, ca=ca, token=token, insecure=insecure, timeout_s=timeout_s, idle_s=idle_s
+                addresses,
+                ca=ca,
+                token=token,
+                insecure=insecure,
+                timeout_s=timeout_s,
+                idle_s=idle_s,
+                repository_wait_s=repository_wait_s,
             )
         )
         self.backups = Backups(self._thread, self._async_client.backups)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from quiesce.client import Client, Coordinator
+from quiesce_core.repository.storage.timeouts import get_store_timeouts
 from quiesce_tools.cli.options import TIMEOUT_S, find_credentials
 
 
@@ -19,6 +20,13 @@ def connect_coordinator(addresses: str, timeout_s: float | None = None) -> Coord
     ctx = click.get_current_context().find_root()
     clients: dict[tuple[str, float | None], Coordinator] = ctx.meta.setdefault("quiesce.coordinators", {})
     if (addresses, timeout_s) not in clients:
-        client = Coordinator(addresses, timeout_s=timeout_s, **find_credentials(addresses))
-        clients[addresses, timeout_s] = ctx.with_resource(client)
+        clients[addresses, timeout_s] = ctx.with_resource(create_coordinator(addresses, timeout_s))
     return clients[addresses, timeout_s]
+
+
+def create_coordinator(addresses: str, timeout_s: float | None = None) -> Coordinator:
+    """Return a new client. Its calls wait for a repository as long as a command that opens the repository itself."""
+    repository_wait_s = get_store_timeouts().outage_s
+    return Coordinator(
+        addresses, timeout_s=timeout_s, repository_wait_s=repository_wait_s, **find_credentials(addresses)
+    )

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
+import math
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
 from dataclasses import replace
@@ -19,6 +21,7 @@ from quiesce.errors import (
     JobTakenOver,
     NoAnswer,
     QuiesceError,
+    RepositoryUnreachable,
     ServerOverloaded,
     Unavailable,
     wrap_errors_after_change,
@@ -27,21 +30,45 @@ from quiesce.limits import WINDOW_BYTES
 from quiesce.records import arguments
 from quiesce.rpc.credentials import Credentials
 from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
+from quiesce.text import format_duration
+
+_log = logging.getLogger(__name__)
 
 # How long it may take until another coordinator leads after the leading one has failed.
 FAILOVER_S = 20.0
 # The time to connect to the only coordinator, because a call does not try it twice. Most commands wait 5 s for a call.
 _ONLY_COORDINATOR_CONNECT_MS = 4_000
 _RETRY_PAUSE_S = 0.3
+_OUTAGE_REPORT_INTERVAL_S = 30.0
 _CHUNK_BYTES = 1 << 20
 # The errors after which another coordinator may lead.
 COORDINATOR_LOST = (CoordinatorNotLeader, JobTakenOver, Unavailable, DeadlineExceeded)
 
 
+class _RepositoryOutage:
+    """Lets one call wait up to `limit_s` seconds for a repository. The coordinator itself waits only some seconds."""
+
+    def __init__(self, limit_s: float) -> None:
+        self._end_s = time.monotonic() + limit_s
+        self._reported_s = -math.inf
+
+    async def wait_before_retry(self, error: RepositoryUnreachable) -> bool:
+        """Pause, and return True. Return False at once if no time is left."""
+        now_s = time.monotonic()
+        if now_s >= self._end_s:
+            return False
+        if now_s - self._reported_s >= _OUTAGE_REPORT_INTERVAL_S:
+            self._reported_s = now_s
+            _log.warning("%s Retrying for %s more.", error.message(), format_duration(self._end_s - now_s))
+        await asyncio.sleep(_RETRY_PAUSE_S)
+        return True
+
+
 class CoordinatorDispatcher:
     """The connections to the coordinators of one cluster, and the address of the one that seems to lead."""
 
-    def __init__(self, addresses: list[str], credentials: Credentials) -> None:
+    def __init__(self, addresses: list[str], credentials: Credentials, repository_wait_s: float = 0.0) -> None:
+        self._repository_wait_s = repository_wait_s
         connect_timeout_ms = _ONLY_COORDINATOR_CONNECT_MS if len(addresses) == 1 else None
         self.connections = ConnectionPool(credentials, connect_timeout_ms=connect_timeout_ms)
         self.addresses = addresses
@@ -50,6 +77,7 @@ class CoordinatorDispatcher:
     async def send(self, call: RpcCall[ResponseT], timeout_s: float) -> AsyncGenerator[ResponseT, None]:
         """Yield the responses to a call, each within `timeout_s`. Retry only before the first response."""
         deadline_s = time.monotonic() + FAILOVER_S
+        outage = _RepositoryOutage(self._repository_wait_s)
         maybe_applied = has_response = awaits_leader = False
         while True:
             address = self._address
@@ -65,6 +93,10 @@ class CoordinatorDispatcher:
                     self._switch_from(address, error)
                 if has_response:
                     raise
+                # The coordinator raises another error if the call has changed something that it must not repeat.
+                if isinstance(error, RepositoryUnreachable) and await outage.wait_before_retry(error):
+                    deadline_s = time.monotonic() + FAILOVER_S
+                    continue
                 awaits_leader |= isinstance(error, CoordinatorNotLeader)
                 if time.monotonic() >= deadline_s or not self._can_retry(address, call, error, awaits_leader):
                     with wrap_errors_after_change(LOST_ATTEMPT, has_changed=maybe_applied):

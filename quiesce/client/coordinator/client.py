@@ -38,6 +38,7 @@ class AsyncCoordinator:
         insecure: bool = False,
         timeout_s: float | None = None,
         idle_s: float | None = None,
+        repository_wait_s: float = 0.0,
     ) -> None:
         """Create a client.
 
@@ -48,13 +49,15 @@ class AsyncCoordinator:
             insecure: without `ca`, use plain text, also to other machines, and take no defaults.
             timeout_s: seconds for a call (default: 10; 60 for `snapshots` and `retention`; 120 for `snapshot_records`).
             idle_s: the maximum seconds between two answers of a stream (default: 180; 700 for `orientdb_files`).
+            repository_wait_s: for how many seconds a call is repeated while its repository is not available. A warning
+                is logged meanwhile. By default, the call raises RepositoryUnreachable. Jobs always wait.
 
         Raises:
             SecretWithoutTls, PlainTextRefused, FileUnusable: as for AsyncClient.
         """
         addresses = split_addresses(addresses)
         credentials = resolve_credentials(",".join(addresses), ca=ca, token=token, insecure=insecure)
-        self._dispatcher = CoordinatorDispatcher(addresses, credentials)
+        self._dispatcher = CoordinatorDispatcher(addresses, credentials, repository_wait_s)
         self.backups = AsyncBackups(self._dispatcher, timeout_s, idle_s)
         self.snapshots = AsyncSnapshots(self._dispatcher, timeout_s, idle_s)
         self.snapshot_records = AsyncSnapshotRecords(self._dispatcher, timeout_s, idle_s)

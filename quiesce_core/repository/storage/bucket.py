@@ -196,8 +196,14 @@ class BucketStore:
 
         def attempt_download() -> bytes:
             # The size of a whole object is not known in advance.
-            with self._link.downloads.admit_transfer(0 if offset is None else length - sum(map(len, chunks))):
-                self._connection.call_store_once(operation, read_remainder)
+            try:
+                with self._link.downloads.admit_transfer(0 if offset is None else length - sum(map(len, chunks))):
+                    self._connection.call_store_once(operation, read_remainder)
+            except RepositoryUnusable as error:
+                if not chunks or get_error_code(error) != "InvalidRange":
+                    raise
+                chunks.clear()
+                raise TransientFailure("the object was replaced by a shorter one while it was read") from error
             return b"".join(chunks)
 
         with self._explain_archived_object(name):

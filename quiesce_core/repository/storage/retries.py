@@ -17,6 +17,7 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from time import sleep
 from typing import TypeVar
 
 from quiesce.errors import RepositoryUnreachable
@@ -126,7 +127,7 @@ class Retrier:
         self._report_outage(failure, limit_s)
         pause_s = min(self._choose_pause_s(failure), max(limit_s - self._outage_s, 0.0))
         log.debug("%s failed, and is repeated in %.1f s: %s", self.operation, pause_s, failure.problem)
-        time.sleep(pause_s)
+        sleep(pause_s)
         self._outage_s += pause_s
 
     def _choose_limit_s(self) -> float:

@@ -21,6 +21,7 @@ from quiesce.v1.recovery_pb2 import PlannedRecord, RecoveryReport, UploadRespons
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.formatting import format_properties
+from quiesce_tools.cli.clients import create_coordinator
 from quiesce_tools.cli.options import (
     MutatingCommand,
     add_yes_option,
@@ -92,7 +93,7 @@ def run_recovery(
     """
     options |= {"repository": source.repository, "source_cluster": source.source_cluster}
     # It has its own client, because the shared one would keep the upload until the console ends.
-    with Coordinator(source.coordinator, **find_credentials(source.coordinator)) as coordinator:
+    with create_coordinator(source.coordinator) as coordinator:
         if file is not None:
             # The coordinator keeps the file while this stream is open: until the client is closed.
             responses = coordinator.recoveries.upload(file, passphrase=_check_file(file, source.passphrase_file))

@@ -1,0 +1,246 @@
+"""Requests to a real bucket over a slow, throttled or interrupted link. The timeouts are scaled down."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager
+from functools import partial
+
+import pytest
+
+from quiesce.errors import RepositoryUnreachable
+from quiesce_core.base.paths import parse_repository_address
+from quiesce_core.repository import ObjectStore, RetryLimit, open_repository
+from quiesce_core.repository.storage import retries
+from quiesce_core.repository.storage.format_file import open_store
+from quiesce_core.repository.storage.link import MAX_PARALLEL_UPLOADS, get_link
+from scripts.harness.s3_proxy import Fault, Outage, Proxy, running_proxy
+from scripts.harness.s3_server import BucketServer, S3Server
+from scripts.harness.waiting import until
+from tests.support.repository.timeouts import set_store_timeouts
+
+pytestmark = [pytest.mark.xdist_group("s3"), pytest.mark.timeout(120)]
+
+SILENCE_S = 1.0
+# At this rate, `DATA` needs twice the time that an answer may be silent.
+SLOW_BYTES_PER_S = 200_000
+DATA = os.urandom(400_000)
+NAME = "packs/a"
+
+OUTAGES: dict[str, Callable[[Proxy], AbstractContextManager[None]]] = {
+    **{outage.name: partial(Proxy.interrupted, outage=outage) for outage in Outage},
+    **{fault.name: partial(Proxy.failing, fault=fault) for fault in (Fault.SLOW_DOWN, Fault.HANG)},
+}
+OPERATIONS: list[Callable[[ObjectStore], bool]] = [
+    lambda store: store.get(NAME, len(DATA)) == DATA,
+    lambda store: store.get_range(NAME, 5, 300_000) == DATA[5:300_005],
+    lambda store: store.get_size(NAME) == len(DATA),
+    lambda store: [info.name for info in store.list_objects("packs")] == [NAME],
+    lambda store: store.list_folders("packs") == [],
+    lambda store: store.list_archived_objects("packs") == set(),
+    lambda store: store.put_if_absent("tables/a", DATA),
+    lambda store: not store.put_if_absent(NAME, b"another"),
+    lambda store: store.replace("tables/b", b"x") is None,
+    lambda store: store.delete("tables/c") is None,
+    lambda store: store.check_writable() is None,
+]
+
+
+@pytest.fixture(autouse=True)
+def scaled_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    set_store_timeouts(
+        monkeypatch,
+        outage_s=100,
+        short_outage_s=0.2,
+        silence_s=SILENCE_S,
+        first_pause_s=0.01,
+        max_pause_s=0.2,
+        min_bytes_per_s=SLOW_BYTES_PER_S / 2,
+    )
+
+
+@pytest.fixture
+def proxy(s3: S3Server) -> Iterator[Proxy]:
+    with running_proxy(s3.endpoint) as running:
+        yield running
+
+
+@pytest.fixture
+def address(s3: S3Server, proxy: Proxy) -> str:
+    return s3.address(os.urandom(8).hex(), proxy.endpoint)
+
+
+@pytest.fixture
+def store(address: str) -> ObjectStore:
+    return open_store(parse_repository_address(address))
+
+
+def find_problem(store: ObjectStore) -> str:
+    wait = get_link(store.location).find_wait()
+    return wait.problem if wait else ""
+
+
+def test_transfers_may_take_longer_than_the_silence(bucket_server: BucketServer) -> None:
+    with running_proxy(bucket_server.endpoint) as proxy:
+        store = open_store(parse_repository_address(bucket_server.address(os.urandom(8).hex(), proxy.endpoint)))
+        proxy.bytes_per_s = SLOW_BYTES_PER_S
+        assert store.put_if_absent(NAME, DATA)
+        assert store.get(NAME, len(DATA)) == DATA
+        assert max(proxy.uploaded_bytes, proxy.downloaded_bytes) < 1.5 * len(DATA)
+
+
+def test_deadline_grows_after_the_link_has_become_slow(store: ObjectStore, proxy: Proxy) -> None:
+    store.put_if_absent("packs/fast", DATA * 10)
+    proxy.bytes_per_s = SLOW_BYTES_PER_S
+    assert store.put_if_absent(NAME, DATA)
+
+
+@pytest.mark.parametrize("fault", [Fault.REQUEST_TIMEOUT, Fault.UNAVAILABLE, Fault.HANG])
+def test_upload_is_repeated(store: ObjectStore, proxy: Proxy, fault: Fault) -> None:
+    proxy.inject(fault)
+    assert store.put_if_absent(NAME, b"x")
+
+
+def test_upload_whose_answer_is_lost_is_sent_once(store: ObjectStore, proxy: Proxy) -> None:
+    proxy.inject(Fault.ANSWER_LOST)
+    assert store.put_if_absent(NAME, DATA)
+    assert proxy.uploaded_bytes < 1.5 * len(DATA)
+
+
+@pytest.mark.parametrize("is_range", [False, True])
+def test_download_continues_where_it_was_cut(bucket_server: BucketServer, is_range: bool) -> None:
+    with running_proxy(bucket_server.endpoint) as proxy:
+        store = open_store(parse_repository_address(bucket_server.address(os.urandom(8).hex(), proxy.endpoint)))
+        store.put_if_absent(NAME, DATA)
+        proxy.inject(*[Fault.DOWNLOAD_CUT] * 3, method="GET")
+        if is_range:
+            assert store.get_range(NAME, 7, 2 * len(DATA)) == DATA[7:]
+        else:
+            assert store.get(NAME, 2 * len(DATA)) == DATA
+        # From the start, the four attempts would have transferred 2.5 times the object.
+        assert proxy.downloaded_bytes < 2 * len(DATA)
+
+
+def test_download_never_joins_two_versions_of_an_object(
+    s3: S3Server, address: str, store: ObjectStore, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    direct = open_store(parse_repository_address(address.replace(proxy.endpoint, s3.endpoint)))
+    # Shorter than the part that has arrived, and longer.
+    for replacement in (b"short", os.urandom(len(DATA))):
+        direct.replace(NAME, DATA)
+        proxy.inject(Fault.DOWNLOAD_CUT, method="GET")
+        monkeypatch.setattr(retries, "sleep", lambda _, data=replacement: direct.replace(NAME, data))
+        assert store.get(NAME, len(DATA)) == replacement
+
+
+def test_long_listing_continues_where_it_was_cut(store: ObjectStore, proxy: Proxy, s3: S3Server, address: str) -> None:
+    direct = open_store(parse_repository_address(address.replace(proxy.endpoint, s3.endpoint)))
+    names = [f"pins/{number:04}" for number in range(1_010)]
+    with ThreadPoolExecutor(4) as pool:
+        assert all(pool.map(lambda name: direct.put_if_absent(name, b""), names))
+    with ThreadPoolExecutor(1) as pool, proxy.failing(Fault.DOWNLOAD_CUT, "GET", "continuation-token"):
+        listing = pool.submit(lambda: [info.name for info in store.list_objects("pins")])
+        assert listing.result(60) == names
+
+
+@pytest.mark.parametrize("outage", OUTAGES)
+def test_every_operation_outlasts_an_outage(
+    store: ObjectStore, proxy: Proxy, outage: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store.put_if_absent(NAME, DATA)
+    waiting_threads: set[int] = set()
+
+    def record_pause(pause_s: float) -> None:
+        waiting_threads.add(threading.get_ident())
+        time.sleep(pause_s)
+
+    monkeypatch.setattr(retries, "sleep", record_pause)
+    with ThreadPoolExecutor(len(OPERATIONS)) as pool:
+        with OUTAGES[outage](proxy):
+            results = [pool.submit(operation, store) for operation in OPERATIONS]
+            until(lambda: len(waiting_threads) == len(OPERATIONS), 60, "each operation has failed")
+            until(lambda: (wait := get_link(store.location).find_wait()) and wait.elapsed_s > 1, 60, "the outage lasts")
+            assert not any(result.done() for result in results)
+        assert all(result.result() for result in results)
+    assert not find_problem(store)
+
+
+@pytest.mark.parametrize("outage", OUTAGES)
+def test_long_outage_names_the_bucket(
+    store: ObjectStore, proxy: Proxy, outage: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store.put_if_absent(NAME, DATA)
+    set_store_timeouts(monkeypatch, outage_s=0.3, silence_s=0.3, min_bytes_per_s=1e9)
+
+    def assert_fails(operation: Callable[[ObjectStore], bool]) -> None:
+        with pytest.raises(RepositoryUnreachable) as caught:
+            operation(store)
+        assert store.location in caught.value.message()
+        assert "credentials" not in caught.value.message()
+
+    with ThreadPoolExecutor(len(OPERATIONS)) as pool, OUTAGES[outage](proxy):
+        list(pool.map(assert_fails, OPERATIONS))
+
+
+def test_uploads_that_hang_are_named(store: ObjectStore, proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
+    set_store_timeouts(monkeypatch, outage_s=1)
+    with ThreadPoolExecutor(1) as pool, proxy.failing(Fault.HANG, "PUT"):
+        upload = pool.submit(store.put_if_absent, NAME, b"x")
+        until(lambda: "the upload did not finish" in find_problem(store), 60, "the problem is visible")
+        with pytest.raises(RepositoryUnreachable):
+            upload.result()
+
+
+def test_only_jobs_wait_for_a_server_that_was_never_reached(address: str, proxy: Proxy) -> None:
+    with ThreadPoolExecutor(1) as pool:
+        with proxy.interrupted(Outage.REFUSED):
+            job = pool.submit(open_repository, address, create=True, retry_limit=RetryLimit.JOB)
+            until(lambda: (wait := get_link(address).find_wait()) and wait.elapsed_s > 1, 60, "the job waits")
+            for limit in (RetryLimit.COMMAND, RetryLimit.CALL):
+                with pytest.raises(RepositoryUnreachable, match="Check the endpoint"):
+                    open_repository(address, retry_limit=limit)
+        assert job.result().id
+
+
+def test_retry_after_is_respected(store: ObjectStore, proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
+    pauses: list[float] = []
+    monkeypatch.setattr(retries, "sleep", pauses.append)
+    proxy.retry_after_s = 20
+    proxy.inject(Fault.SLOW_DOWN, method="GET")
+    store.list_archived_objects("packs")
+    assert max(pauses) == 20
+
+
+@pytest.mark.parametrize(("in_flight_s", "parallel"), [(0.001, 1), (1_000, MAX_PARALLEL_UPLOADS)])
+def test_slow_link_gets_fewer_uploads_at_a_time(
+    store: ObjectStore, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, in_flight_s: float, parallel: int
+) -> None:
+    set_store_timeouts(monkeypatch, in_flight_s=in_flight_s, silence_s=30)
+    proxy.connection_bytes_per_s = len(DATA) * (10 if parallel == 1 else 1)
+    with ThreadPoolExecutor(MAX_PARALLEL_UPLOADS) as pool:
+        names = [f"packs/{number}" for number in range(1 + MAX_PARALLEL_UPLOADS)]
+        assert all(pool.map(lambda name: store.put_if_absent(name, DATA), names))
+    # The proxy may still count a request whose answer has just arrived.
+    assert parallel - 1 <= proxy.peak_requests <= parallel + 1
+
+
+def test_command_says_what_it_waits_for_and_ends_on_ctrl_c(address: str, proxy: Proxy) -> None:
+    open_repository(address, create=True)
+    command = [sys.executable, "-m", "quiesce_tools", "snapshots", "--repository", address]
+    with (
+        proxy.failing(Fault.UNAVAILABLE, "GET", "snapshots"),
+        subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process,
+    ):
+        assert process.stderr is not None
+        message = process.stderr.readline()
+        process.send_signal(signal.SIGINT)
+        assert process.wait(60) == 130
+    assert message.startswith(f"Waiting for repository {address}")
+    assert "503 SlowDown" in message
