@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from quiesce.errors import ErrorKind
+from quiesce_core.repository.storage.timeouts import TEST_VARIABLE
 from scripts.harness.daemon import SMALL_BALLAST, Daemon, named_error
 from scripts.harness.launcher import Forked
 from scripts.harness.paths import ROOT
@@ -42,7 +43,7 @@ def user_environment() -> dict[str, str]:
     return SMALL_BALLAST | {
         name: value
         for name, value in os.environ.items()
-        if not name.startswith("QUIESCE") or name == "QUIESCE_CERTIFICATES"
+        if not name.startswith("QUIESCE") or name in ("QUIESCE_CERTIFICATES", TEST_VARIABLE)
     }
 
 

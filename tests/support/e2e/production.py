@@ -18,6 +18,7 @@ from typing import Any
 
 from quiesce import Client
 from quiesce.rpc.credentials import Credentials
+from quiesce_core.repository.storage.timeouts import TEST_VARIABLE
 from quiesce_core.server.daemon_certificate import DaemonCertificate
 from scripts.harness.cli import Answer, quiesce
 from scripts.harness.cluster import RunningCluster, reserve_loopback_subnet
@@ -91,6 +92,7 @@ class Production(RunningCluster):
         self.environment = {
             name: value for name, value in os.environ.items() if not name.startswith(("QUIESCE", "AWS"))
         }
+        self.environment[TEST_VARIABLE] = os.environ.get(TEST_VARIABLE, "")
         self.environment |= {"AWS_SHARED_CREDENTIALS_FILE": str(credentials), "XDG_CONFIG_HOME": str(self.operator)}
 
     @property

@@ -11,7 +11,6 @@ from typing import Any
 import click
 
 from quiesce import reasons
-from quiesce.client import Coordinator
 from quiesce.errors import NotApplied, Unavailable, is_error
 from quiesce.records.changes import format_statement_ids
 from quiesce.records.recovery_target import format_point
@@ -19,15 +18,14 @@ from quiesce.text import format_amount, format_time
 from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, Job, JobProgress
 from quiesce.v1.recovery_pb2 import PlannedRecord, RecoveryReport, UploadResponse
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_tools.cli.clients import create_coordinator
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.formatting import format_properties
-from quiesce_tools.cli.clients import create_coordinator
 from quiesce_tools.cli.options import (
     MutatingCommand,
     add_yes_option,
     coordinator_option,
     coordinator_repository_option,
-    find_credentials,
 )
 from quiesce_tools.cli.output import Output, StagedProgress, pass_output
 from quiesce_tools.cli.part_recovery import (

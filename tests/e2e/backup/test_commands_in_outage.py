@@ -1,0 +1,52 @@
+"""A call to the coordinator names a bucket that is away. A command repeats the call, and says what it waits for."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from quiesce import Coordinator
+from quiesce.errors import RepositoryUnreachable
+from scripts.harness.cli import user_environment
+from scripts.harness.cluster import Cluster
+from scripts.harness.s3_proxy import Outage, running_proxy
+from scripts.harness.s3_server import running_s3
+from tests.support.repository.timeouts import set_store_timeouts
+
+
+def test_calls_fail_and_commands_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    set_store_timeouts(monkeypatch, outage_s=600, short_outage_s=0.5, max_pause_s=0.5)
+    (tmp_path / "s3").mkdir()
+    with running_s3(tmp_path / "s3") as s3, running_proxy(s3.endpoint) as proxy:
+        address = s3.address("shop", proxy.endpoint)
+        with (
+            Cluster(tmp_path, size=1, coordinator_options={"repository": address}) as cluster,
+            Coordinator(cluster.coordinator_address, **cluster.credentials) as coordinator,
+        ):
+            snapshot_id = coordinator.backups.create().wait().snapshot_id
+            environment = user_environment() | {"QUIESCE_COORDINATOR": cluster.coordinator_address}
+            with proxy.interrupted(Outage.UNAVAILABLE):
+                processes = [
+                    subprocess.Popen(
+                        [sys.executable, "-m", "quiesce_tools", *arguments],
+                        env=environment,
+                        stdout=subprocess.PIPE,
+                        stderr=subprocess.STDOUT,
+                        text=True,
+                    )
+                    for arguments in (["snapshots"], ["snapshots", "prune"])
+                ]
+                for call in (coordinator.snapshots.list, coordinator.retention.collect):
+                    with pytest.raises(RepositoryUnreachable, match="503 SlowDown"):
+                        call()
+                for process in processes:
+                    assert process.stdout is not None
+                    message = next(line for line in process.stdout if not line.startswith("Cluster:"))
+                    assert "503 SlowDown" in message
+                    assert "Retrying for" in message
+            outputs = [process.communicate(timeout=120)[0] for process in processes]
+    assert [process.returncode for process in processes] == [0, 0], outputs
+    assert snapshot_id in outputs[0]
