@@ -22,6 +22,7 @@ from typing import TypeVar
 
 from quiesce.errors import RepositoryUnreachable
 from quiesce.text import format_duration
+from quiesce_core.base import event_log
 from quiesce_core.repository.storage.link import Link
 from quiesce_core.repository.storage.timeouts import RetryLimit, get_store_timeouts
 
@@ -126,7 +127,9 @@ class Retrier:
         )
         self._report_outage(failure, limit_s)
         pause_s = min(self._choose_pause_s(failure), max(limit_s - self._outage_s, 0.0))
-        log.debug("%s failed, and is repeated in %.1f s: %s", self.operation, pause_s, failure.problem)
+        event_log.debug(
+            "repeating a request", operation=self.operation, pause_s=f"{pause_s:.1f}", error=failure.problem
+        )
         sleep(pause_s)
         self._outage_s += pause_s
 
