@@ -682,6 +682,14 @@ def unknown_repository(*, repository: object, known: object) -> None:
 
 
 @_row(RepositoryUnusable)
+def object_not_copied(*, object: object, repository: object, detail: object) -> None:
+    """Object {object} could not be copied, because repository {repository} refuses it: {detail}.
+
+    The snapshots that do not need this object are still copied.
+    """
+
+
+@_row(RepositoryUnusable)
 def objects_not_deleted(*, repository: object, count: object, detail: object) -> None:
     """Some objects in repository {repository} could not be deleted ({count} in all). The first failure was: {detail}.
 

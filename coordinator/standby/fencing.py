@@ -5,6 +5,7 @@ This cannot stop a primary that reaches none of these repositories, or has no co
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
@@ -15,10 +16,10 @@ from coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from coordinator.policies.timetable import RunRetry
 from coordinator.repositories.lineage import LineageDecisions
 from coordinator.state.change_log import fetch_change_log
-from coordinator.upkeep.queue import ARCHIVING_ROLES, UpkeepContext, WorkItem, postpone_on_error
+from coordinator.upkeep.queue import ARCHIVING_ROLES, UpkeepContext, WorkItem, WorkPostponed, postpone_on_error
 from coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce import reasons
-from quiesce.errors import RepositoryFull, RepositoryUnusable
+from quiesce.errors import RepositoryFull, RepositoryMissing, RepositoryUnusable
 from quiesce.records.changes import ChangePosition
 from quiesce.rpc.tls import read_file
 from quiesce.v1.change_pb2 import ChangeRoleRequest
@@ -57,6 +58,15 @@ def _is_trusted(marker: PromotionMarker, primary_id: str) -> bool:
     return is_statement_signed(marker.signature, read_file(certificate.authorities.path), statement)
 
 
+@contextlib.contextmanager
+def _postpone_while_missing() -> Iterator[None]:
+    """The first backup or copy creates a repository. If it should exist already, the status says so."""
+    try:
+        yield
+    except RepositoryMissing:
+        raise WorkPostponed from None
+
+
 class _Look(NamedTuple):
     """A look that found no marker: the opened markers, the cluster's last change before it, and its time."""
 
@@ -92,14 +102,14 @@ class Fencing:
                 marker = sign_marker(source.cluster_id, self._context.client.cluster_id or "")
                 PromotionMarkers(repository, source.cluster_id).put(marker)
 
-        with postpone_on_error(unless=(RepositoryUnusable, RepositoryFull)):
+        with postpone_on_error(unless=(RepositoryUnusable, RepositoryFull)), _postpone_while_missing():
             source = (await self._admin.get_replication()).source
             if source.cluster_id and not source.staging:
                 await self._context.get_repository(name).run(put_marker)
 
     async def look_for_promotion(self, name: str) -> None:
         """Demote this cluster if a repository has the marker of a promoted standby. Raises PromotionNotTrusted."""
-        with postpone_on_error():
+        with postpone_on_error(), _postpone_while_missing():
             replication = await self._admin.get_replication()
             if replication.successor_id:
                 return

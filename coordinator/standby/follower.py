@@ -8,31 +8,38 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left, bisect_right
+from collections.abc import Callable
+from functools import partial
 from itertools import accumulate
+from typing import TypeVar
 
 import msgspec
 
+from coordinator.repositories.waiting import call_repository, describe_outage
 from quiesce import reasons
 from quiesce.limits import CHILD_MEMORY_BYTES, MEBIBYTE
 from quiesce.records.changes import ChangePosition, check_known_fields
 from quiesce.v1.change_pb2 import ApplyChangesRequest, ArchiveCursor, WatchResponse
-from quiesce_core.base.paths import resolve_shared_repository
+from quiesce_core.base.paths import resolve_shared_repository, strip_profile
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.daemon.children import ChildProgram
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import ChangeFile
 from quiesce_core.repository.storage.protection import Protection
+from quiesce_core.repository.storage.timeouts import RetryLimit
 from quiesce_core.server.daemon_client import DaemonAdmin, DaemonClient
 from quiesce_core.snapshot.containers import compute_digest
 
-FOLLOWER = ChildProgram("archive follower", "coordinator.standby.follower:run_follower", bool, CHILD_MEMORY_BYTES)
+Result = TypeVar("Result")
 # Each look for the next file is one request to the bucket.
 _POLL_INTERVAL_S = 1.0
 # A request ends with the command that reaches this size. Reads on the standby wait while it is applied.
 _REQUEST_BYTES = MEBIBYTE // 2
 PART_BYTES = 8 * MEBIBYTE
 _CALL_TIMEOUT_S = 60.0
+# The maximum time for a small request to a directory. Requests to a bucket have their own deadlines.
+_HANG_S = 120.0
 
 
 class FollowerTask(msgspec.Struct, frozen=True):
@@ -43,16 +50,36 @@ class FollowerTask(msgspec.Struct, frozen=True):
     protection: Protection
 
 
-async def run_follower(task: FollowerTask, parent: Parent[bool]) -> None:
-    """The function of the child. It reports each successful step, and returns if a request has no effect."""
+class FollowerReport(msgspec.Struct, frozen=True):
+    """A step has succeeded, or the follower still waits for the repository. `outage` says why its requests fail."""
+
+    has_succeeded: bool
+    outage: str = ""
+
+
+FOLLOWER = ChildProgram(
+    "archive follower", "coordinator.standby.follower:run_follower", FollowerReport, CHILD_MEMORY_BYTES
+)
+
+
+async def run_follower(task: FollowerTask, parent: Parent[FollowerReport]) -> None:
+    """The function of the child. It reports each step and each wait, and returns if a request has no effect."""
+    address = resolve_shared_repository(task.repository)
+    location = strip_profile(address)
+
+    def report_wait() -> None:
+        parent.report(FollowerReport(has_succeeded=False, outage=describe_outage(location)))
+
+    async def read(call: Callable[[], Result]) -> Result:
+        return await call_repository(call, location, hang_s=_HANG_S, on_poll=report_wait)
+
     async with DaemonClient(task.cluster, name="archive follower", timeout_s=_CALL_TIMEOUT_S) as client:
         replication = await client.admin.get_replication()
-        # These calls block, which delays nothing else here. If one hangs, the coordinator kills this process.
-        repository = open_repository(resolve_shared_repository(task.repository), expected=task.protection)
+        repository = await read(partial(open_repository, address, expected=task.protection, retry_limit=RetryLimit.JOB))
         archive, cursor = Archive(repository, replication.source.timeline_id), replication.cursor
         while True:
-            if (file := read_next_file(archive, cursor)) is None:
-                parent.report(True)
+            if (file := await read(partial(read_next_file, archive, cursor))) is None:
+                parent.report(FollowerReport(has_succeeded=True))
                 await asyncio.sleep(_POLL_INTERVAL_S)
                 continue
             requests = FileRequests(archive, file)
@@ -61,7 +88,7 @@ async def run_follower(task: FollowerTask, parent: Parent[bool]) -> None:
                 before, cursor = cursor, await send_in_parts(client.admin, requests.build_next(cursor))
                 if cursor == before:
                     return
-                parent.report(True)
+                parent.report(FollowerReport(has_succeeded=True))
 
 
 def read_next_file(archive: Archive, cursor: ArchiveCursor) -> ChangeFile | None:

@@ -29,7 +29,7 @@ from quiesce_core.snapshot.lineage import Lineage
 _FOLLOW_KEY = WorkKey(WorkKind.FOLLOW)
 _RETRY = RunRetry(first_ms=250, max_ms=8_000)
 _CHECK_INTERVAL_MS = 30_000
-# The download of a full change file at 64 KiB per second.
+# The follower reports while it waits for the repository, but not while it sends a large command to the nodes.
 _SILENCE_S = 256.0
 
 
@@ -79,8 +79,10 @@ class StandbySupervisor:
         task = FollowerTask(self._cluster, repository.address_with_profile, repository.expected_protection)
         try:
             async with run_child(FOLLOWER, task, silence_s=_SILENCE_S) as child:
-                async for _ in child:
-                    self._queue.record_result(_FOLLOW_KEY)
+                async for report in child:
+                    self._queue.record_outage(_FOLLOW_KEY, report.outage)
+                    if report.has_succeeded:
+                        self._queue.record_result(_FOLLOW_KEY)
         except ChildFailed as failure:
             raise reasons.follower_failed(detail=failure) from failure
         raise WorkPostponed

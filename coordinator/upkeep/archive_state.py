@@ -25,7 +25,7 @@ class ArchiverTask(msgspec.Struct, frozen=True):
         repository: its address, with the profile.
         protection: what the cluster remembers about the repository.
         change_log: an encoded `ChangeLogStatus`.
-        stall_s: the maximum time for a small request to the repository.
+        stall_s: the maximum time for a small request to a directory. Requests to a bucket have their own deadlines.
         last_end: the last file that an archiver has reported in this repository.
         timeline_id: the archive to write.
         are_nodes_behind: the clocks of the nodes are behind that of this machine.
@@ -61,11 +61,13 @@ class ArchiverReport(msgspec.Struct, frozen=True):
         progress: None until it has written a file.
         files: the headers of the files that it has written since the last report.
         error: why summaries fail. That does not end the archiver.
+        outage: why its requests to the repository keep failing, while they are still repeated.
     """
 
     progress: ArchiveProgress | None = None
     files: list[ChangeFileHeader] = []
     error: str = ""
+    outage: str = ""
 
 
 ARCHIVER = ChildProgram("archiver", "coordinator.upkeep.archiver:run_archiver", ArchiverReport, CHILD_MEMORY_BYTES)

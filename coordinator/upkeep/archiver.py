@@ -17,13 +17,13 @@ import time
 import traceback
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import NoReturn, TypeVar
 
+from coordinator.repositories.waiting import call_repository, describe_outage
 from coordinator.state.change_log import fetch_log_end, has_diverged
 from coordinator.upkeep.archive_state import ArchiveProgress, ArchiverReport, ArchiverTask
 from quiesce import reasons
-from quiesce.errors import ArchiveDiverged, NoLeader, QuiesceError, RepositoryStalled
+from quiesce.errors import ArchiveDiverged, NoLeader, QuiesceError
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms
 from quiesce.v1.change_pb2 import Change, ChangeLogStatus, WatchResponse
@@ -35,6 +35,7 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive.archive_format import FILE_BYTES, IDLE_FILE_INTERVAL_S, ChangeFileHeader, get_group
 from quiesce_core.repository.archive.outline import summarize_full_groups
+from quiesce_core.repository.storage.timeouts import RetryLimit
 from quiesce_core.server.daemon_client import DaemonClient
 
 Result = TypeVar("Result")
@@ -44,10 +45,12 @@ FLUSH_INTERVAL_S = 2.0
 # Without changes, an empty file says that time has passed. The first one comes soon after the last change.
 IDLE_PAUSES_S = (5.0, 55.0, IDLE_FILE_INTERVAL_S)
 _SUMMARY_RETRY_S = 30.0
-# A summary, or a comparison with the change log, may take thousands of requests.
-_LONG_READ_S = 1_800.0
-# An upload gets as much time as it needs at this rate.
-_MIN_BYTES_PER_S = 64 << 10
+# The recovery window grows only by whole files, and an interruption loses the file in flight. So on a slow link, a file
+# gets only as many changes as can be uploaded in about this time.
+_FILE_UPLOAD_S = 10.0
+_MIN_FILE_BYTES = 256 << 10
+# The size of a file for a bucket, until an upload has shown the speed of the link.
+_FIRST_FILE_BYTES = 1 << 20
 # The cluster may elect a new leader meanwhile.
 _CALL_TIMEOUT_S = 30.0
 
@@ -81,6 +84,9 @@ class Archiver:
         self._task = task
         self._client = client
         self._report = report
+        self._location = strip_profile(task.repository)
+        # A batch with this many bytes is full.
+        self._file_bytes = min(_FIRST_FILE_BYTES, FILE_BYTES) if is_bucket_address(task.repository) else FILE_BYTES
         self._change_log = ChangeLogStatus.FromString(task.change_log)
         self._enabled_at = ChangePosition.from_message(self._change_log.enabled_at)
         self._batch = _Batch(self._enabled_at, 0)
@@ -109,21 +115,12 @@ class Archiver:
                 raise
             raise errors.exceptions[0] from None
 
-    async def _call_repository(self, call: Callable[[], Result], extra_s: float = 0.0) -> Result:
-        timeout_s = self._task.stall_s + extra_s
-        try:
-            async with asyncio.timeout(timeout_s):
-                return await asyncio.to_thread(call)
-        except TimeoutError:
-            raise RepositoryStalled(repository=self._location, seconds=f"{timeout_s:.0f}") from None
-
-    @property
-    def _location(self) -> str:
-        address = self._task.repository
-        return strip_profile(address) if is_bucket_address(address) else address
+    async def _call_repository(self, call: Callable[[], Result]) -> Result:
+        return await call_repository(call, self._location, hang_s=self._task.stall_s)
 
     def _open_archive(self) -> Archive:
-        repository = open_repository(resolve_shared_repository(self._task.repository), expected=self._task.protection)
+        address = resolve_shared_repository(self._task.repository)
+        repository = open_repository(address, expected=self._task.protection, retry_limit=RetryLimit.JOB)
         archive = Archive(repository, self._task.timeline_id)
         archive.are_nodes_behind, archive.on_stored = self._task.are_nodes_behind, self._unreported_files.append
         return archive
@@ -143,7 +140,7 @@ class Archiver:
         end = await self._call_repository(lambda: self._find_end(archive))
         complete_after = ChangePosition.from_message(self._change_log.complete_after)
         if end is not None and end.position >= complete_after:
-            read = partial(self._call_repository, extra_s=_LONG_READ_S)
+            read = self._call_repository
             if await has_diverged(self._client, self._task.cluster_id, self._change_log, archive, end, read):
                 raise ArchiveDiverged(repository=self._location)
             self._batch = _Batch(end.position, end.time_ms)
@@ -191,7 +188,7 @@ class Archiver:
         async for response in responses:
             self._batch.add_response(response)
             self._may_be_due.set()
-            if self._batch.size_bytes >= FILE_BYTES:
+            if self._batch.size_bytes >= self._file_bytes:
                 self._has_space.clear()
                 await self._has_space.wait()
         self._is_watch_over = True
@@ -211,7 +208,7 @@ class Archiver:
             del batch
 
     async def _wait_until_due(self, end: ArchiveEnd, last_file_s: float, idle_pause_s: float) -> None:
-        while (batch := self._batch).size_bytes < FILE_BYTES and not self._is_watch_over:
+        while (batch := self._batch).size_bytes < self._file_bytes and not self._is_watch_over:
             self._may_be_due.clear()
             wait_s = last_file_s + (FLUSH_INTERVAL_S if batch.changes else idle_pause_s) - time.monotonic()
             has_advanced = batch.until > end.position
@@ -231,16 +228,30 @@ class Archiver:
             return archive.append(end, batch.changes, batch.until, batch.time_ms)
 
         self._is_writing = True
-        new_end = await self._call_repository(append_changes, batch.size_bytes / _MIN_BYTES_PER_S)
+        started_s = time.monotonic()
+        new_end = await self._call_repository(append_changes)
+        self._adapt_file_size(batch.size_bytes, time.monotonic() - started_s)
         hit_failpoint("archive.append.after")
         if get_group(new_end.number) != get_group(end.number):
             self._has_full_group.set()
         self._is_writing = False
+        event_log.debug("a change file is written", number=new_end.number, changes=len(batch.changes))
         # The cluster may come back with another log, so it must not get a position from after its failure.
         if not self._is_watch_over:
             self._written = new_end, batch.complete_ms
         self._send_report()
         return new_end
+
+    def _adapt_file_size(self, written_bytes: int, elapsed_s: float) -> None:
+        """Choose the size of the next files from the time that a batch has taken."""
+        # A small batch that was quick shows only the latency of the link.
+        if written_bytes < self._file_bytes and elapsed_s <= _FILE_UPLOAD_S:
+            return
+        possible_bytes = int(written_bytes * _FILE_UPLOAD_S / max(elapsed_s, 0.001))
+        file_bytes = min(max(possible_bytes, _MIN_FILE_BYTES), FILE_BYTES)
+        if file_bytes != self._file_bytes:
+            event_log.debug("the size of change files is adapted", bytes=file_bytes, upload_s=round(elapsed_s, 1))
+            self._file_bytes = file_bytes
 
     # --- summaries and reports
 
@@ -249,7 +260,7 @@ class Archiver:
         while True:
             self._has_full_group.clear()
             try:
-                await self._call_repository(lambda: summarize_full_groups(archive), _LONG_READ_S)
+                await self._call_repository(lambda: summarize_full_groups(archive))
             except Exception as error:  # noqa: BLE001 — not even a bug here may stop the change files
                 if not isinstance(error, QuiesceError):
                     event_log.warning("a summary failed unexpectedly", exception=traceback.format_exc())
@@ -270,7 +281,7 @@ class Archiver:
         progress, files = ArchiveProgress(*self._written) if self._written else None, self._unreported_files[:]
         # Another thread may append a header meanwhile.
         del self._unreported_files[: len(files)]
-        self._report(ArchiverReport(progress, files, self._summary_error))
+        self._report(ArchiverReport(progress, files, self._summary_error, describe_outage(self._location)))
 
 
 def _get_position(response: WatchResponse) -> ChangePosition:

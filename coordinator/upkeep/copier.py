@@ -33,7 +33,7 @@ from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import ChangeFileHeader
 from quiesce_core.repository.removal import copy_pins
 from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
-from quiesce_core.repository.upkeep.copying import copy_snapshot
+from quiesce_core.repository.upkeep.copying import SNAPSHOT_ERRORS, copy_snapshot
 
 log = structlog.get_logger("copies")
 
@@ -97,6 +97,7 @@ class Copier:
                     retry=policy.get_schedule(RunKind.BACKUP).retry,
                     title=f"the copy to {target}",
                     roles=ARCHIVING_ROLES,
+                    source=policy.spec.repository,
                 )
                 name, state = policy.spec.name, policy.get_copy_state(target)
                 inputs: object = policy.last_snapshot_id, self._is_replaced(state)
@@ -137,7 +138,7 @@ class Copier:
         """Return the new state, and the number of copied snapshots.
 
         Raises:
-            DamagedObject, SnapshotExists: a snapshot cannot be copied. All others are.
+            DamagedObject, ObjectNotCopied, SnapshotExists: a snapshot cannot be copied. All others are.
             LineageConflict: the target has snapshots of this name from another lineage.
             QuiesceError: a repository cannot be used.
         """
@@ -163,8 +164,9 @@ class Copier:
                     if is_error(error, UnknownSnapshot, reasons.snapshot_being_removed):
                         # Retention has just deleted it.
                         continue
-                    if not is_error(error, DamagedObject, reasons.snapshot_exists):
+                    if not is_error(error, *SNAPSHOT_ERRORS):
                         raise
+                    log.warning("snapshot not copied", snapshot=snapshot_id, to=target.location, error=error.message())
                     errors[snapshot_id] = error
                 else:
                     return snapshot_id, 0

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -22,6 +23,7 @@ from coordinator.policies.store import PolicyStore
 from coordinator.policies.timetable import RunRetry
 from coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from coordinator.repositories.lineage import LineageChecker, LineageDecisions
+from coordinator.repositories.waiting import describe_outage
 from coordinator.state.documents import DocumentStore, define_json_class
 from coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind, WorkResult
 from quiesce.errors import QuiesceError
@@ -72,6 +74,8 @@ class WorkItem(NamedTuple):
     title: str = ""
     # It runs only while the cluster has one of these roles. A standby must not change the repositories of its primary.
     roles: tuple[ClusterRole.ValueType, ...] = (CLUSTER_ROLE_PRIMARY,)
+    # The name of a repository that it reads, besides the repository in its key.
+    source: str | None = None
 
 
 Planner = Callable[[Sequence[BackupPolicy], LineageDecisions], Iterable[WorkItem]]
@@ -107,6 +111,9 @@ class _QueueEntry:
     timer: asyncio.TimerHandle | None = None
     # Since when errors have postponed each attempt.
     postponed_since_ms: int | None = None
+    # While an attempt runs: its start on the monotonic clock, and the outage for whose end it waits.
+    started_s: float = 0.0
+    outage: str = ""
 
 
 class WorkQueue:
@@ -118,6 +125,7 @@ class WorkQueue:
         self._admin = context.client.admin
         self._policies = context.policies
         self._lineage_checker = context.lineage_checker
+        self._repositories = context.repositories
         self._clock = context.clock
         self._entries: dict[WorkKey, _QueueEntry] = {}
         self._tasks: dict[WorkKey, asyncio.Task[None]] = {}
@@ -147,7 +155,8 @@ class WorkQueue:
     async def _plan(self, planners: Sequence[Planner]) -> None:
         if not self._entries:
             # A takeover must not end an alarm.
-            self._failed = dict((await self.load_results()).failed)
+            results = await self.load_results()
+            self._failed = {key: result._replace(is_waiting=False) for key, result in results.failed if result.failures}
         decisions, policies = await self._lineage_checker.load_decisions(), await self._policies.load_policies()
         role = (await self._admin.get_replication()).role
         items = {item.key: item for planner in planners for item in planner(policies, decisions) if role in item.roles}
@@ -163,6 +172,8 @@ class WorkQueue:
                 if item.is_endless:
                     self._cancel_task(key)
             entry.item = item
+            if key in self._tasks and not item.is_endless:
+                self.record_outage(key, self._find_outage(entry))
             self._start_if_due(key)
         # A pause must not end an alarm either.
         paused = {policy.spec.name for policy in policies if policy.paused}
@@ -205,6 +216,21 @@ class WorkQueue:
             # The next plan stores the result.
             self._policies.changed.set()
 
+    def record_outage(self, key: WorkKey, outage: str) -> None:
+        """Record why running work waits for a repository, or "" if it does not. Endless work calls this itself.
+
+        A request is repeated for many minutes before it fails, and the status must name the cause much earlier.
+        """
+        if (entry := self._entries.get(key)) is not None and outage != entry.outage:
+            log.debug("upkeep waits" if outage else "upkeep waits no longer", **key._asdict(), cause=outage)
+            entry.outage = outage
+            self._policies.changed.set()
+
+    def _find_outage(self, entry: _QueueEntry) -> str:
+        names = (name for name in (entry.item.key.repository or None, entry.item.source) if name is not None)
+        outages = (describe_outage(self._repositories.find_location(name), entry.started_s) for name in names)
+        return next(filter(None, outages), "")
+
     def _retry_failed_work(self, repository: str) -> None:
         """End the back-off of the work in a repository that may just have been repaired."""
         for key in list(self._failed):
@@ -233,6 +259,7 @@ class WorkQueue:
 
         log.debug("upkeep starts", **key._asdict(), is_requested=entry.is_requested, attempts=entry.attempts)
         entry.is_requested = False
+        entry.started_s = time.monotonic()
         # Any caller may request work. It must not run with that caller's rights, or in its share of the threads.
         self._tasks[key] = asyncio.create_task(self._run_item(entry), context=contextvars.Context())
         self._tasks[key].add_done_callback(start_next)
@@ -269,6 +296,8 @@ class WorkQueue:
         except Exception as bug:
             log.exception("upkeep failed unexpectedly", **entry.item.key._asdict())
             failure = bug
+        finally:
+            self.record_outage(entry.item.key, "")
         if not isinstance(failure, WorkPostponed) or failure.__cause__ is None:
             entry.postponed_since_ms = None
         elif entry.postponed_since_ms is None:
@@ -280,8 +309,15 @@ class WorkQueue:
     async def _store_results(self) -> None:
         async with self._store_lock:
             # Compare with the cluster, so that a late write of an earlier leader does not stay.
-            if (results := UpkeepResults(tuple(sorted(self._failed.items())))) != await self.load_results():
+            if (results := self._build_results()) != await self.load_results():
                 await self._store.store_single(results)
+
+    def _build_results(self) -> UpkeepResults:
+        results = dict(self._failed)
+        for key, entry in self._entries.items():
+            if entry.outage:
+                results[key] = results.get(key, WorkResult())._replace(error=entry.outage, is_waiting=True)
+        return UpkeepResults(tuple(sorted(results.items())))
 
 
 def _describe_failure(failure: BaseException | None) -> tuple[str, str]:

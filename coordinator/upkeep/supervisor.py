@@ -237,6 +237,7 @@ class ArchiveSupervisor:
     def _handle_report(self, report: ArchiverReport) -> None:
         for header in report.files:
             self._monitor.add_file(self._state.location, header)
+        self._queue.record_outage(_KEY, report.outage)
         if report.progress or report.error:
             self._queue.record_result(_KEY, report.error)
         if report.progress is None:

@@ -182,8 +182,11 @@ class Channel:
         """Return the time for `size` bytes if the window is full of such transfers; None if the rate is unknown."""
         if (bytes_per_s := self.bytes_per_s) is None:
             return None
-        parallel = min(max(self._compute_window_bytes() // max(size, 1), 1), max_parallel)
-        return parallel * size / bytes_per_s
+        return self.count_admitted(size, max_parallel) * size / bytes_per_s
+
+    def count_admitted(self, size: int, max_parallel: int) -> int:
+        """Return how many transfers of `size` bytes may run at the same time."""
+        return int(min(max(self._compute_window_bytes() // max(size, 1), 1), max_parallel))
 
     def _wait_for_turn(self, size: int) -> None:
         ticket = object()

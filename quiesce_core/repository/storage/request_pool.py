@@ -5,8 +5,8 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Generator, Iterable
-from concurrent.futures import Future, wait
+from collections.abc import Callable, Collection, Generator, Iterable
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from queue import SimpleQueue
 from typing import Generic, TypeVar
 
@@ -53,14 +53,20 @@ class RequestPool(Generic[Request, Result]):
         Raises:
             RepositoryUnreachable: a repository is a directory that hangs. A request to a bucket ends by itself.
         """
+        if not future.done():
+            self.wait_for_any([future], *locations)
+        return future.result()
+
+    def wait_for_any(self, futures: Collection[Future[Result]], *locations: str) -> set[Future[Result]]:
+        """Return the requests that have ended, as soon as there is one. Raises the errors of `wait_for_result`."""
         was_overdue = False
-        while not (future.done() or wait([future], _HANG_POLL_S).done):
+        while not (ended := wait(futures, _HANG_POLL_S, FIRST_COMPLETED).done):
             error = self._find_hang(locations)
             # Look twice, because every request seems overdue after this process was suspended.
             if error is not None and was_overdue:
                 raise error
             was_overdue = error is not None
-        return future.result()
+        return ended
 
     def _find_hang(self, locations: Iterable[str]) -> RepositoryUnreachable | None:
         for location in locations:

@@ -6,14 +6,26 @@ plain target does not get the user table.
 
 from __future__ import annotations
 
+import contextlib
+import threading
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from concurrent.futures import Future
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from quiesce import reasons
-from quiesce.errors import DamagedObject, QuiesceError, RepositoryMissing, UnknownSnapshot, is_error, suppress_errors
+from quiesce.errors import (
+    DamagedObject,
+    QuiesceError,
+    RepositoryMissing,
+    RepositoryUnusable,
+    UnknownSnapshot,
+    is_error,
+)
 from quiesce.text import clock_ms
+from quiesce_core.base import event_log
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive.archive import Archive
@@ -22,13 +34,23 @@ from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.repository import Repository, list_snapshot_objects, list_snapshot_tables, open_repository
 from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import ANY_PROTECTION, Protection
+from quiesce_core.repository.storage.request_pool import RequestPool
 from quiesce_core.repository.upkeep.archive_upkeep import fill_holes
-from quiesce_core.repository.upkeep.garbage import WriterLease
+from quiesce_core.repository.upkeep.garbage import WriterLease, unlist_objects
 from quiesce_core.snapshot.manifest import Manifest, encode_manifest
 
 # A collection in the target may remove an object that the copy has just found there. Then the object is copied again.
 _ATTEMPTS, _PAUSE_S = 5, 1.0
+# The errors of `copy_snapshot` after which other snapshots can still be copied.
+SNAPSHOT_ERRORS = (DamagedObject, reasons.snapshot_exists, reasons.object_not_copied)
+
+
+class _StoredObject(NamedTuple):
+    name: str
+    digest: str
+    size: int
 
 
 def open_copy_target(
@@ -82,12 +104,13 @@ def copy_snapshot(
 
     `progress` gets the number of objects done, and their total. After a failure, the call can be repeated. It continues
     with the missing objects. `throttle` applies to the bytes of the packs, on average: each pack is transferred at
-    once.
+    once. To or from a bucket, up to six packs are transferred at a time.
 
     Raises:
         SnapshotExists: the target has another snapshot with this id.
         UnknownSnapshot, SnapshotBeingRemoved: the snapshot is no longer in the source.
         DamagedObject: an object of the source is damaged. The target does not get the snapshot.
+        ObjectNotCopied: a repository refuses to read or write an object. The target does not get the snapshot.
         RepositoryFull, RepositoryUnusable: the target cannot be written.
     """
     snapshot_id, manifest_damaged, is_published = manifest.snapshot_id, False, False
@@ -104,9 +127,11 @@ def copy_snapshot(
         manifest_damaged = True
     # If a copy was killed, it has left temporary files.
     target.objects.remove_stale_temp_files(time.time())
-    with pin_while_reading(source, snapshot_id, "it is being copied", on_pin_failure=lambda _: None):
+    with pin_while_reading(source, snapshot_id, "it is being copied", on_pin_failure=_log_missing_pin):
         writer_lease = WriterLease(target, snapshot_id, clock_ms)
         try:
+            # A collector may have listed what an interrupted copy has uploaded, and would delete it during this copy.
+            unlist_objects(target.objects, set(list_snapshot_objects(manifest)), clock_ms())
             for attempt in range(_ATTEMPTS):
                 _copy_objects(
                     source, target, manifest, writer_lease, progress, throttle or Throttle(0), is_repair=is_published
@@ -126,7 +151,8 @@ def copy_snapshot(
                         raise
                     time.sleep(_PAUSE_S)
         except BaseException:
-            writer_lease.release()
+            with event_log.warn_on_error("the note of a failed copy stays until it expires", QuiesceError):
+                writer_lease.release()
             raise
         _copy_drills(source, target, snapshot_id)
     return True
@@ -149,9 +175,18 @@ def heal_copy(
         count += fill_holes(*archives, timeline.outline.lost_numbers, throttle)
     for snapshot_id in sorted({*copy.damaged_ids, *copy.damaged_manifests, *vanished_ids}, reverse=True):
         # The next window of the copy reports what stays damaged.
-        with suppress_errors(UnknownSnapshot, reasons.snapshot_being_removed, DamagedObject):
+        try:
             count += copy_snapshot(source, copy.repository, source.read_manifest(snapshot_id), progress, throttle)
+        except QuiesceError as error:
+            if not is_error(error, UnknownSnapshot, reasons.snapshot_being_removed, *SNAPSHOT_ERRORS):
+                raise
+            event_log.warning("a copy of a snapshot is not repaired", snapshot=snapshot_id, error=error.message())
     return count
+
+
+def _log_missing_pin(error: QuiesceError) -> None:
+    # This is normal for a source that is read-only.
+    event_log.debug("a snapshot is copied without a pin", error=error.message())
 
 
 def _is_same_snapshot(first: Manifest, second: Manifest) -> bool:
@@ -171,24 +206,72 @@ def _copy_objects(
 ) -> None:
     missing_names = check_repository(target, Depth.LISTING, [manifest]).missing_names
     archived_names = target.list_archived_objects()
+    source_link, target_link = get_link(source.location), get_link(target.location)
+    max_parallel = max(source_link.max_parallel_uploads, target_link.max_parallel_uploads)
+    # A directory gets one object at a time, also if several come from a bucket.
+    upload_slots = threading.Semaphore(target_link.max_parallel_uploads)
 
-    def copy_object(name: str, digest: str, size: int) -> None:
+    def copy_object(wanted: _StoredObject) -> None:
         # A thawed object can be read now, but only for some days. After a repair, no publication locks the objects.
-        store = (
-            target.replace_content_addressed if is_repair or name in archived_names else target.put_content_addressed
-        )
-        store(name, source.get_verified(name, digest, size))
+        must_replace = is_repair or wanted.name in archived_names
+        store = target.replace_content_addressed if must_replace else target.put_content_addressed
+        with _attribute_refusal(wanted.name):
+            data = source.get_verified(wanted.name, wanted.digest, wanted.size)
+            with upload_slots:
+                store(wanted.name, data)
 
-    for name, table in list_snapshot_tables(manifest).items():
-        copy_object(name, table.digest, table.size)
-    for done, pack in enumerate(manifest.packs, 1):
-        writer_lease.renew_if_due()
-        name = storage.format_pack_name(pack.digest)
-        if name in missing_names or name in archived_names:
-            throttle.consume(pack.size)
-            copy_object(name, pack.digest, pack.size)
-        progress(done + 1, len(manifest.packs) + 1)
+    def choose_parallel_count(size: int) -> int:
+        """Return how many objects may be in memory. On a slow link, only one waits for the running uploads."""
+        if not target_link.is_bucket:
+            return max_parallel
+        return min(target_link.uploads.count_admitted(size, max_parallel) + 1, max_parallel)
+
+    packs = [_StoredObject(storage.format_pack_name(pack.digest), pack.digest, pack.size) for pack in manifest.packs]
+    wanted_packs = [pack for pack in packs if pack.name in missing_names or pack.name in archived_names]
+    tables = [_StoredObject(name, table.digest, table.size) for name, table in list_snapshot_tables(manifest).items()]
+    event_log.debug(
+        "a snapshot is copied",
+        snapshot=manifest.snapshot_id,
+        to=target.location,
+        packs=len(packs),
+        missing_packs=len(wanted_packs),
+    )
+    total = len(packs) + len(tables)
+    done = len(packs) - len(wanted_packs)
+    pool = RequestPool(copy_object, max_parallel, "copy")
+    pending: set[Future[None]] = set()
+
+    def wait_for_copies(max_pending: int) -> None:
+        nonlocal done
+        while len(pending) > max_pending:
+            for ended in pool.wait_for_any(pending, source.location, target.location):
+                pending.remove(ended)
+                ended.result()
+                done += 1
+            writer_lease.renew_if_due()
+            progress(done, total)
+
+    with contextlib.closing(pool):
+        # The tables come last, because each attempt sends them, to compare them with those in the target.
+        for wanted in (*wanted_packs, *tables):
+            wait_for_copies(choose_parallel_count(wanted.size) - 1)
+            if wanted not in tables:
+                throttle.consume(wanted.size)
+            pending.add(pool.submit(wanted))
+        wait_for_copies(0)
     markers.update_damaged_objects(target.objects, (), list_snapshot_objects(manifest), clock_ms())
+
+
+@contextlib.contextmanager
+def _attribute_refusal(name: str) -> Iterator[None]:
+    """Turn the refusal of a request into ObjectNotCopied. Other errors concern a whole repository, or have a remedy."""
+    try:
+        yield
+    except RepositoryUnusable as error:
+        if error.reason != RepositoryUnusable.reason:
+            raise
+        repository, detail = error.fields["repository"], error.fields["detail"]
+        raise reasons.object_not_copied(object=name, repository=repository, detail=detail) from error
 
 
 def _copy_drills(source: Repository, target: Repository, snapshot_id: str) -> None:
@@ -196,4 +279,6 @@ def _copy_drills(source: Repository, target: Repository, snapshot_id: str) -> No
     target_names = {info.name for info in target.objects.list_objects(folder)}
     for info in list(source.objects.list_objects(folder)):
         if info.name not in target_names:
-            target.objects.put_if_absent(info.name, source.objects.get(info.name))
+            # The snapshot is whole without this record.
+            with event_log.warn_on_error("the record of a drill is not copied", DamagedObject, FileNotFoundError):
+                target.objects.put_if_absent(info.name, source.objects.get(info.name))

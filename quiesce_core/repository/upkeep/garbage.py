@@ -341,6 +341,21 @@ def find_unreusable_objects(repository: Repository) -> frozenset[str]:
     )
 
 
+def unlist_objects(objects: ObjectStore, names: Collection[str], now_ms: int) -> None:
+    """Take objects off the garbage list, so that no collector deletes them while the caller has its `WriterLease`.
+
+    Raises:
+        DamagedObject: the list cannot be read.
+    """
+    for _ in range(_READ_ATTEMPTS):
+        previous_list = read_newest_garbage_list(objects)
+        others = {name: entry for name, entry in previous_list.objects.items() if name not in names}
+        if len(others) == len(previous_list.objects):
+            return
+        if write_garbage_list(objects, GarbageList(previous_list.number + 1, now_ms, others)):
+            return
+
+
 def put_pack(repository: Repository, builder: PackBuilder, excluded_names: Collection[str]) -> StoredPack:
     """Store a pack. If its name is in `excluded_names`, it gets another name. Raises the errors of `put_table`."""
     data, data_digest = builder.finish()

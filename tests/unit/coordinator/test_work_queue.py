@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator
 from typing import Any
 from unittest.mock import AsyncMock, patch
@@ -27,9 +28,10 @@ from coordinator.upkeep.results import WorkKey, WorkKind, WorkResult
 from quiesce.errors import NoLeader, RepositoryUnusable
 from quiesce.text import clock_ms
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce_core.repository.storage.link import get_link
 from quiesce_core.server.shares import PRINCIPAL
 from tests.support.cluster import InProcessCluster
-from tests.support.coordinator.health import NOW_MS, find_problems
+from tests.support.coordinator.health import NOW_MS, find_problems, make_policy
 from tests.support.coordinator.parts import AnyRepositories, make_context
 
 KEY, OTHER_KEY = WorkKey(WorkKind.CHECK, "a"), WorkKey(WorkKind.CHECK, "b")
@@ -169,3 +171,22 @@ async def test_unexpected_error_is_logged_with_its_stack() -> None:
         async with leading([WorkItem(KEY, AsyncMock(side_effect=ValueError))]):
             pass
     assert [line["event"] for line in lines if line.get("exc_info")] == ["upkeep failed unexpectedly"]
+
+
+@pytest.mark.parametrize("kind", [WorkKind.COPY_SNAPSHOTS, WorkKind.SCRUB])
+async def test_outage_is_reported_while_the_request_is_still_repeated(kind: WorkKind) -> None:
+    outage_ended = asyncio.Event()
+
+    async def wait_for_bucket() -> None:
+        with get_link("s3://offsite").track_problem("writing a pack", "the server answers 503", time.monotonic()):
+            await outage_ended.wait()
+        await asyncio.Event().wait()
+
+    policies = [make_policy(copy_to=["s3://offsite"])]
+    async with leading([WorkItem(WorkKey(kind, "s3://offsite", "p"), wait_for_bucket)]) as queue:
+        await asyncio.sleep(30)
+        [condition] = find_problems(upkeep=await queue.load_results(), policies=policies).values()
+        assert "the server answers 503" in condition.detail
+        outage_ended.set()
+        await asyncio.sleep(2 * PLAN_INTERVAL_S)
+        assert not find_problems(upkeep=await queue.load_results(), policies=policies)

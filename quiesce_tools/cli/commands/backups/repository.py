@@ -13,7 +13,6 @@ import click
 from quiesce import reasons
 from quiesce.errors import (
     ArchiveDiverged,
-    DamagedObject,
     ExitCode,
     FileUnusable,
     InvalidRequest,
@@ -22,6 +21,7 @@ from quiesce.errors import (
     RepositoryFull,
     RepositoryUnusable,
     UnknownSnapshot,
+    is_error,
 )
 from quiesce.text import clock_ms, format_amount, format_protection, format_size
 from quiesce_core.base.durable_files import write_user_file
@@ -40,7 +40,7 @@ from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, Protection, format_repair_command
 from quiesce_core.repository.storage.storage import KEYS
 from quiesce_core.repository.upkeep.archive_upkeep import copy_archive, fill_holes
-from quiesce_core.repository.upkeep.copying import copy_snapshot, open_copy_target
+from quiesce_core.repository.upkeep.copying import SNAPSHOT_ERRORS, copy_snapshot, open_copy_target
 from quiesce_core.repository.upkeep.damage import ObjectDamage, repair_repository, report_damage
 from quiesce_core.repository.upkeep.recovery_kit import (
     format_write_command,
@@ -339,8 +339,10 @@ def _collect_damage(damages: list[QuiesceError]) -> Iterator[None]:
     """Let a copy continue after damage, so that the damage costs only what depends on it."""
     try:
         yield
-    except (DamagedObject, ArchiveDiverged) as damage:
-        damages.append(damage)
+    except QuiesceError as error:
+        if not is_error(error, ArchiveDiverged, UnknownSnapshot, reasons.snapshot_being_removed, *SNAPSHOT_ERRORS):
+            raise
+        damages.append(error)
 
 
 @repository_group.command("accept", cls=MutatingCommand)

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import shutil
 import threading
+import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from unittest.mock import ANY
@@ -28,6 +29,7 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive.outline import describe_archive, summarize_full_groups
+from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.storage import DirectoryStore
 from quiesce_core.snapshot.manifest import ManifestPosition, build_snapshot_id, decode_manifest
 from scripts.harness.archives import read_timeline
@@ -410,6 +412,48 @@ async def test_changes_wait_in_the_change_log_while_an_upload_hangs(
     assert before is not None
     assert during is not None
     assert (during.end, during.complete_ms) == (before.end, before.complete_ms)
+    assert cluster.read_archived() == cluster.changes
+
+
+async def test_archiver_outlasts_a_long_outage_and_names_it(
+    busy_cluster: LoggingCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    link, outage_ended = get_link(busy_cluster.repository.location), ThreadGate()
+    monkeypatch.setattr(link, "is_bucket", True)
+
+    def upload_after_outage(upload: Callable[[], bool]) -> bool:
+        with link.track_problem("writing", "the server answers 503", time.monotonic()):
+            outage_ended.wait(60)
+        return upload()
+
+    async with archiving(busy_cluster) as running:
+        await running.catch_up()
+        intercept_uploads(monkeypatch, upload_after_outage)
+        busy_cluster.write()
+        await running.wait_for(lambda: "503" in running.reports[-1].outage)
+        await asyncio.sleep(300)
+        outage_ended.set()
+        await running.catch_up()
+        assert not running.reports[-1].outage
+    assert busy_cluster.read_archived() == busy_cluster.changes
+
+
+async def test_change_files_are_smaller_on_a_slow_link(
+    cluster: LoggingCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    may_upload = ThreadGate()
+    async with archiving(cluster) as running:
+        await running.catch_up()
+        intercept_uploads(monkeypatch, lambda upload: may_upload.wait(60) and upload())
+        cluster.write(1, "x" * 100_000)
+        await asyncio.sleep(30)
+        may_upload.set()
+        await running.catch_up()
+        report_count = len(running.reports)
+        cluster.write(50, "x" * 100_000)
+        await running.catch_up()
+    # Without the slow upload, the burst would fit into one file.
+    assert sum(len(report.files) for report in running.reports[report_count:]) > 1
     assert cluster.read_archived() == cluster.changes
 
 

@@ -1,0 +1,80 @@
+"""Copies of snapshots fill the link, keep their work, and continue past an object that a repository refuses."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from quiesce.errors import RepositoryUnusable
+from quiesce.text import DAY_MS, clock_ms
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.link import MAX_PARALLEL_UPLOADS
+from quiesce_core.repository.upkeep.copying import copy_snapshot
+from quiesce_core.repository.upkeep.garbage import collect_garbage
+from quiesce_tools.cli.main import run
+from scripts.harness.s3_proxy import Fault, Proxy
+from scripts.harness.s3_server import S3Server
+from tests.support.nodes.snapshots import build_sample_store, take_snapshot
+from tests.support.repository.verification import verify_snapshot
+
+pytestmark = [pytest.mark.usefixtures("no_power_is_lost"), pytest.mark.xdist_group("s3")]
+
+
+@pytest.fixture
+def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Repository:
+    """A directory with the snapshot `large`, whose packs measure the rate of a link, and the later snapshot `small`."""
+    monkeypatch.setattr("quiesce_core.snapshot.containers.PACK_BYTES", 400_000)
+    repository, store = open_repository(tmp_path / "source", create=True), build_sample_store(pages=1)
+    for number in range(12):
+        store.put(1, 9, 1_024 * number, b'{"text":"%s"}' % Random(number).randbytes(300_000).hex().encode())
+    manifest, _ = take_snapshot(store, repository, "large")
+    assert len(manifest.packs) >= 10
+    take_snapshot(build_sample_store(pages=1, per_page=3), repository, "small", cluster_id="c2")
+    return repository
+
+
+@pytest.fixture
+def target(s3: S3Server, proxy: Proxy) -> Repository:
+    return open_repository(s3.address(os.urandom(8).hex(), proxy.endpoint), create=True)
+
+
+def test_several_packs_are_uploaded_at_a_time(source: Repository, target: Repository, proxy: Proxy) -> None:
+    proxy.connection_bytes_per_s = 1_000_000
+    proxy.peak_requests = 0
+    assert copy_snapshot(source, target, source.read_manifest("large"), lambda *_: None)
+    assert 3 <= proxy.peak_requests <= MAX_PARALLEL_UPLOADS + 1
+    proxy.connection_bytes_per_s = float("inf")
+    verify_snapshot(target, "large")
+
+
+def test_interrupted_copy_keeps_its_packs_although_a_collector_has_listed_them(
+    source: Repository, target: Repository, proxy: Proxy
+) -> None:
+    manifest = source.read_manifest("large")
+    with proxy.failing(Fault.UNAVAILABLE, "PUT", "/snapshots/"), pytest.raises(RepositoryUnusable):
+        copy_snapshot(source, target, manifest, lambda *_: None)
+    assert collect_garbage(target, clock_ms() - 2 * DAY_MS).waiting > len(manifest.packs)
+
+    def collect_meanwhile(_done: int, _total: int) -> None:
+        collect_garbage(target, clock_ms())
+
+    assert copy_snapshot(source, target, manifest, collect_meanwhile)
+    uploads = Counter(path for method, path in proxy.requests if method == "PUT" and "/packs/" in path)
+    assert set(uploads.values()) == {1}
+    verify_snapshot(target, "large")
+
+
+@pytest.mark.parametrize("refused_id", ["large", "small"])
+def test_refused_pack_stops_only_the_snapshots_that_need_it(
+    source: Repository, target: Repository, proxy: Proxy, refused_id: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    name = storage.format_pack_name(source.read_manifest(refused_id).packs[-1].digest)
+    with proxy.failing(Fault.DENIED, "PUT", name):
+        assert run(["repository", "copy", source.location, target.location]) != 0
+    assert name in capsys.readouterr().err
+    assert target.list_snapshot_ids() == {"large", "small"} - {refused_id}
