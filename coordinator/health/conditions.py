@@ -82,6 +82,9 @@ class ConditionKind(StrEnum):
     # An authority in the chain of a daemon's certificate expires within 30 days. Severity: warning; error after the
     # end. See docs/guide/security.md#replace-the-certificate-authority.
     AUTHORITY_EXPIRES = "authority-expires", Topic.CERTIFICATES
+    # The SAS token with which a daemon uses Azure expires within 30 days. Severity: warning; error after the end.
+    # Subject: node, or address of a coordinator. See docs/guide/repositories.md#azure-blob-storage.
+    SAS_TOKEN_EXPIRES = "sas-token-expires", Topic.CERTIFICATES
     # No coordinator answers, or none can become the leader. Severity: error. See docs/guide/production.md#coordinators.
     NO_COORDINATOR = "no-coordinator", Topic.COORDINATOR
     # A coordinator has been silent for 20 s, and only one is left. If you removed it on purpose, this ends after 7

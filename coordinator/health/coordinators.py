@@ -20,6 +20,7 @@ from quiesce.client import AsyncClient
 from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.health_pb2 import CoordinatorStatus
+from quiesce_core.repository.storage.sas_token import read_sas_expiry_ms
 from quiesce_core.server.expiry import CertificateExpiry
 from quiesce_core.server.tls import read_certificate_expiry
 
@@ -49,6 +50,7 @@ class CoordinatorRecord(msgspec.Struct, frozen=True):
     lacks_alarm: bool = False
     # It has shut down, so the others need not wait for missed renewals before they forget it.
     stopped: bool = False
+    sas_token_expires_ms: int = 0
 
 
 class CoordinatorRegistry:
@@ -124,6 +126,7 @@ class CoordinatorRegistry:
                 clock_ahead_ms=record.clock_skew.offset_ms,
                 clock_error_ms=record.clock_skew.error_ms,
                 lacks_alarm=record.lacks_alarm,
+                sas_token_expires_ms=record.sas_token_expires_ms,
                 **record.certificate._asdict(),
             )
             for record, missed in records
@@ -142,6 +145,7 @@ class CoordinatorRegistry:
             clock_ms(),
             self.clock_skew,
             self._lacks_alarm,
+            sas_token_expires_ms=read_sas_expiry_ms(),
         )
 
     def _count_missed_renewals(self, record: CoordinatorRecord) -> int:

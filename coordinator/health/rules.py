@@ -291,14 +291,29 @@ def _describe_expiry(expires_ms: int, now_ms: int) -> tuple[Severity, str]:
     return _ERROR if has_expired else _WARNING, f"expire{'d' if has_expired else 's'} at {format_time(expires_ms)}"
 
 
-def _check_certificates(state: HealthState) -> Iterator[Condition]:
-    daemons: list[tuple[str, str, NodeStatus | CoordinatorStatus]] = [
+def _list_daemons(state: HealthState) -> list[tuple[str, str, NodeStatus | CoordinatorStatus]]:
+    """Return the subject, the role and the status of each daemon."""
+    return [
         *((str(node), "node", status) for node, status in state.statuses.items()),
         *((status.address, "coordinator", status) for status in state.coordinators),
     ]
+
+
+def _check_sas_tokens(state: HealthState) -> Iterator[Condition]:
+    for subject, role, status in _list_daemons(state):
+        if 0 < status.sas_token_expires_ms < state.now_ms + EXPIRY_WARNING_MS:
+            severity, expiry = _describe_expiry(status.sas_token_expires_ms, state.now_ms)
+            yield Condition(
+                Kind.SAS_TOKEN_EXPIRES, subject, severity, f"The SAS token of {role} {subject} {expiry}.",
+                "Write a new token to the file that AZURE_STORAGE_SAS_TOKEN_FILE names. A token in "
+                "AZURE_STORAGE_SAS_TOKEN needs a restart: docs/guide/repositories.md",
+            )  # fmt: skip
+
+
+def _check_certificates(state: HealthState) -> Iterator[Condition]:
     warning_ms = state.now_ms + EXPIRY_WARNING_MS
     expiring_authorities = {}
-    for subject, role, status in daemons:
+    for subject, role, status in _list_daemons(state):
         if 0 < status.authority_expires_ms < warning_ms:
             expiring_authorities[f"{role} {subject}"] = status.authority_expires_ms
         # A new certificate does not help if its authority ends first.
@@ -619,6 +634,7 @@ _RULES = (
     _check_repositories,
     check_inventories,
     _check_certificates,
+    _check_sas_tokens,
     _check_clocks,
     _check_change_time,
     _check_versions,

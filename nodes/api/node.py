@@ -34,6 +34,7 @@ from quiesce.v1 import latency_pb2, node_pb2, node_pb2_grpc, verify_pb2
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, SERVING_STATE_SERVING, NodeStatus, ServingState
 from quiesce_core.daemon.metrics import build_gauge, build_unlabeled_gauge
 from quiesce_core.repository.storage.protection import Protection
+from quiesce_core.repository.storage.sas_token import read_sas_expiry_ms
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.tls import read_certificate_expiry
@@ -107,6 +108,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
                 ][:_MAX_LISTED_HOLDERS],
             ),
             **read_certificate_expiry()._asdict(),
+            sas_token_expires_ms=read_sas_expiry_ms(),
             supported_level=LEVEL,
             cluster_level=self.state.level,
             clock_ms=clock_ms(),

@@ -329,6 +329,7 @@ class CoordinatorStatus(_message.Message):
     CLOCK_AHEAD_MS_FIELD_NUMBER: _builtins.int
     CLOCK_ERROR_MS_FIELD_NUMBER: _builtins.int
     LACKS_ALARM_FIELD_NUMBER: _builtins.int
+    SAS_TOKEN_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     """The address for clients."""
     version: _builtins.str
@@ -344,6 +345,8 @@ class CoordinatorStatus(_message.Message):
     clock_error_ms: _builtins.float
     lacks_alarm: _builtins.bool
     """It has none of the settings `webhook`, `heartbeats` and `external_alarms`."""
+    sas_token_expires_ms: _builtins.int
+    """As in NodeStatus."""
     def __init__(
         self,
         *,
@@ -357,10 +360,11 @@ class CoordinatorStatus(_message.Message):
         clock_ahead_ms: _builtins.float = ...,
         clock_error_ms: _builtins.float = ...,
         lacks_alarm: _builtins.bool = ...,
+        sas_token_expires_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "answers", b"answers", "authority_expires_ms", b"authority_expires_ms", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "clock_ahead_ms", b"clock_ahead_ms", "clock_error_ms", b"clock_error_ms", "lacks_alarm", b"lacks_alarm", "leads", b"leads", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "answers", b"answers", "authority_expires_ms", b"authority_expires_ms", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "clock_ahead_ms", b"clock_ahead_ms", "clock_error_ms", b"clock_error_ms", "lacks_alarm", b"lacks_alarm", "leads", b"leads", "sas_token_expires_ms", b"sas_token_expires_ms", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

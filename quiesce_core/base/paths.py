@@ -28,7 +28,11 @@ _PREFIX_PART = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._=+-]*")
 _ENDPOINT = re.compile(r"(https?)://((?:[\w.-]+|\[[0-9a-f:.]+\])(?::(\d{1,5}))?)(/\w+)?/*", re.ASCII | re.IGNORECASE)
 # No comma, because it separates addresses in lists.
 _PROFILE_NAME = re.compile(r"[A-Za-z0-9_.@+:/-]{1,128}")
-_BUCKET_OPTIONS = ("account", "endpoint", "region", "bucket-time", "profile")
+_BUCKET_OPTIONS = ("account", "endpoint", "region", "bucket-time", "profile", "addressing-style")
+# The one label of a host name that a wildcard certificate covers.
+_HOST_LABEL = re.compile(r"[a-z0-9-]{3,63}")
+_IP_ENDPOINT = re.compile(r"https?://([\d.]+|\[.*\])(:\d+)?")
+VIRTUAL_STYLE = "virtual"
 # The name of the repository that a coordinator uses if a request names none.
 DEFAULT_REPOSITORY = "default"
 _REPOSITORY_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
@@ -94,7 +98,7 @@ class Provider(StrEnum):
 
 # The form of each provider's addresses, and the options that they may have.
 _BUCKET_FORMS = {
-    Provider.S3: ("s3://BUCKET/PREFIX", ("endpoint", "region", "profile", "bucket-time")),
+    Provider.S3: ("s3://BUCKET/PREFIX", ("endpoint", "region", "profile", "addressing-style", "bucket-time")),
     Provider.AZURE: ("az://CONTAINER/PREFIX?account=ACCOUNT", ("account", "endpoint")),
     Provider.GOOGLE: ("gs://BUCKET/PREFIX", ("endpoint",)),
 }
@@ -106,7 +110,8 @@ class Bucket(NamedTuple):
     Without an endpoint, it is in the provider's cloud; without a region, in the region that the environment names. With
     `bucket_time`, such as `2026-12-20T10:00:00Z`, it is the repository as it was at that time. `profile` names
     credentials in the files of Amazon's tools. It is no part of the repository's identity: see `strip_profile`.
-    `account` is Azure's storage account.
+    `account` is Azure's storage account. `addressing_style` is `virtual` if the name of the bucket belongs in the host
+    name, as in Amazon's command, and empty if it belongs in the path.
     """
 
     provider: Provider
@@ -117,6 +122,7 @@ class Bucket(NamedTuple):
     region: str = ""
     bucket_time: str = ""
     profile: str = ""
+    addressing_style: str = ""
 
     def __str__(self) -> str:
         options = {key: value for key, value in zip(_BUCKET_OPTIONS, self[3:], strict=True) if value}
@@ -274,7 +280,17 @@ def _parse_bucket_address(text: str) -> Bucket:
     except ValueError as error:
         raise build_address_error(error) from None
     region, profile = options.get("region", ""), options.get("profile", "")
-    return Bucket(provider, parts.netloc, "/".join(prefix), account, endpoint, region, bucket_time, profile)
+    style = options.get("addressing-style", "path")
+    if style not in ("path", VIRTUAL_STYLE):
+        raise build_address_error("the addressing style is `path` or `virtual`")
+    if style == VIRTUAL_STYLE and (_IP_ENDPOINT.fullmatch(endpoint) or not _HOST_LABEL.fullmatch(parts.netloc)):
+        raise build_address_error(
+            "`addressing-style=virtual` puts the bucket's name before the host name of the endpoint. So the endpoint "
+            "must not be an IP address, and the name must have at most 63 letters, digits and hyphens"
+        )
+    # The default has no option, so that one repository has one address.
+    style = style if style == VIRTUAL_STYLE else ""
+    return Bucket(provider, parts.netloc, "/".join(prefix), account, endpoint, region, bucket_time, profile, style)
 
 
 def parse_endpoint(text: str, account: str = "") -> str | None:

@@ -6,6 +6,7 @@ import base64
 import hmac
 import http.client
 import json
+import re
 import socket
 import threading
 from collections.abc import Iterator, Mapping
@@ -14,7 +15,7 @@ from email.utils import formatdate
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import NamedTuple, Protocol
-from urllib.parse import unquote, urlencode
+from urllib.parse import parse_qs, unquote, urlencode, urlsplit
 
 from scripts.harness.cluster import set_variables
 from scripts.harness.paths import program
@@ -116,9 +117,8 @@ class AzureServer(_Emulator):
         """Move an object to a tier such as `Archive`, as a lifecycle rule does."""
         self._put(f"{BUCKET}/{name}", "comp=tier", {"x-ms-access-tier": tier})
 
-    def create_sas(self, permissions: str) -> str:
+    def create_sas(self, permissions: str, expiry: str = "2099-01-01T00:00:00Z") -> str:
         """Return a shared access signature for the container, with permissions such as `rl`."""
-        expiry = "2099-01-01T00:00:00Z"
         lines = [permissions, "", expiry, f"/blob/{ACCOUNT}/{BUCKET}", "", "", "", _AZURE_VERSION, "c", *[""] * 6]
         return urlencode({"sv": _AZURE_VERSION, "sr": "c", "sp": permissions, "se": expiry, "sig": _sign(lines)})
 
@@ -137,7 +137,7 @@ def _sign(lines: list[str]) -> str:
 
 
 class GoogleServer(_Emulator):
-    """fake-gcs-server behind a gateway that adds what it lacks: uploads in the XML API, and tokens."""
+    """fake-gcs-server behind a gateway that adds what it lacks: uploads in the XML API, `start-after`, and tokens."""
 
     def address(self, prefix: str, endpoint: str = "", bucket: str = BUCKET) -> str:
         """Return the address of a repository on this server, or through a proxy at `endpoint`."""
@@ -160,7 +160,14 @@ class GoogleServer(_Emulator):
             return HttpAnswer(404, b"<Error><Code>NoSuchBucket</Code></Error>")
         if method == "PUT":
             return self._upload(name, headers, body)
-        return self._send(method, path, {**headers, "host": f"127.0.0.1:{self.port}"})
+        answer = self._send(method, path, {**headers, "host": f"127.0.0.1:{self.port}"})
+        for start_key in parse_qs(urlsplit(path).query).get("start-after", ()):
+            answer = _drop_keys_until(answer, start_key)
+        return answer
+
+    def put_raw_key(self, key: str) -> None:
+        """Store an empty object under any key, also one that obstore refuses."""
+        assert self._upload(key, {}, b"").status == 200
 
     def _upload(self, name: str, headers: Mapping[str, str], body: bytes) -> HttpAnswer:
         """Translate an upload into the JSON API. The server itself decides whether the condition holds."""
@@ -174,6 +181,14 @@ class GoogleServer(_Emulator):
         parts = head.encode() + body + f"\r\n--{boundary}--\r\n".encode()
         answer = self._send("POST", path, {"content-type": f"multipart/related; boundary={boundary}"}, parts)
         return HttpAnswer(200, headers={"etag": json.loads(answer.body)["etag"]}) if answer.status == 200 else answer
+
+
+def _drop_keys_until(listing: HttpAnswer, start_key: str) -> HttpAnswer:
+    def keep_later_entry(entry: re.Match[bytes]) -> bytes:
+        return entry[0] if entry[1].decode() > start_key else b""
+
+    body = re.sub(rb"(?s)<Contents>\s*<Key>(.*?)</Key>.*?</Contents>", keep_later_entry, listing.body)
+    return HttpAnswer(listing.status, body)
 
 
 @contextmanager

@@ -21,6 +21,9 @@ BUCKET = "backups"
 # This bucket has object lock.
 LOCKED_BUCKET = "locked-backups"
 
+# MinIO also accepts virtual-hosted addresses below this domain.
+DOMAIN = "s3.test"
+
 
 class BucketServer(ABC):
     """The process of an object store that has the bucket BUCKET."""
@@ -92,6 +95,7 @@ class S3Server(BucketServer):
             "MINIO_ROOT_USER": self._key,
             "MINIO_ROOT_PASSWORD": self._secret,
             "MINIO_BROWSER": "off",
+            "MINIO_DOMAIN": DOMAIN,
             "MINIO_UPDATE": "off",
         }
         arguments = ["server", "--address", f"127.0.0.1:{self.port}", str(self._directory / "data")]

@@ -122,7 +122,8 @@ class RecoveryKit(msgspec.Struct, frozen=True, kw_only=True):
 def is_same_location(first: Path | Bucket, second: Path | Bucket) -> bool:
     """Return whether two addresses name the same objects."""
     if isinstance(first, Bucket) and isinstance(second, Bucket):
-        return first._replace(region=second.region, bucket_time=second.bucket_time, profile=second.profile) == second
+        access_options: dict[str, Any] = dict.fromkeys(("region", "bucket_time", "profile", "addressing_style"), "")
+        return first._replace(**access_options) == second._replace(**access_options)
     return first == second
 
 

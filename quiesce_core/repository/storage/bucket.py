@@ -25,6 +25,7 @@ from obstore.exceptions import AlreadyExistsError, PreconditionError
 from quiesce.errors import DamagedObject, ObjectArchived, RepositoryUnusable
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import Bucket, Provider
+from quiesce_core.repository.storage import bucket_listing
 from quiesce_core.repository.storage.bucket_connection import (
     API_THREADS,
     ARCHIVED_CODE,
@@ -226,54 +227,17 @@ class BucketStore:
 
     def _check_bucket_exists(self) -> None:
         """Raise RepositoryUnusable if the bucket is missing. The 404 of HEAD, and of Azure's deletions, has no code."""
-        self._list_prefix(_PROBE_NAME, 1)
+        bucket_listing.list_objects(self._connection, _PROBE_NAME, 1)
 
     def list_objects(self, prefix: str) -> Iterator[ObjectInfo]:
         """Yield the objects below `prefix/` in any order."""
-        infos = self._list_prefix(prefix, MAX_LISTED_OBJECTS + 1)
-        self._check_object_count(prefix, len(infos))
+        infos = bucket_listing.list_objects(self._connection, prefix, MAX_LISTED_OBJECTS + 1)
+        bucket_listing.check_object_count(self._connection, prefix, len(infos))
         return iter(infos)
-
-    def _check_object_count(self, prefix: str, count: int) -> None:
-        if count > MAX_LISTED_OBJECTS:
-            detail = f"{prefix} contains more than {MAX_LISTED_OBJECTS} objects"
-            raise RepositoryUnusable(repository=self.location, detail=detail)
-
-    def _list_prefix(self, prefix: str, limit: int) -> list[ObjectInfo]:
-        operation = f"listing {prefix or 'its objects'}"
-        retrier = self._connection.create_retrier(operation)
-        infos: dict[str, ObjectInfo] = {}
-        # A listing of many pages would never finish if each retry began at its start. It continues after this name,
-        # unless the server lists in another order, as S3 Express does.
-        last_name = ""
-        is_sorted = True
-
-        def read_remaining_pages(store: StoreClient) -> None:
-            nonlocal last_name, is_sorted
-            offset = last_name if is_sorted and last_name else None
-            for page in obstore.list(store, prefix, offset=offset, chunk_size=1_000):
-                known_count = len(infos)
-                for metadata in page:
-                    name = metadata["path"]
-                    is_sorted &= name > last_name
-                    last_name = name
-                    if is_object_name(name):
-                        modified_ms = int(metadata["last_modified"].timestamp() * 1000)
-                        infos[name] = ObjectInfo(name, metadata["size"], modified_ms, metadata["e_tag"] or "")
-                if len(infos) > known_count:
-                    retrier.record_progress()
-                if len(infos) >= limit:
-                    return
-
-        retrier.run(lambda: self._connection.call_store_once(operation, read_remaining_pages))
-        return list(infos.values())
 
     def list_folders(self, prefix: str) -> list[str]:
         """Return the names of the folders directly below `prefix/`."""
-        listing = self._connection.call_store(
-            f"listing {prefix}", lambda store: obstore.list_with_delimiter(store, prefix)
-        )
-        return [folder.rpartition("/")[2] for folder in listing["common_prefixes"]]
+        return bucket_listing.list_folders(self._connection, prefix)
 
     def list_archived_objects(self, prefix: str) -> set[str]:
         """Return the names of the objects below `prefix/` that are in an archive class, even if they are thawed."""
@@ -310,22 +274,16 @@ class BucketStore:
 
     def _list_archived_in_s3(self, prefix: str) -> set[str]:
         # obstore's listings lack the storage class.
-        key_prefix, count = self._connection.key_prefix, 0
-        archived_names, tiered_names, continuation = set[str](), list[str](), dict[str, str]()
-        while True:
-            page = self._connection.call_api("list_objects_v2", Prefix=f"{key_prefix}{prefix}/", **continuation)
+        key_prefix = self._connection.key_prefix
+        archived_names, tiered_names = set[str](), list[str]()
+        for page in bucket_listing.iter_s3_pages(self._connection, prefix):
             for entry in page.get("Contents", ()):
                 name, storage_class = entry["Key"].removeprefix(key_prefix), entry.get("StorageClass")
                 is_old = datetime.now(UTC) - entry["LastModified"] >= MIN_TIERING_ARCHIVE_AGE
                 if storage_class in _ARCHIVE_CLASSES:
                     archived_names.add(name)
-                elif storage_class == "INTELLIGENT_TIERING" and is_old:
+                elif storage_class == "INTELLIGENT_TIERING" and is_old and is_object_name(name):
                     tiered_names.append(name)
-            if not page.get("IsTruncated"):
-                break
-            count += len(page.get("Contents", ())) or 1
-            self._check_object_count(prefix, count)
-            continuation = {"ContinuationToken": page["NextContinuationToken"]}
         archived_names |= self._select_names(self._is_in_archive_tier, tiered_names)
         return set(filter(is_object_name, archived_names))
 
@@ -349,7 +307,7 @@ class BucketStore:
 
     def check_initializable(self) -> None:
         """Raise RepositoryUnusable if there are other objects below the prefix, or if the server overwrites objects."""
-        names = (info.name for info in self._list_prefix("", 1_000))
+        names = (info.name for info in bucket_listing.list_objects(self._connection, "", 1_000))
         if not all(name == FORMAT or name.startswith(f"{KEYS}/") or _ANY_PROBE_NAME.fullmatch(name) for name in names):
             raise RepositoryUnusable(repository=self.location, detail=f"it holds other objects {NOT_A_REPOSITORY_HINT}")
         # The name is unique, so that no other process deletes the object between the two writes.

@@ -23,11 +23,12 @@ from obstore.exceptions import BaseError, PermissionDeniedError, Unauthenticated
 from obstore.store import AzureStore, GCSStore, S3Store
 
 from quiesce.errors import InvalidConfiguration, QuiesceError, RepositoryFull, RepositoryUnusable
-from quiesce.text import format_duration
+from quiesce.text import clock_ms, format_duration, format_time
 from quiesce_core.base.paths import Bucket, Provider, strip_profile
 from quiesce_core.repository.storage.bucket_settings import BucketSettings, create_trust_file, get_settings_cache
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.retries import Retrier, TransientFailure
+from quiesce_core.repository.storage.sas_token import SAS_FILE_VARIABLE, SAS_VARIABLE
 from quiesce_core.repository.storage.timeouts import RetryLimit, get_store_timeouts
 
 if TYPE_CHECKING:
@@ -79,6 +80,8 @@ _REMEDIES = {
     "InvalidToken": "{server} refuses the session token from {source}. Renew it, or remove it",
     "RequestTimeTooSkewed": "{server} says that the clock of this machine is wrong. Correct it",
     "AuthorizationHeaderMalformed": "{server} refuses the region {region}. Add the bucket's `region=` to the address",
+    "PathStyleDomainForbidden": "{server} accepts only virtual-hosted addresses. "
+    "Add `addressing-style=virtual` to the address",
     "NotImplemented": "{server} lacks a feature for this request. Check AWS_SERVER_SIDE_ENCRYPTION, and its version",
     "ObjectLockConfigurationNotFoundError": "its bucket has no object lock. Create a new bucket with object lock",
 }
@@ -90,6 +93,10 @@ _CODE_ALIASES = {
     "BlobBeingRehydrated": ARCHIVED_CODE,
     "ContainerNotFound": "NoSuchBucket",
     "InvalidTokenId": "InvalidToken",
+    # Alibaba, Huawei and ByteDance, for Tencent's code.
+    "SecondLevelDomainForbidden": "PathStyleDomainForbidden",
+    "VirtualHostDomainRequired": "PathStyleDomainForbidden",
+    "InvalidPathAccess": "PathStyleDomainForbidden",
     "TokenRefreshRequired": "ExpiredToken",
     "PermanentRedirect": "AuthorizationHeaderMalformed",
 }
@@ -282,6 +289,12 @@ def _describe_failure(error: Exception, settings: BucketSettings) -> str:
     if settings.provider is not Provider.S3 and (match := _TOKEN_FAILURE.search(text)):
         cause = _get_status(error) or _find_connection_problem(error) or match[1]
         return f"this process got no token for {settings.source} ({cause}). {_CREDENTIAL_REMEDIES[settings.provider]}"
+    if _get_status(error) in (401, 403) and 0 < settings.sas_expires_ms <= clock_ms():
+        # Azure answers as it does for a wrong signature.
+        return (
+            f"the SAS token from {settings.source} expired at {format_time(settings.sas_expires_ms)}. Write a new one "
+            f"to the file that {SAS_FILE_VARIABLE} names. A token in {SAS_VARIABLE} is read only at the start"
+        )
     if remedy := _REMEDIES.get(code):
         return remedy.format(server=server, source=settings.source, region=settings.region)
     if not code and (match := _CERTIFICATE_ERROR.search(text)):
@@ -375,8 +388,12 @@ def _create_s3_store(
         "token": settings.token or None,
         "expires_at": None,
     }
+    endpoint = settings.endpoint
+    if settings.is_virtual_hosted:
+        # Unlike botocore, obstore expects the name of the bucket in the endpoint.
+        endpoint = endpoint.replace("://", f"://{bucket.name}.")
     # This option wins over all variables.
-    endpoint_option: dict[str, Any] = {"aws_endpoint_url_s3": settings.endpoint} if settings.endpoint else {}
+    endpoint_option: dict[str, Any] = {"aws_endpoint_url_s3": endpoint} if endpoint else {}
     return S3Store(
         bucket.name,
         region=settings.region,
@@ -385,7 +402,7 @@ def _create_s3_store(
         # Some servers do not support the request that deletes many objects.
         disable_bulk_delete=True,
         # The environment must not change these for one of the two libraries.
-        virtual_hosted_style_request=False,
+        virtual_hosted_style_request=settings.is_virtual_hosted,
         conditional_put="etag",
         **endpoint_option,
         **options,
@@ -409,7 +426,7 @@ def _create_api_client(settings: BucketSettings, timeout_s: float) -> Any:
         max_pool_connections=API_THREADS,
         retries={"mode": "standard", "total_max_attempts": 1},
         proxies=dict.fromkeys(("http", "https"), settings.proxy) if settings.proxy else {},
-        s3={"addressing_style": "path"},
+        s3={"addressing_style": "virtual" if settings.is_virtual_hosted else "path"},
     )
     return _create_api_session().create_client(
         "s3",

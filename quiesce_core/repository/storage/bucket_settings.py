@@ -34,7 +34,14 @@ from botocore.config import Config
 from botocore.configprovider import ConfiguredEndpointProvider
 
 from quiesce.errors import InvalidConfiguration
-from quiesce_core.base.paths import Bucket, Provider, parse_endpoint
+from quiesce_core.base.paths import VIRTUAL_STYLE, Bucket, Provider, parse_endpoint
+from quiesce_core.repository.storage.sas_token import (
+    KEY_VARIABLES,
+    SAS_FILE_VARIABLE,
+    SAS_VARIABLE,
+    parse_sas_expiry_ms,
+    read_sas_file,
+)
 
 # Settings are read again after this time. botocore renews temporary credentials 15 minutes before they expire.
 RELOAD_S = 60.0
@@ -57,9 +64,9 @@ _CREDENTIAL_SOURCES = {
 }
 # The first variable that is set decides. Each has obstore's type of credentials, and the option for its value.
 _AZURE_SOURCES = {
-    "AZURE_STORAGE_KEY": ("access_key", "account_key"),
-    "AZURE_STORAGE_ACCOUNT_KEY": ("access_key", "account_key"),
-    "AZURE_STORAGE_SAS_TOKEN": ("sas_token", "sas_key"),
+    **dict.fromkeys(KEY_VARIABLES, ("access_key", "account_key")),
+    SAS_FILE_VARIABLE: ("sas_token", "sas_key"),
+    SAS_VARIABLE: ("sas_token", "sas_key"),
     "AZURE_STORAGE_TOKEN": ("bearer_token", "token"),
     "AZURE_CLIENT_SECRET": ("client_secret", "client_secret"),
     "AZURE_FEDERATED_TOKEN_FILE": ("workload_identity", "federated_token_file"),
@@ -98,8 +105,14 @@ class BucketSettings:
     region: str = ""
     access_key: str = field(default="", repr=False)
     token: str = field(default="", repr=False)
+    is_virtual_hosted: bool = False
     # Only for Azure: the options that make obstore use `source`.
     credential_options: tuple[tuple[str, str], ...] = field(default=(), repr=False)
+
+    @property
+    def sas_expires_ms(self) -> int:
+        """When the SAS token expires, in Unix milliseconds; 0 if that is not known, or for other credentials."""
+        return parse_sas_expiry_ms(self.secret_key) if self.source in (SAS_VARIABLE, SAS_FILE_VARIABLE) else 0
 
     @property
     def proxy_address(self) -> str:
@@ -207,6 +220,8 @@ def _find_azure_credentials() -> tuple[str, str, dict[str, str]]:
     """Return the source, its content, and obstore's options."""
     for variable, (credential_type, option) in _AZURE_SOURCES.items():
         if value := os.environ.get(variable):
+            if variable == SAS_FILE_VARIABLE:
+                value = read_sas_file(value)
             _check_header_value(value, variable)
             # With a type, incomplete settings are an error. Otherwise obstore would use the identity of the machine.
             return variable, value, {"credential_type": credential_type, option: value}
@@ -271,6 +286,7 @@ def _find_s3_settings(bucket: Bucket, credentials: Any) -> tuple[BucketSettings,
         region=region,
         access_key=keys.access_key,
         token=keys.token or "",
+        is_virtual_hosted=bucket.addressing_style == VIRTUAL_STYLE,
     )
     return settings, credentials
 

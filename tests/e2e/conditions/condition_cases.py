@@ -474,6 +474,19 @@ def shorten_certificate_of_coordinator(site: Production) -> Case:
     return shorten_certificate(site, "coordinator-2")
 
 
+@provokes(ConditionKind.SAS_TOKEN_EXPIRES, "3")
+def shorten_sas_token(site: Production) -> Case:
+    host = get_host(site, 3)
+    token_file = host.root / "sas-token"
+    token_file.write_text(f"se={(datetime.now(UTC) + timedelta(days=29)).date()}&sig=secret")
+    host.daemons["node"].stop()
+    add_startup_code(host, "node", f"import os; os.environ['AZURE_STORAGE_SAS_TOKEN_FILE'] = {str(token_file)!r}")
+    site.start(host.daemons["node"])
+    condition = yield
+    assert "AZURE_STORAGE_SAS_TOKEN_FILE" in condition.remedy
+    token_file.write_text("se=2099-01-01&sig=secret")
+
+
 @provokes(ConditionKind.AUTHORITY_EXPIRES, runs_last=True)
 def shorten_authority(site: Production) -> Case:
     authority = site.operator / NAME / "certs"

@@ -438,9 +438,7 @@ async def test_archiver_outlasts_a_long_outage_and_names_it(
     assert busy_cluster.read_archived() == busy_cluster.changes
 
 
-async def test_files_are_smaller_on_a_slow_link(
-    cluster: LoggingCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_files_are_smaller_on_a_slow_link(cluster: LoggingCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     may_upload = ThreadGate()
     async with archiving(cluster) as running:
         await running.catch_up()
