@@ -21,7 +21,7 @@ from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordClust
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
-from quiesce_core.repository.upkeep.garbage import WriterLease
+from quiesce_core.repository.upkeep.garbage import WriterLease, find_unreusable_objects
 from quiesce_core.snapshot.manifest import ManifestPosition
 from scripts.harness.reference_segments import encode_segments
 from scripts.harness.s3_server import running_s3
@@ -77,8 +77,8 @@ def _checkpoint(root: Path) -> Path:
 def _measure(checkpoint: Path, repository: Repository, root: Path) -> tuple[float, float]:
     """Return the speeds of a full backup and of its restore."""
     began = time.perf_counter()
-    writing = WriterLease(repository, "s1", clock_ms)
-    known = find_reusable_content(repository, "c1", AT, ["world"], print, writing.excluded_names)
+    WriterLease(repository, "s1", clock_ms)
+    known = find_reusable_content(repository, "c1", AT, ["world"], print, find_unreusable_objects(repository))
     maker = SnapshotBuilder(CheckpointReader(checkpoint), repository, known, Throttle(0), lambda _: None)
     manifest = maker.run(SnapshotRequest("s1", "c1", 1, AT), started_ms=clock_ms())
     repository.publish_manifest(manifest)

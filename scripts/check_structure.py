@@ -29,8 +29,8 @@ THREAD_MODULES = {
     # Reads of the store.
     "nodes/daemon.py",
     # In the process of a worker.
+    "nodes/worker/heartbeat.py",
     "nodes/worker/orders.py",
-    "nodes/worker/snapshot.py",
 }
 # Readers are forks of a worker, not children of a daemon.
 _DAEMON_PATH = re.compile(r"coordinator/|nodes/(?!raft/|store/|worker/readers\.py)")

@@ -28,7 +28,7 @@ from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive.outline import build_summary
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.garbage import WriterLease
+from quiesce_core.repository.upkeep.garbage import WriterLease, find_unreusable_objects
 from quiesce_core.repository.upkeep.summary import DrillRecord, put_drill_record
 from quiesce_core.snapshot import containers
 from quiesce_core.snapshot.manifest import Manifest, ManifestPosition, build_snapshot_id
@@ -97,8 +97,10 @@ def write_checkpoint(directory: Path, size: ModelSize) -> None:
 def upload_snapshot(repository: Repository, directory: Path, size: ModelSize, snapshot_id: str) -> Manifest:
     """Do the work of a snapshot worker for the checkpoint, and return the draft of the manifest."""
     position = size.last_position
-    lease = WriterLease(repository, snapshot_id, clock_ms)
-    reusable = find_reusable_content(repository, CLUSTER_ID, position, [DATABASE], print, lease.excluded_names)
+    WriterLease(repository, snapshot_id, clock_ms)
+    reusable = find_reusable_content(
+        repository, CLUSTER_ID, position, [DATABASE], print, find_unreusable_objects(repository)
+    )
     with CheckpointReader(directory / "checkpoint") as source, patch.object(containers, "PACK_BYTES", _PACK_BYTES):
         builder = SnapshotBuilder(source, repository, reusable, Throttle(0), lambda _: None)
         draft = builder.run(SnapshotRequest(snapshot_id, CLUSTER_ID, 1, position), started_ms=position.time_ms)

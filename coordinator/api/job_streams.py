@@ -47,6 +47,8 @@ class ProgressMessages:
     def _is_news(message: JobProgress, previous: JobProgress, elapsed_s: float) -> bool:
         if message.events or message.step != previous.step or message.progress.unit != previous.progress.unit:
             return True
+        if message.progress.repository_wait.problem != previous.progress.repository_wait.problem:
+            return True
         has_advanced = message.progress.percent != previous.progress.percent
         if not message.progress.total:
             has_advanced = message.progress.done != previous.progress.done

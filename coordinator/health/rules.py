@@ -29,6 +29,7 @@ from quiesce.errors import (
 from quiesce.text import DAY_MS, format_age, format_duration, format_size, format_time
 from quiesce.v1.health_pb2 import CoordinatorStatus
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, NodeStatus, SpaceHolder
+from quiesce.v1.snapshot_pb2 import RepositoryStatus
 from quiesce_core.repository.upkeep.recovery_kit import format_write_command
 from quiesce_core.server.expiry import EXPIRY_WARNING_MS
 
@@ -53,6 +54,8 @@ _CLOCK_SKEW_WARNING_MS = 1_000
 # Daemons refuse each other's tokens if their clocks differ by more.
 _CLOCK_SKEW_ERROR_MS = 300_000
 _MIN_FREE_FRACTION = 0.1
+# As long as the coordinator waits for its own probe of a repository.
+_REPORTED_OUTAGE_MS = 15_000
 
 
 def find_conditions(state: HealthState) -> list[Condition]:
@@ -553,9 +556,20 @@ def _check_drills(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
 # --- Repositories
 
 
+def _check_waiting_backup(state: HealthState, status: RepositoryStatus) -> Iterator[Condition]:
+    """The probes of the coordinator may succeed while only uploads fail, or only the requests of a node."""
+    for job in state.backups:
+        wait = job.progress.repository_wait
+        if job.repository == status.address and wait.problem and wait.elapsed_ms >= _REPORTED_OUTAGE_MS:
+            summary = f"Backup {job.id} is waiting for repository {status.name}."
+            remedy = f"The backup continues if the outage ends soon. The cause is: {wait.problem}."
+            yield Condition(Kind.REPOSITORY_UNUSABLE, status.name, _WARNING, summary, remedy)
+
+
 def _check_repositories(state: HealthState) -> Iterator[Condition]:
     for status in state.repositories:
         if not status.error_reason:
+            yield from _check_waiting_backup(state, status)
             continue
         error = reasons.build_error_from_reason(status.error_reason, dict(status.error_fields))
         if isinstance(error, RepositoryStalled):

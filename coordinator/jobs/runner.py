@@ -19,6 +19,7 @@ from coordinator.state.jobs import JobStore, is_running
 from quiesce.errors import DeadlineExceeded, JobTakenOver, QuiesceError, StaleVersion, UnknownRecord
 from quiesce.text import clock_ms
 from quiesce.v1.job_pb2 import Job, JobState, StepProgress
+from quiesce.v1.node_pb2 import RepositoryWait
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.daemon.children import ChildFailed
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL
@@ -36,6 +37,11 @@ _SAVE_DELAY_S = 0.2
 _TICK_S = 0.5
 # The calls and leases that a suspension has broken fail within this time after it.
 _AFTER_SUSPENSION_S = 3.0
+# Watchers are told about a request to the repository after it has failed, or has been running, for this long.
+_VISIBLE_PROBLEM_MS = 1_000
+_VISIBLE_WAIT_MS = 5_000
+# The pause between two events about outages. It doubles, so that a bad link does not fill the event log.
+_FIRST_OUTAGE_EVENT_PAUSE_S = 30.0
 
 
 class JobCancelled(Exception):
@@ -59,11 +65,14 @@ class JobRunner:
         self._estimator = ProgressEstimator()
         # It is not part of `job`, because it is never stored.
         self._step_progress: StepProgress | None = None
+        self._repository_wait: RepositoryWait | None = None
+        self._outage_event_pause_s = _FIRST_OUTAGE_EVENT_PAUSE_S
+        self._next_outage_event_s = -math.inf
         self._store = store
         self._loop = asyncio.get_running_loop()
         self.cancellation: asyncio.Future[str] = self._loop.create_future()
         self._saved, self._write_now, self._written = asyncio.Event(), asyncio.Event(), asyncio.Event()
-        self._progress_s = self._awake_s = self._loop.time()
+        self._progress_s = self._waiting_s = self._awake_s = self._loop.time()
         self._suspension_end_s = -math.inf
         self._step_tasks: set[asyncio.Task[Any]] = set()
         if self.job.cancelling:
@@ -111,11 +120,37 @@ class JobRunner:
             self._step_progress = self._estimator.estimate(get_current_step(self.job), counters, self._loop.time())
         self._publish_state()
 
+    def report_repository_wait(self, wait: RepositoryWait | None) -> None:
+        """Tell all watchers that the current step waits for its repository, or with None that it no longer does.
+
+        Each report of a wait restarts the timeout of the step, because the repository has its own deadlines.
+        """
+        visible_wait = None
+        if wait is not None:
+            self._waiting_s = self._loop.time()
+            if wait.elapsed_ms >= (_VISIBLE_PROBLEM_MS if wait.problem else _VISIBLE_WAIT_MS):
+                visible_wait = wait
+        if visible_wait == self._repository_wait:
+            return
+        self._repository_wait = visible_wait
+        if visible_wait is not None and visible_wait.problem and self._waiting_s >= self._next_outage_event_s:
+            self._next_outage_event_s = self._waiting_s + self._outage_event_pause_s
+            self._outage_event_pause_s *= 2
+            self.add_event(f"waiting for the repository: {visible_wait.operation}: {visible_wait.problem}")
+        self._publish_state()
+
+    @property
+    def is_waiting_for_repository(self) -> bool:
+        """Whether watchers are told that the current step waits for its repository."""
+        return self._repository_wait is not None
+
     def _publish_state(self) -> None:
         if is_running(self.job):
             self.visible_job = copy.deepcopy(self.job)
             if self._step_progress is not None:
                 self.visible_job.progress.CopyFrom(self._step_progress)
+            if self._repository_wait is not None:
+                self.visible_job.progress.repository_wait.CopyFrom(self._repository_wait)
             self.feed.publish(self.visible_job)
 
     def save(self) -> None:
@@ -172,12 +207,13 @@ class JobRunner:
         """Perform one step, and return its result. Work that must end early is cancelled, but not awaited.
 
         Raises:
-            DeadlineExceeded: `timeout_s` have passed since the start, or since the last `report_progress`.
+            DeadlineExceeded: `timeout_s` have passed since the start, or since the last progress or wait.
             JobCancelled: the job is cancelled, and the step is `cancellable`.
             QuiesceError: the work has failed, or `failure` has got an error.
         """
         self.job.step = step
         self._step_progress = None
+        self._repository_wait = None
         self._save_soon()
         self.report_progress()
         hit_failpoint(f"{self._kind_name}.{step}.before")
@@ -191,7 +227,7 @@ class JobRunner:
                     raise JobCancelled(self.cancellation.result())
                 if failure is not None and failure.done():
                     raise failure.result()
-                if (remaining_s := round(timeout_s - self.idle_s, 3)) <= 0:
+                if (remaining_s := round(timeout_s - self.silent_s, 3)) <= 0:
                     raise DeadlineExceeded(operation=f"The step {step} of the {self._kind_name}", seconds=timeout_s)
                 await asyncio.wait(set(filter(None, awaited)), timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -222,6 +258,11 @@ class JobRunner:
         return self._read_clock_s() - self._progress_s
 
     @property
+    def silent_s(self) -> float:
+        """Like `idle_s`, but a reported wait for the repository counts as progress."""
+        return self._read_clock_s() - max(self._progress_s, self._waiting_s)
+
+    @property
     def was_just_suspended(self) -> bool:
         """Whether a suspension of this process may be the cause of an error that has just occurred."""
         return self._read_clock_s() - self._suspension_end_s < _AFTER_SUSPENSION_S
@@ -236,6 +277,7 @@ class JobRunner:
         if pause_s >= 2 * _TICK_S:
             self._suspension_end_s = now_s
             self._progress_s = min(now_s, self._progress_s + pause_s)
+            self._waiting_s = min(now_s, self._waiting_s + pause_s)
         return now_s
 
     @property

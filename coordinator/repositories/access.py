@@ -364,8 +364,20 @@ class RepositoryHandle:
         actual, created = await self.in_lane(Lane.BACKUP).run_blocking(open_and_check)
         await self._known.store_protection(self.location, actual, replace=created)
 
-    async def find_stall(self) -> RepositoryStalled | None:
-        """Open a repository, and return the error if it hangs. Other errors count as an answer."""
+    async def find_stall(self) -> RepositoryStalled | RepositoryUnreachable | None:
+        """Open a repository, and return the error if it hangs. Other errors count as an answer.
+
+        For a bucket, this waits through an outage as a backup would, and returns the error if the outage is too long.
+        """
+        if is_bucket_address(self.location):
+            open_patiently = partial(self.in_lane(Lane.BACKUP)._open, ANY_PROTECTION)  # noqa: SLF001
+            try:
+                # The threads of the backups must stay free, however many policies wait.
+                await self.in_lane(Lane.PROBES).run_blocking(open_patiently)
+            except QuiesceError as error:
+                if isinstance(error, RepositoryUnreachable):
+                    return error
+            return None
         try:
             async with asyncio.timeout(_PROBE_TIMEOUT_S):
                 with contextlib.suppress(QuiesceError):

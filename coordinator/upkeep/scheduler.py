@@ -30,7 +30,7 @@ from quiesce.errors import (
     DuplicateKey,
     LeaseInUse,
     QuiesceError,
-    RepositoryStalled,
+    RepositoryUnusable,
     StaleVersion,
     UnknownRecord,
     UnknownSnapshot,
@@ -64,7 +64,7 @@ class Scheduler:
         self._jobs = jobs
         self._report_snapshot = report_snapshot
         # By policy and repository: the id of the last backup, and its call of `find_stall`.
-        self._probes: dict[tuple[str, str], tuple[str, asyncio.Task[RepositoryStalled | None]]] = {}
+        self._probes: dict[tuple[str, str], tuple[str, asyncio.Task[RepositoryUnusable | None]]] = {}
         self._wake_event = asyncio.Event()
         # By policy: the monotonic time at which this coordinator last started its backup.
         self._started_s: dict[str, float] = {}
@@ -298,7 +298,7 @@ class Scheduler:
         if stall is not None:
             self.wake()
 
-    async def _probe_repository(self, policy: BackupPolicy) -> asyncio.Task[RepositoryStalled | None]:
+    async def _probe_repository(self, policy: BackupPolicy) -> asyncio.Task[RepositoryUnusable | None]:
         """Ask the repository once before each backup. A job that waits for it would delay all other backups."""
         repository = self._repositories.get(policy.spec.repository)
         key, run_id = (policy.spec.name, repository.location), policy.backups.run_id

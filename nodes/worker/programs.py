@@ -11,20 +11,22 @@ from typing import Generic, TypeVar
 import msgspec
 
 from nodes.store import CheckpointReader
-from nodes.worker.orders import WorkerStopped, enter_worker
+from nodes.worker.heartbeat import SnapshotReporter
+from nodes.worker.orders import enter_worker
 from nodes.worker.reuse import find_reusable_content
 from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
 from nodes.worker.walk import CheckpointWalk, SnapshotCounts, TallyMismatch, compute_content_id, select_databases
 from quiesce import reasons
-from quiesce.errors import QuiesceError
 from quiesce.text import clock_ms
 from quiesce.v1.node_pb2 import SnapshotProgress, TakeSnapshotRequest
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
-from quiesce_core.base.paths import resolve_shared_repository
+from quiesce_core.base.paths import resolve_shared_repository, strip_profile
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import Protection
-from quiesce_core.repository.upkeep.garbage import WriterLease
+from quiesce_core.repository.storage.timeouts import RetryLimit
+from quiesce_core.repository.upkeep.garbage import find_unreusable_objects, find_writer_start_ms
 from quiesce_core.snapshot.manifest import ManifestPosition, encode_manifest
 
 Request = TypeVar("Request")
@@ -52,22 +54,26 @@ class CheckpointTask(msgspec.Struct, Generic[Request], frozen=True):
 
 
 def create_snapshot(task: CheckpointTask[TakeSnapshotRequest], parent: Parent[SnapshotProgress]) -> None:
-    """Upload a checkpoint. The last report has the draft of the manifest."""
+    """Upload a checkpoint. The last report has the draft of the manifest.
+
+    The coordinator has announced the job in the repository, so collectors spare the objects that the worker finds.
+    """
     request, database_names, started_ms = task.request, tuple(task.request.databases), clock_ms()
+    address = resolve_shared_repository(request.repository)
+    reporter = SnapshotReporter(parent, get_link(strip_profile(address)), request.stall_ms / 1000 or None)
 
     def report_progress(counts: SnapshotCounts) -> None:
-        writer_lease.renew_if_due()
         cache.drop_pages_if_due(counts.bytes_read)
-        if parent.is_progress_due():
-            parent.report(_build_snapshot_progress(counts))
+        reporter.report_pages(counts)
 
-    with enter_worker(task.checkpoint, parent) as (throttle, cache):
+    with enter_worker(task.checkpoint, parent) as (throttle, cache), reporter.send_heartbeats():
         repository = open_repository(
-            resolve_shared_repository(request.repository),
+            address,
             expected=Protection.from_message(request.protection),
             has_waiting_clients=lambda: throttle.has_clients,
+            retry_limit=RetryLimit.JOB,
         )
-        with _announce_snapshot(repository, request.snapshot_id) as writer_lease, task.name_node_in_mismatch():
+        with _abort_writes_on_failure(repository), task.name_node_in_mismatch():
             repository.objects.remove_stale_temp_files(time.time())
             source = CheckpointReader(task.checkpoint)
             reusable = find_reusable_content(
@@ -76,47 +82,28 @@ def create_snapshot(task: CheckpointTask[TakeSnapshotRequest], parent: Parent[Sn
                 task.log_position,
                 [database.name for database in select_databases(source.list_databases(), database_names)],
                 parent.warn,
-                writer_lease.excluded_names,
+                find_unreusable_objects(repository),
                 full=request.full,
+                job_started_ms=find_writer_start_ms(repository.objects, [request.writer_id]),
+                on_index_read=reporter.report_packs,
             )
             builder = SnapshotBuilder(source, repository, reusable, throttle, report_progress, throttle.choose_cores())
             parameters = SnapshotRequest(
                 request.snapshot_id, task.cluster_id, task.node_id, task.log_position, database_names, task.software
             )
             manifest = builder.run(parameters, started_ms=started_ms)
-    # Outside of the blocks: the daemon stops a worker that has sent its result, and that must not release the lease.
-    draft = encode_manifest(msgspec.structs.replace(manifest, ended_ms=clock_ms()))
-    parent.report(_build_snapshot_progress(builder.counts, draft))
+    # Outside of the blocks: the daemon stops a worker that has sent its result, and that must not cut its cleanup.
+    reporter.report_result(encode_manifest(msgspec.structs.replace(manifest, ended_ms=clock_ms())))
 
 
 @contextlib.contextmanager
-def _announce_snapshot(repository: Repository, snapshot_id: str) -> Iterator[WriterLease]:
-    """From now on, objects that the worker finds are not removed. After a success, the lease stays for the manifest."""
-    writer_lease = WriterLease(repository, snapshot_id, clock_ms)
+def _abort_writes_on_failure(repository: Repository) -> Iterator[None]:
+    """Remove the temporary files of the uploads that are still running if the block fails, or the worker is stopped."""
     try:
-        yield writer_lease
-    except (WorkerStopped, QuiesceError) as error:
-        if isinstance(error, WorkerStopped):
-            repository.objects.abort_writes()
-        with contextlib.suppress(QuiesceError):
-            writer_lease.release()
+        yield
+    except BaseException:
+        repository.objects.abort_writes()
         raise
-
-
-def _build_snapshot_progress(counts: SnapshotCounts, manifest_draft: bytes = b"") -> SnapshotProgress:
-    phase = SnapshotProgress.PHASE_UPLOADING if counts.pages_total else SnapshotProgress.PHASE_SCANNING
-    return SnapshotProgress(
-        phase=SnapshotProgress.PHASE_DONE if manifest_draft else phase,
-        pages_total=counts.pages_total,
-        pages_done=counts.pages_done,
-        pages_reused=counts.pages_reused + counts.pages_matched,
-        bytes_read=counts.bytes_read,
-        bytes_uploaded=counts.bytes_uploaded,
-        bytes_downloaded=counts.bytes_downloaded,
-        records=counts.records,
-        manifest_draft=manifest_draft,
-        definitions_digest=counts.definitions_digest,
-    )
 
 
 def verify_checkpoint(task: CheckpointTask[ComputeContentIdRequest], parent: Parent[ContentIdProgress]) -> None:

@@ -107,7 +107,7 @@ class ReaderPool(Generic[Task, Result]):
                 if os.getppid() == worker_pid:
                     self._serve_tasks(other_end)
             finally:
-                # The callers would clean up for the worker, and release its lease in the repository.
+                # The callers would clean up for the worker, and remove its temporary files in the repository.
                 os._exit(1)
 
     def _serve_tasks(self, connection: Connection) -> NoReturn:

@@ -5,64 +5,86 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+import time
 
 import structlog
 
 from quiesce import reasons
-from quiesce.errors import QuiesceError, RepositoryMissing, is_error
-from quiesce_core.base.paths import resolve_shared_repository
+from quiesce.errors import QuiesceError, RepositoryMissing, RepositoryUnreachable, is_error
+from quiesce_core.base.paths import is_bucket_address, resolve_shared_repository, strip_profile
 from quiesce_core.repository import open_repository
+from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import ANY_PROTECTION, Protection
+from quiesce_core.repository.storage.timeouts import RetryLimit
 
 _log = structlog.get_logger("worker")
 
 # Each check that hangs keeps a thread.
 _MAX_REPOSITORY_CHECKS = 64
+# Requests that have failed for this long are reported as an outage. The coordinator waits five seconds for the answer.
+_OUTAGE_S = 2.0
+_POLL_S = 0.1
 
 
 class RepositoryWriteChecks:
     """Runs each check on a thread of its own."""
 
     def __init__(self) -> None:
-        # The repositories whose check has not ended. One that hangs must not keep backups from the others.
-        self._checking: set[str] = set()
+        # The repository of each check that has not ended. One that hangs must not keep backups from the others.
+        self._checking: list[str] = []
 
     async def run(self, node_id: int, repository: str, expected_protection: Protection = ANY_PROTECTION) -> None:
         """Check that this node can write to a repository.
 
         Raises:
-            NodeCannotWrite: it cannot, or an earlier check has not ended. A file system may hang for ever.
+            NodeCannotWrite: it cannot.
             NodeRefusesRepository: the repository lacks the expected protection, or the encryption that this node needs.
+            RepositoryUnreachable: the repository does not answer now, which need not be the fault of this node.
         """
-        if repository in self._checking or len(self._checking) >= _MAX_REPOSITORY_CHECKS:
+        # A file system may hang for ever, while a request to a bucket ends by itself.
+        is_hanging = repository in self._checking and not is_bucket_address(repository)
+        if is_hanging or len(self._checking) >= _MAX_REPOSITORY_CHECKS:
             detail = "an earlier check has not ended. Find out whether the file systems of this node respond"
-            raise reasons.node_cannot_write(node_id=node_id, repository=repository, detail=detail)
+            raise RepositoryUnreachable(repository=repository, detail=detail)
+        started_s = time.monotonic()
         loop = asyncio.get_running_loop()
         result: asyncio.Future[QuiesceError | None] = loop.create_future()
 
         def set_result(error: QuiesceError | None) -> None:
-            self._checking.discard(repository)
-            if not result.done():
-                result.set_result(error)
+            self._checking.remove(repository)
+            result.set_result(error)
 
         def probe_repository() -> None:
             error = _try_repository_write(repository, expected_protection)
             with contextlib.suppress(RuntimeError):  # the daemon has ended meanwhile
                 loop.call_soon_threadsafe(set_result, error)
 
-        self._checking.add(repository)
+        self._checking.append(repository)
         threading.Thread(target=probe_repository, name="repository", daemon=True).start()
-        if (error := await result) is not None:
+        while not (await asyncio.wait([result], timeout=_POLL_S))[0]:
+            _check_no_outage(repository, started_s)
+        if (error := result.result()) is not None:
+            if isinstance(error, RepositoryUnreachable):
+                raise error
             refused = is_error(error, reasons.repository_changed, reasons.repository_not_encrypted)
             raise (reasons.node_refuses_repository if refused else reasons.node_cannot_write)(
                 node_id=node_id, repository=repository, detail=error.message().removesuffix(".")
             ) from error
 
 
+def _check_no_outage(repository: str, since_s: float) -> None:
+    """Raise RepositoryUnreachable if a request that began after the monotonic time `since_s` keeps failing."""
+    location = strip_profile(repository)
+    wait = get_link(location).find_wait(since_s=since_s)
+    if wait is not None and wait.problem and wait.elapsed_s >= _OUTAGE_S:
+        raise RepositoryUnreachable(repository=location, detail=f"{wait.operation}: {wait.problem}")
+
+
 def _try_repository_write(repository: str, expected_protection: Protection) -> QuiesceError | None:
     """Write something to a repository and remove it. Return the error if that fails."""
     try:
-        open_repository(resolve_shared_repository(repository), expected=expected_protection).objects.check_writable()
+        address = resolve_shared_repository(repository)
+        open_repository(address, expected=expected_protection, retry_limit=RetryLimit.CALL).objects.check_writable()
     except RepositoryMissing:
         detail = "this machine has no repository there. Mount the same file system as on the coordinator's machine"
         return RepositoryMissing(repository=repository, detail=detail)

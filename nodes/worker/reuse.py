@@ -7,8 +7,10 @@ Packs that no manifest names count too: a worker that died has uploaded them.
 
 from __future__ import annotations
 
+import struct
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import closing
 from typing import NamedTuple
 
 from quiesce.errors import DamagedObject, ObjectArchived
@@ -16,12 +18,19 @@ from quiesce_core.repository import Repository
 from quiesce_core.repository.snapshots.pack_reads import PackFetcher
 from quiesce_core.repository.snapshots.recovery_point import read_checked_table
 from quiesce_core.repository.storage import storage
-from quiesce_core.snapshot.containers import PACK_BYTES, compute_pack_size, compute_signature_id
+from quiesce_core.repository.storage.request_pool import run_ahead
+from quiesce_core.repository.storage.storage import ObjectInfo
+from quiesce_core.snapshot.containers import PACK_BYTES, PackEntry, compute_pack_size, compute_signature_id
 from quiesce_core.snapshot.manifest import Manifest, ManifestPosition
 from quiesce_core.snapshot.pages import DeltaBase, PageTable, SegmentRow
 
-# If there are more, they should be cleaned up instead of reused.
-_MAX_PACKS = 1024
+# Bounds the memory for the segments in packs without a manifest, at about 200 bytes each. This is more than three
+# attempts to upload the largest supported snapshot can leave.
+_MAX_ORPHAN_SEGMENTS = 4_000_000
+# The number of a pack, the offset and length of a segment, and the offset and length of its signature, or zeros.
+_ORPHAN_ENTRY = struct.Struct("5I")
+# The part of a pack that is assumed to be its index, to limit how many indexes are read ahead.
+_INDEX_FRACTION = 1 / 48
 # A pack is sparse if a snapshot uses less than this part of it. With a half, backups would upload much more: a page
 # would be stored again each time that as many other pages have changed.
 SPARSE_FRACTION = 0.25
@@ -37,36 +46,49 @@ def find_reusable_content(
     excluded_names: Collection[str] = frozenset(),
     *,
     full: bool = False,
+    job_started_ms: int | None = None,
+    on_index_read: Callable[[int, int], None] = lambda _done, _total: None,
 ) -> ReusableContent:
     """Return the content that a snapshot of `database_names` may reuse, except the objects in `excluded_names`.
 
-    This is the base, and packs without a manifest. A `full` snapshot may reuse nothing.
+    This is the base, and packs without a manifest. A `full` snapshot may reuse only the packs of the earlier attempts
+    of its job. These are the packs since `job_started_ms`, which is by the clock of the storage. `on_index_read` gets
+    the number of packs without a manifest whose index was read, and their total.
 
     The base is the newest snapshot of the same cluster up to that log position that has most of those databases. If
     there is none, a snapshot of another cluster still saves uploads, for example the one that this cluster was restored
     from. Damaged or missing objects are reported to `warn` and uploaded again.
     """
-    if full:
-        # Equal content would get the name of an existing object, and so share it.
-        infos = (*repository.objects.list_objects(storage.PACKS), *repository.objects.list_objects(storage.TABLES))
-        all_names = {*excluded_names, *(info.name for info in infos)}
-        return ReusableContent(None, OrphanPacks(repository, {}, warn), all_names, warn)
-    packs = {pack: info for pack, info in repository.list_packs().items() if info.name not in excluded_names}
-    pack_sizes = {pack: info.size for pack, info in packs.items()}
-    manifests, base = _read_manifests_until_base(
-        repository, pack_sizes, (cluster_id, log_position, database_names), warn
-    )
-    referenced_packs = {pack.digest for manifest in manifests for pack in manifest.packs}
-    since_ms = 0
-    if base is not None and base.same_timeline:
-        # Older packs belong to snapshots whose manifests were not read.
-        since_ms = max(
-            (packs[summary.digest].modified_ms for summary in base.manifest.packs if summary.digest in packs), default=0
-        )
-    orphan_sizes = {
-        pack: info.size for pack, info in packs.items() if info.modified_ms >= since_ms and pack not in referenced_packs
+    stored_packs = repository.list_packs()
+    packs = {pack: info for pack, info in stored_packs.items() if info.name not in excluded_names}
+    own_packs = {
+        pack for pack, info in packs.items() if job_started_ms is not None and info.modified_ms >= job_started_ms
     }
-    return ReusableContent(base, OrphanPacks(repository, orphan_sizes, warn), excluded_names, warn)
+    candidates = set(own_packs)
+    if full:
+        base = None
+        manifests = repository.list_snapshots(lambda damage: warn(damage.message())) if own_packs else []
+        # Equal content would get the name of an existing object, and so share it.
+        infos = (*stored_packs.values(), *repository.objects.list_objects(storage.TABLES))
+        excluded_names = {*excluded_names, *(info.name for info in infos)}
+    else:
+        pack_sizes = {pack: info.size for pack, info in packs.items()}
+        criteria = cluster_id, log_position, database_names
+        manifests, base = _read_manifests_until_base(repository, pack_sizes, criteria, warn)
+        candidates |= _find_packs_after_base(packs, base)
+    candidates.difference_update(pack.digest for manifest in manifests for pack in manifest.packs)
+    orphans = OrphanPacks(repository, {pack: packs[pack] for pack in candidates}, own_packs, warn)
+    orphans.read_indexes(on_index_read)
+    return ReusableContent(base, orphans, excluded_names, warn)
+
+
+def _find_packs_after_base(packs: Mapping[str, ObjectInfo], base: BaseSnapshot | None) -> set[str]:
+    """Leave out the packs that are older than the base. They belong to snapshots whose manifests were not read."""
+    if base is None or not base.same_timeline:
+        return set(packs)
+    base_packs = (packs[summary.digest] for summary in base.manifest.packs if summary.digest in packs)
+    since_ms = max((info.modified_ms for info in base_packs), default=0)
+    return {pack for pack, info in packs.items() if info.modified_ms >= since_ms}
 
 
 def _read_manifests_until_base(
@@ -299,40 +321,71 @@ class BaseSnapshot:
 
 
 class OrphanPacks:
-    """Finds the segments in such packs by digest."""
+    """Finds segments by their digests in packs that no manifest names. `own_packs` were uploaded by this job."""
 
-    def __init__(self, repository: Repository, packs: Mapping[str, int], warn: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        repository: Repository,
+        packs: Mapping[str, ObjectInfo],
+        own_packs: Collection[str],
+        warn: Callable[[str], None],
+    ) -> None:
         self._repository = repository
-        self._sizes = dict(sorted(packs.items())[:_MAX_PACKS])
+        self._infos = packs
+        # The newest packs come first, because they are the most likely to match the checkpoint.
+        self._packs = sorted(packs, key=lambda pack: (-packs[pack].modified_ms, pack))
         self._warn = warn
         self.bytes_read = 0
-        self._intact_by_pack: dict[str, bool] = {}
-        self._entries: dict[bytes, tuple[str, SegmentLocation]] = {}
-        for pack, size in self._sizes.items():
-            try:
-                index = repository.read_pack_index(pack, size)
-            except DamagedObject as damage:
-                warn(damage.message())
-                continue
-            extents = {entry.digest: (entry.offset, entry.stored_length) for entry in index}
-            for digest, extent in extents.items():
-                signature = extents.get(compute_signature_id(digest))
-                self._entries[digest] = pack, SegmentLocation(bytes.fromhex(pack), *extent, signature=signature)
+        # A pack is normally read once before it is reused: it may be left of a snapshot that was deleted because of
+        # damage. But a download from a bucket could take as long as a new upload, and a pack that this job has stored
+        # there is as reliable as if its worker had not died. Only objects in buckets have a version.
+        self._intact_by_pack = {pack: True for pack, info in packs.items() if pack in own_packs and info.version}
+        self._entries: dict[bytes, bytes] = {}
+
+    def read_indexes(self, on_index_read: Callable[[int, int], None]) -> None:
+        """Read the indexes of the packs in parallel. Raises RepositoryUnusable if the storage fails."""
+        requests = ((pack, int(self._infos[pack].size * _INDEX_FRACTION)) for pack in self._packs)
+        with closing(run_ahead(self._read_index, requests, self._repository.location)) as indexes:
+            for pack_number, index in enumerate(indexes):
+                self._add_index(pack_number, index)
+                on_index_read(pack_number + 1, len(self._packs))
+                if len(self._entries) >= _MAX_ORPHAN_SEGMENTS:
+                    self._warn(f"only the newest {pack_number + 1} of {len(self._packs)} unused packs are reused")
+                    return
+
+    def _read_index(self, pack: str) -> list[PackEntry]:
+        try:
+            return self._repository.read_pack_index(pack, self._infos[pack].size)
+        except DamagedObject as damage:
+            self._warn(damage.message())
+            return []
+
+    def _add_index(self, pack_number: int, index: list[PackEntry]) -> None:
+        extents = {entry.digest: (entry.offset, entry.stored_length) for entry in index}
+        # The signatures follow their segments, so each is taken out before the loop reaches it.
+        for entry in index:
+            if (extent := extents.pop(entry.digest, None)) is not None:
+                signature = extents.pop(compute_signature_id(entry.digest), (0, 0))
+                self._entries.setdefault(entry.digest, _ORPHAN_ENTRY.pack(pack_number, *extent, *signature))
 
     def find_segment(self, digest: bytes) -> SegmentLocation | None:
         """Return the place of the content with this digest, if a pack has it and the pack is undamaged."""
-        if digest not in self._entries:
+        if (entry := self._entries.get(digest)) is None:
             return None
-        pack, location = self._entries[digest]
-        # A pack without a manifest was never verified.
+        pack_number, offset, stored_length, signature_offset, signature_length = _ORPHAN_ENTRY.unpack(entry)
+        pack = self._packs[pack_number]
         if pack not in self._intact_by_pack:
             self._intact_by_pack[pack] = self._is_pack_intact(pack)
-        return location if self._intact_by_pack[pack] else None
+        if not self._intact_by_pack[pack]:
+            return None
+        signature = (signature_offset, signature_length) if signature_length else None
+        return SegmentLocation(bytes.fromhex(pack), offset, stored_length, signature=signature)
 
     def _is_pack_intact(self, pack: str) -> bool:
-        self.bytes_read += self._sizes[pack]
+        size = self._infos[pack].size
+        self.bytes_read += size
         try:
-            self._repository.get_verified(storage.format_pack_name(pack), pack, self._sizes[pack])
+            self._repository.get_verified(storage.format_pack_name(pack), pack, size)
         except DamagedObject as damage:
             self._warn(damage.message())
             return False

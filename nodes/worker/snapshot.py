@@ -1,20 +1,20 @@
 """Makes a snapshot: reads changed pages, uploads new content, and drafts the manifest.
 
-The readers of the walk compress the segments. This process fills the packs in order, and a thread uploads them.
+The readers of the walk compress the segments. This process fills the packs in order, and threads upload them.
 """
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
-from itertools import count
 
 from msgspec.structs import replace
 
 from nodes.worker.deltas import EncodedSegment, SignatureFetcher, SignedBase, encode_segment
 from nodes.worker.reuse import ReusableContent, SegmentLocation
+from nodes.worker.uploads import PackUploader
 from nodes.worker.walk import CheckpointWalk, SnapshotCounts, SnapshotSource
 from quiesce import reasons
 from quiesce.errors import DamagedObject
@@ -24,7 +24,8 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.snapshots.users import put_user_table
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.garbage import StoredPack, put_pack
+from quiesce_core.repository.storage.link import get_link
+from quiesce_core.repository.upkeep.garbage import put_pack
 from quiesce_core.snapshot.checksums import digest_tallies, tally_table
 from quiesce_core.snapshot.containers import Compression, PackBuilder, compute_delta_id
 from quiesce_core.snapshot.manifest import (
@@ -42,8 +43,6 @@ from quiesce_core.snapshot.manifest import (
 )
 from quiesce_core.snapshot.pages import PageTable, SegmentRow, TableDatabase, compute_table_content_id
 
-# A pack of deltas is filled beside a pack of full segments. It is smaller, to save memory.
-_DELTA_PACK_BYTES = 8 << 20
 # Digest, number of records, raw length and checksum of a segment.
 _Content = tuple[bytes, int, int, bytes]
 
@@ -78,6 +77,7 @@ class SnapshotBuilder:
         self._progress = progress
         self._walk = CheckpointWalk(source, reusable.base, throttle, progress, cores)
         self._last_table: PageTable | None = None
+        self._counts_lock = threading.Lock()
 
     @property
     def counts(self) -> SnapshotCounts:
@@ -133,7 +133,7 @@ class SnapshotBuilder:
 
     def _upload_pages(self, databases: list[Database]) -> PageTable:
         """Return the table of all pages. It names no pack in which this run has found damage."""
-        store_pack = partial(put_pack, self._repository, excluded_names=self._reusable.excluded_names)
+        parallel_uploads = get_link(self._repository.location).max_parallel_uploads
         while True:
             if self._last_table is not None:
                 self._reusable.add_table(self._last_table)
@@ -141,22 +141,27 @@ class SnapshotBuilder:
                 databases,
                 self._reusable,
                 self._plan_signatures(databases),
-                store_pack,
+                PackUploader(self._store_pack, parallel_uploads),
                 self._repository.compression,
-                self.counts.bytes_uploaded,
             )
             try:
                 self._walk.visit_pages(databases, pipeline)
                 self._last_table = table = pipeline.finish()
             finally:
                 pipeline.close()
-            self.counts.bytes_uploaded = pipeline.bytes_uploaded
             self.counts.bytes_downloaded = pipeline.bytes_downloaded
             self._reusable.exclude_packs(pipeline.damaged_packs)
             if pipeline.damaged_packs.keys().isdisjoint(table.packs):
                 return table
             # The unchanged pages in these packs may be damaged, too.
             self._walk.restart(databases)
+
+    def _store_pack(self, builder: PackBuilder) -> bytes:
+        """Store a pack, and return its digest. Several threads call this."""
+        stored_pack = put_pack(self._repository, builder, self._reusable.excluded_names)
+        with self._counts_lock:
+            self.counts.bytes_uploaded += stored_pack.uploaded_bytes
+        return stored_pack.digest
 
     def _plan_signatures(self, databases: Sequence[Database]) -> SignatureFetcher | None:
         """Return the source of the bases for one pass, or None if the pass must make no deltas."""
@@ -235,8 +240,7 @@ class SnapshotBuilder:
 class SegmentPipeline:
     """Takes segments in the order of the page table. Memory use is bounded.
 
-    `store_pack` stores a pack and returns its digest. All methods may raise the errors of `store_pack`.
-    `bytes_uploaded` is the result of an earlier pass.
+    All methods may raise the errors of `uploader`.
     """
 
     def __init__(
@@ -244,24 +248,17 @@ class SegmentPipeline:
         databases: Sequence[Database],
         reusable: ReusableContent,
         signatures: SignatureFetcher | None,
-        store_pack: Callable[[PackBuilder], StoredPack],
+        uploader: PackUploader,
         compression: Compression,
-        bytes_uploaded: int = 0,
     ) -> None:
         self._databases = databases
         self._reusable = reusable
         self._compression = compression
-        self._uploader = PackUploader(store_pack)
-        self._uploader.bytes_uploaded = bytes_uploaded
+        self._uploader = uploader
         self._signatures = signatures
         self._table_builder = TableBuilder()
         # New content of this run.
         self._new_locations: dict[bytes, SegmentLocation] = {}
-
-    @property
-    def bytes_uploaded(self) -> int:
-        """Total bytes of the packs that this run has added to the repository."""
-        return self._uploader.bytes_uploaded
 
     @property
     def bytes_downloaded(self) -> int:
@@ -322,65 +319,6 @@ class SegmentPipeline:
             location = SegmentLocation(pack, offset, len(frame))
         full = replace(full, delta_bytes=full.delta_bytes + len(frame))
         return location._replace(base=full, base_pack=base.pack, signature=base.row.signature)
-
-
-class PackUploader:
-    """Keeps at most four packs in memory: two being filled, one waiting, one being uploaded.
-
-    Deltas get packs of their own. The next backup replaces most of them, while full segments stay for long.
-    `store_pack` stores a pack and returns its digest.
-    """
-
-    def __init__(self, store_pack: Callable[[PackBuilder], StoredPack]) -> None:
-        self._store_pack = store_pack
-        self._numbers = count()
-        # The packs that are being filled, with their numbers: one for deltas (True), and one for full segments.
-        self._builders: dict[bool, tuple[int, PackBuilder]] = {}
-        self._digests: list[Future[tuple[int, bytes]]] = []
-        self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="upload")
-        # The results of `PackBuilder.place_signatures`, by the number of the pack.
-        self.signatures: dict[bytes | int, dict[int, tuple[int, int]]] = {}
-        # Only the upload thread changes this.
-        self.bytes_uploaded = 0
-
-    def add_frame(
-        self, digest: bytes, frame: bytes, raw_length: int, signature: bytes = b"", *, is_delta: bool
-    ) -> tuple[int, int]:
-        """Add a compressed segment to a pack. Return the number of the pack, and the offset in it.
-
-        Raises:
-            RepositoryFull, RepositoryUnusable, DamagedObject: an earlier pack could not be stored.
-        """
-        if is_delta in self._builders and not self._builders[is_delta][1].has_space_for(frame):
-            self._submit_pack(*self._builders.pop(is_delta))
-        if is_delta not in self._builders:
-            self._builders[is_delta] = next(self._numbers), PackBuilder()
-        number, builder = self._builders[is_delta]
-        offset = builder.add(digest, frame, raw_length, signature)
-        if is_delta and builder.size >= _DELTA_PACK_BYTES:
-            self._submit_pack(*self._builders.pop(is_delta))
-        return number, offset
-
-    def finish(self) -> dict[int, bytes]:
-        """Return the digests of all packs, by number, after they are stored. Raises the errors of `add_frame`."""
-        while self._builders:
-            self._submit_pack(*self._builders.popitem()[1])
-        return dict(future.result() for future in self._digests)
-
-    def close(self) -> None:
-        """Stop. A pack that is being uploaded is either stored completely or not at all."""
-        self._executor.shutdown(wait=True, cancel_futures=True)
-
-    def _submit_pack(self, number: int, builder: PackBuilder) -> None:
-        self.signatures[number] = builder.place_signatures()
-        if len(self._digests) >= 2:
-            self._digests[-2].result()
-        self._digests.append(self._executor.submit(self._upload_pack, number, builder))
-
-    def _upload_pack(self, number: int, builder: PackBuilder) -> tuple[int, bytes]:
-        stored_pack = self._store_pack(builder)
-        self.bytes_uploaded += stored_pack.uploaded_bytes
-        return number, stored_pack.digest
 
 
 class TableBuilder:

@@ -45,7 +45,7 @@ from quiesce_core.snapshot.pages import (
     encode_database_segments,
 )
 
-# Each reader holds a segment in memory, and all of them share one upload.
+# Each reader holds a segment in memory, and one process fills the packs for all of them.
 _MAX_READERS = 8
 # A reader is at most so many pages ahead of the throttle. For fewer pages, it is not worth its start.
 PAGES_PER_READER = 16
@@ -252,7 +252,7 @@ class CheckpointWalk:
             matched_segments += not is_new
             self.counts.records += row.records
             self.counts.bytes_read += row.raw_length
-        self.counts.bytes_uploaded, self.counts.bytes_downloaded = sink.bytes_uploaded, sink.bytes_downloaded
+        self.counts.bytes_downloaded = sink.bytes_downloaded
         self.counts.pages_uploaded += bool(uploaded_segments)
         self.counts.pages_matched += bool(matched_segments and not uploaded_segments)
         self._report_page_done()
@@ -331,7 +331,7 @@ def _build_digest_table(walk: CheckpointWalk, databases: Sequence[Database]) -> 
 class DigestSink:
     """Collects the data of each segment that the content id and the tallies depend on."""
 
-    bytes_uploaded = bytes_downloaded = 0
+    bytes_downloaded = 0
 
     def __init__(self) -> None:
         self.rows: list[SegmentRow] = []
@@ -395,10 +395,6 @@ class SnapshotSource(Protocol):
 
 class SegmentSink(Protocol):
     """Receives the segments of a checkpoint."""
-
-    @property
-    def bytes_uploaded(self) -> int:
-        """Total bytes that were uploaded for these segments."""
 
     @property
     def bytes_downloaded(self) -> int:

@@ -25,10 +25,11 @@ _sym_db = _symbol_database.Default()
 from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
 from quiesce.v1 import backup_pb2 as quiesce_dot_v1_dot_backup__pb2
 from quiesce.v1 import drill_pb2 as quiesce_dot_v1_dot_drill__pb2
+from quiesce.v1 import node_pb2 as quiesce_dot_v1_dot_node__pb2
 from quiesce.v1 import recovery_pb2 as quiesce_dot_v1_dot_recovery__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14quiesce/v1/job.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x17quiesce/v1/backup.proto\x1a\x16quiesce/v1/drill.proto\x1a\x19quiesce/v1/recovery.proto\"\xa8\x04\n\x03Job\x12\n\n\x02id\x18\x01 \x01(\t\x12#\n\x05state\x18\x02 \x01(\x0e\x32\x14.quiesce.v1.JobState\x12\x0c\n\x04step\x18\x03 \x01(\t\x12!\n\x04kind\x18\x04 \x01(\x0e\x32\x13.quiesce.v1.JobKind\x12\x12\n\nrepository\x18\x05 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x06 \x01(\t\x12\x12\n\nstarted_ms\x18\x07 \x01(\x04\x12\x10\n\x08\x65nded_ms\x18\x08 \x01(\x04\x12#\n\x05\x65rror\x18\t \x01(\x0b\x32\x14.quiesce.v1.JobError\x12$\n\x06\x65vents\x18\n \x03(\x0b\x32\x14.quiesce.v1.JobEvent\x12\x0e\n\x06policy\x18\x0b \x01(\t\x12\x0c\n\x04user\x18\x0c \x01(\t\x12\x10\n\x08\x61ttempts\x18\r \x01(\r\x12\x12\n\ncancelling\x18\x0e \x01(\x08\x12\x12\n\nrequest_id\x18\x0f \x01(\t\x12\x16\n\x0erequest_digest\x18\x10 \x01(\x0c\x12*\n\x08progress\x18\x14 \x01(\x0b\x32\x18.quiesce.v1.StepProgress\x12*\n\x06\x62\x61\x63kup\x18\x11 \x01(\x0b\x32\x18.quiesce.v1.BackupReportH\x00\x12(\n\x08recovery\x18\x12 \x01(\x0b\x32\x14.quiesce.v1.RecoveryH\x00\x12(\n\x05\x64rill\x18\x13 \x01(\x0b\x32\x17.quiesce.v1.DrillReportH\x00\x42\t\n\x07\x64\x65tails\"\xa3\x01\n\x08JobError\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x30\n\x06\x66ields\x18\x02 \x03(\x0b\x32 .quiesce.v1.JobError.FieldsEntry\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\x15\n\rshows_records\x18\x04 \x01(\x08\x1a-\n\x0b\x46ieldsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"5\n\x08JobEvent\x12\r\n\x05\x61t_ms\x18\x01 \x01(\x04\x12\x0c\n\x04step\x18\x02 \x01(\t\x12\x0c\n\x04text\x18\x03 \x01(\t\"\xc5\x01\n\x0bJobProgress\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x0c\n\x04step\x18\x02 \x01(\t\x12*\n\x08progress\x18\x03 \x01(\x0b\x32\x18.quiesce.v1.StepProgress\x12$\n\x06\x65vents\x18\x04 \x03(\x0b\x32\x14.quiesce.v1.JobEvent\x12\x1c\n\x03job\x18\x05 \x01(\x0b\x32\x0f.quiesce.v1.Job\x12(\n\x07\x63hanges\x18\x06 \x01(\x0b\x32\x17.quiesce.v1.PartChanges\"\x8e\x01\n\x0cStepProgress\x12\x0f\n\x07percent\x18\x01 \x01(\r\x12\x19\n\x0cremaining_ms\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x0c\n\x04\x64one\x18\x03 \x01(\x04\x12\r\n\x05total\x18\x04 \x01(\x04\x12\x0c\n\x04unit\x18\x05 \x01(\t\x12\x16\n\x0euploaded_bytes\x18\x06 \x01(\x04\x42\x0f\n\r_remaining_ms\"[\n\nJobRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12!\n\x04kind\x18\x03 \x01(\x0e\x32\x13.quiesce.v1.JobKind\"s\n\x0fListJobsRequest\x12\r\n\x05limit\x18\x01 \x01(\r\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\x12!\n\x04kind\x18\x04 \x01(\x0e\x32\x13.quiesce.v1.JobKind\"J\n\x10ListJobsResponse\x12\x1d\n\x04jobs\x18\x01 \x03(\x0b\x32\x0f.quiesce.v1.Job\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t*c\n\x07JobKind\x12\x18\n\x14JOB_KIND_UNSPECIFIED\x10\x00\x12\x13\n\x0fJOB_KIND_BACKUP\x10\x01\x12\x15\n\x11JOB_KIND_RECOVERY\x10\x02\x12\x12\n\x0eJOB_KIND_DRILL\x10\x03*\x84\x01\n\x08JobState\x12\x19\n\x15JOB_STATE_UNSPECIFIED\x10\x00\x12\x15\n\x11JOB_STATE_RUNNING\x10\x01\x12\x17\n\x13JOB_STATE_SUCCEEDED\x10\x02\x12\x14\n\x10JOB_STATE_FAILED\x10\x03\x12\x17\n\x13JOB_STATE_CANCELLED\x10\x04\x32\x8c\x02\n\x04Jobs\x12\x43\n\x05Watch\x12\x16.quiesce.v1.JobRequest\x1a\x17.quiesce.v1.JobProgress\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x30\x01\x12:\n\x06\x43\x61ncel\x12\x16.quiesce.v1.JobRequest\x1a\x0f.quiesce.v1.Job\"\x07\x90\x02\x02\xc8\xa5\x19\x10\x12\x37\n\x03Get\x12\x16.quiesce.v1.JobRequest\x1a\x0f.quiesce.v1.Job\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x12J\n\x04List\x12\x1b.quiesce.v1.ListJobsRequest\x1a\x1c.quiesce.v1.ListJobsResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x32\xa9\x01\n\x07\x42\x61\x63kups\x12M\n\x06\x43reate\x12\x1f.quiesce.v1.CreateBackupRequest\x1a\x17.quiesce.v1.JobProgress\"\x07\x90\x02\x02\xc8\xa5\x19\x07\x30\x01\x12O\n\x07Preview\x12 .quiesce.v1.PreviewBackupRequest\x1a\x19.quiesce.v1.BackupPreview\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x32\xa1\x01\n\nRecoveries\x12\x45\n\x03Run\x12\x1a.quiesce.v1.RecoverRequest\x1a\x17.quiesce.v1.JobProgress\"\x07\x90\x02\x02\xc8\xa5\x19\x08\x30\x01\x12L\n\x06Upload\x12\x19.quiesce.v1.UploadRequest\x1a\x1a.quiesce.v1.UploadResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x08(\x01\x30\x01\x32M\n\x06\x44rills\x12\x43\n\x03Run\x12\x1b.quiesce.v1.RunDrillRequest\x1a\x17.quiesce.v1.JobProgress\"\x04\xc8\xa5\x19\x07\x30\x01\x42.\n\nquiesce.v1B\x08JobProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14quiesce/v1/job.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x17quiesce/v1/backup.proto\x1a\x16quiesce/v1/drill.proto\x1a\x15quiesce/v1/node.proto\x1a\x19quiesce/v1/recovery.proto\"\xa8\x04\n\x03Job\x12\n\n\x02id\x18\x01 \x01(\t\x12#\n\x05state\x18\x02 \x01(\x0e\x32\x14.quiesce.v1.JobState\x12\x0c\n\x04step\x18\x03 \x01(\t\x12!\n\x04kind\x18\x04 \x01(\x0e\x32\x13.quiesce.v1.JobKind\x12\x12\n\nrepository\x18\x05 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x06 \x01(\t\x12\x12\n\nstarted_ms\x18\x07 \x01(\x04\x12\x10\n\x08\x65nded_ms\x18\x08 \x01(\x04\x12#\n\x05\x65rror\x18\t \x01(\x0b\x32\x14.quiesce.v1.JobError\x12$\n\x06\x65vents\x18\n \x03(\x0b\x32\x14.quiesce.v1.JobEvent\x12\x0e\n\x06policy\x18\x0b \x01(\t\x12\x0c\n\x04user\x18\x0c \x01(\t\x12\x10\n\x08\x61ttempts\x18\r \x01(\r\x12\x12\n\ncancelling\x18\x0e \x01(\x08\x12\x12\n\nrequest_id\x18\x0f \x01(\t\x12\x16\n\x0erequest_digest\x18\x10 \x01(\x0c\x12*\n\x08progress\x18\x14 \x01(\x0b\x32\x18.quiesce.v1.StepProgress\x12*\n\x06\x62\x61\x63kup\x18\x11 \x01(\x0b\x32\x18.quiesce.v1.BackupReportH\x00\x12(\n\x08recovery\x18\x12 \x01(\x0b\x32\x14.quiesce.v1.RecoveryH\x00\x12(\n\x05\x64rill\x18\x13 \x01(\x0b\x32\x17.quiesce.v1.DrillReportH\x00\x42\t\n\x07\x64\x65tails\"\xa3\x01\n\x08JobError\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x30\n\x06\x66ields\x18\x02 \x03(\x0b\x32 .quiesce.v1.JobError.FieldsEntry\x12\x0f\n\x07message\x18\x03 \x01(\t\x12\x15\n\rshows_records\x18\x04 \x01(\x08\x1a-\n\x0b\x46ieldsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"5\n\x08JobEvent\x12\r\n\x05\x61t_ms\x18\x01 \x01(\x04\x12\x0c\n\x04step\x18\x02 \x01(\t\x12\x0c\n\x04text\x18\x03 \x01(\t\"\xc5\x01\n\x0bJobProgress\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x0c\n\x04step\x18\x02 \x01(\t\x12*\n\x08progress\x18\x03 \x01(\x0b\x32\x18.quiesce.v1.StepProgress\x12$\n\x06\x65vents\x18\x04 \x03(\x0b\x32\x14.quiesce.v1.JobEvent\x12\x1c\n\x03job\x18\x05 \x01(\x0b\x32\x0f.quiesce.v1.Job\x12(\n\x07\x63hanges\x18\x06 \x01(\x0b\x32\x17.quiesce.v1.PartChanges\"\xc3\x01\n\x0cStepProgress\x12\x0f\n\x07percent\x18\x01 \x01(\r\x12\x19\n\x0cremaining_ms\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x0c\n\x04\x64one\x18\x03 \x01(\x04\x12\r\n\x05total\x18\x04 \x01(\x04\x12\x0c\n\x04unit\x18\x05 \x01(\t\x12\x16\n\x0euploaded_bytes\x18\x06 \x01(\x04\x12\x33\n\x0frepository_wait\x18\x14 \x01(\x0b\x32\x1a.quiesce.v1.RepositoryWaitB\x0f\n\r_remaining_ms\"[\n\nJobRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12!\n\x04kind\x18\x03 \x01(\x0e\x32\x13.quiesce.v1.JobKind\"s\n\x0fListJobsRequest\x12\r\n\x05limit\x18\x01 \x01(\r\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\x12!\n\x04kind\x18\x04 \x01(\x0e\x32\x13.quiesce.v1.JobKind\"J\n\x10ListJobsResponse\x12\x1d\n\x04jobs\x18\x01 \x03(\x0b\x32\x0f.quiesce.v1.Job\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t*c\n\x07JobKind\x12\x18\n\x14JOB_KIND_UNSPECIFIED\x10\x00\x12\x13\n\x0fJOB_KIND_BACKUP\x10\x01\x12\x15\n\x11JOB_KIND_RECOVERY\x10\x02\x12\x12\n\x0eJOB_KIND_DRILL\x10\x03*\x84\x01\n\x08JobState\x12\x19\n\x15JOB_STATE_UNSPECIFIED\x10\x00\x12\x15\n\x11JOB_STATE_RUNNING\x10\x01\x12\x17\n\x13JOB_STATE_SUCCEEDED\x10\x02\x12\x14\n\x10JOB_STATE_FAILED\x10\x03\x12\x17\n\x13JOB_STATE_CANCELLED\x10\x04\x32\x8c\x02\n\x04Jobs\x12\x43\n\x05Watch\x12\x16.quiesce.v1.JobRequest\x1a\x17.quiesce.v1.JobProgress\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x30\x01\x12:\n\x06\x43\x61ncel\x12\x16.quiesce.v1.JobRequest\x1a\x0f.quiesce.v1.Job\"\x07\x90\x02\x02\xc8\xa5\x19\x10\x12\x37\n\x03Get\x12\x16.quiesce.v1.JobRequest\x1a\x0f.quiesce.v1.Job\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x12J\n\x04List\x12\x1b.quiesce.v1.ListJobsRequest\x1a\x1c.quiesce.v1.ListJobsResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x32\xa9\x01\n\x07\x42\x61\x63kups\x12M\n\x06\x43reate\x12\x1f.quiesce.v1.CreateBackupRequest\x1a\x17.quiesce.v1.JobProgress\"\x07\x90\x02\x02\xc8\xa5\x19\x07\x30\x01\x12O\n\x07Preview\x12 .quiesce.v1.PreviewBackupRequest\x1a\x19.quiesce.v1.BackupPreview\"\x07\x90\x02\x01\xc8\xa5\x19\x06\x32\xa1\x01\n\nRecoveries\x12\x45\n\x03Run\x12\x1a.quiesce.v1.RecoverRequest\x1a\x17.quiesce.v1.JobProgress\"\x07\x90\x02\x02\xc8\xa5\x19\x08\x30\x01\x12L\n\x06Upload\x12\x19.quiesce.v1.UploadRequest\x1a\x1a.quiesce.v1.UploadResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x08(\x01\x30\x01\x32M\n\x06\x44rills\x12\x43\n\x03Run\x12\x1b.quiesce.v1.RunDrillRequest\x1a\x17.quiesce.v1.JobProgress\"\x04\xc8\xa5\x19\x07\x30\x01\x42.\n\nquiesce.v1B\x08JobProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -56,34 +57,34 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RECOVERIES'].methods_by_name['Upload']._serialized_options = b'\220\002\001\310\245\031\010'
   _globals['_DRILLS'].methods_by_name['Run']._loaded_options = None
   _globals['_DRILLS'].methods_by_name['Run']._serialized_options = b'\310\245\031\007'
-  _globals['_JOBKIND']._serialized_start=1544
-  _globals['_JOBKIND']._serialized_end=1643
-  _globals['_JOBSTATE']._serialized_start=1646
-  _globals['_JOBSTATE']._serialized_end=1778
-  _globals['_JOB']._serialized_start=138
-  _globals['_JOB']._serialized_end=690
-  _globals['_JOBERROR']._serialized_start=693
-  _globals['_JOBERROR']._serialized_end=856
-  _globals['_JOBERROR_FIELDSENTRY']._serialized_start=811
-  _globals['_JOBERROR_FIELDSENTRY']._serialized_end=856
-  _globals['_JOBEVENT']._serialized_start=858
-  _globals['_JOBEVENT']._serialized_end=911
-  _globals['_JOBPROGRESS']._serialized_start=914
-  _globals['_JOBPROGRESS']._serialized_end=1111
-  _globals['_STEPPROGRESS']._serialized_start=1114
-  _globals['_STEPPROGRESS']._serialized_end=1256
-  _globals['_JOBREQUEST']._serialized_start=1258
-  _globals['_JOBREQUEST']._serialized_end=1349
-  _globals['_LISTJOBSREQUEST']._serialized_start=1351
-  _globals['_LISTJOBSREQUEST']._serialized_end=1466
-  _globals['_LISTJOBSRESPONSE']._serialized_start=1468
-  _globals['_LISTJOBSRESPONSE']._serialized_end=1542
-  _globals['_JOBS']._serialized_start=1781
-  _globals['_JOBS']._serialized_end=2049
-  _globals['_BACKUPS']._serialized_start=2052
-  _globals['_BACKUPS']._serialized_end=2221
-  _globals['_RECOVERIES']._serialized_start=2224
-  _globals['_RECOVERIES']._serialized_end=2385
-  _globals['_DRILLS']._serialized_start=2387
-  _globals['_DRILLS']._serialized_end=2464
+  _globals['_JOBKIND']._serialized_start=1620
+  _globals['_JOBKIND']._serialized_end=1719
+  _globals['_JOBSTATE']._serialized_start=1722
+  _globals['_JOBSTATE']._serialized_end=1854
+  _globals['_JOB']._serialized_start=161
+  _globals['_JOB']._serialized_end=713
+  _globals['_JOBERROR']._serialized_start=716
+  _globals['_JOBERROR']._serialized_end=879
+  _globals['_JOBERROR_FIELDSENTRY']._serialized_start=834
+  _globals['_JOBERROR_FIELDSENTRY']._serialized_end=879
+  _globals['_JOBEVENT']._serialized_start=881
+  _globals['_JOBEVENT']._serialized_end=934
+  _globals['_JOBPROGRESS']._serialized_start=937
+  _globals['_JOBPROGRESS']._serialized_end=1134
+  _globals['_STEPPROGRESS']._serialized_start=1137
+  _globals['_STEPPROGRESS']._serialized_end=1332
+  _globals['_JOBREQUEST']._serialized_start=1334
+  _globals['_JOBREQUEST']._serialized_end=1425
+  _globals['_LISTJOBSREQUEST']._serialized_start=1427
+  _globals['_LISTJOBSREQUEST']._serialized_end=1542
+  _globals['_LISTJOBSRESPONSE']._serialized_start=1544
+  _globals['_LISTJOBSRESPONSE']._serialized_end=1618
+  _globals['_JOBS']._serialized_start=1857
+  _globals['_JOBS']._serialized_end=2125
+  _globals['_BACKUPS']._serialized_start=2128
+  _globals['_BACKUPS']._serialized_end=2297
+  _globals['_RECOVERIES']._serialized_start=2300
+  _globals['_RECOVERIES']._serialized_end=2461
+  _globals['_DRILLS']._serialized_start=2463
+  _globals['_DRILLS']._serialized_end=2540
 # @@protoc_insertion_point(module_scope)

@@ -10,6 +10,7 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from quiesce.v1 import backup_pb2 as _backup_pb2
 from quiesce.v1 import drill_pb2 as _drill_pb2
+from quiesce.v1 import node_pb2 as _node_pb2
 from quiesce.v1 import recovery_pb2 as _recovery_pb2
 import builtins as _builtins
 import sys
@@ -308,6 +309,7 @@ class StepProgress(_message.Message):
     TOTAL_FIELD_NUMBER: _builtins.int
     UNIT_FIELD_NUMBER: _builtins.int
     UPLOADED_BYTES_FIELD_NUMBER: _builtins.int
+    REPOSITORY_WAIT_FIELD_NUMBER: _builtins.int
     percent: _builtins.int
     """0 to 100. It stays 0 if `total` is unknown."""
     remaining_ms: _builtins.int
@@ -316,9 +318,13 @@ class StepProgress(_message.Message):
     total: _builtins.int
     """0: unknown."""
     unit: _builtins.str
-    """What `done` and `total` count: `pages`, `records` or `entries`."""
+    """What `done` and `total` count: `pages`, `packs`, `records` or `entries`. Empty: the step counts nothing."""
     uploaded_bytes: _builtins.int
     """Only for a backup: the bytes that this attempt has uploaded so far."""
+    @_builtins.property
+    def repository_wait(self) -> _node_pb2.RepositoryWait:
+        """Only for a backup: set while a request to the repository fails, or has been running for some seconds."""
+
     def __init__(
         self,
         *,
@@ -328,10 +334,11 @@ class StepProgress(_message.Message):
         total: _builtins.int = ...,
         unit: _builtins.str = ...,
         uploaded_bytes: _builtins.int = ...,
+        repository_wait: _node_pb2.RepositoryWait | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_remaining_ms", b"_remaining_ms", "remaining_ms", b"remaining_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_remaining_ms", b"_remaining_ms", "remaining_ms", b"remaining_ms", "repository_wait", b"repository_wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_remaining_ms", b"_remaining_ms", "done", b"done", "percent", b"percent", "remaining_ms", b"remaining_ms", "total", b"total", "unit", b"unit", "uploaded_bytes", b"uploaded_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_remaining_ms", b"_remaining_ms", "done", b"done", "percent", b"percent", "remaining_ms", b"remaining_ms", "repository_wait", b"repository_wait", "total", b"total", "unit", b"unit", "uploaded_bytes", b"uploaded_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__remaining_ms: _TypeAlias = _typing.Literal["remaining_ms"]  # noqa: Y015
     _WhichOneofArgType__remaining_ms: _TypeAlias = _typing.Literal["_remaining_ms", b"_remaining_ms"]  # noqa: Y015

@@ -1121,6 +1121,8 @@ class TakeSnapshotRequest(_message.Message):
     MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
     PROTECTION_FIELD_NUMBER: _builtins.int
     FULL_FIELD_NUMBER: _builtins.int
+    WRITER_ID_FIELD_NUMBER: _builtins.int
+    STALL_MS_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     snapshot_id: _builtins.str
     repository: _builtins.str
@@ -1130,6 +1132,10 @@ class TakeSnapshotRequest(_message.Message):
     """The largest message that the caller accepts, in bytes. 0: 4 MiB. A manifest may need 24 MiB."""
     full: _builtins.bool
     """Read and upload all records, and share no object with other snapshots. See `SnapshotProgress.full`."""
+    writer_id: _builtins.str
+    """The name of the job in its notes in the repository. The packs since its first note are those of earlier attempts."""
+    stall_ms: _builtins.int
+    """After this time, a request to a repository in a directory is overdue. 0: ten minutes."""
     @_builtins.property
     def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Empty: all."""
@@ -1149,10 +1155,12 @@ class TakeSnapshotRequest(_message.Message):
         max_response_bytes: _builtins.int = ...,
         protection: Global___RepositoryProtection | None = ...,
         full: _builtins.bool = ...,
+        writer_id: _builtins.str = ...,
+        stall_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["protection", b"protection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "epoch", b"epoch", "full", b"full", "max_response_bytes", b"max_response_bytes", "protection", b"protection", "rate_limit", b"rate_limit", "repository", b"repository", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "epoch", b"epoch", "full", b"full", "max_response_bytes", b"max_response_bytes", "protection", b"protection", "rate_limit", b"rate_limit", "repository", b"repository", "snapshot_id", b"snapshot_id", "stall_ms", b"stall_ms", "writer_id", b"writer_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1223,6 +1231,9 @@ class SnapshotProgress(_message.Message):
     MANIFEST_DRAFT_FIELD_NUMBER: _builtins.int
     BYTES_DOWNLOADED_FIELD_NUMBER: _builtins.int
     DEFINITIONS_DIGEST_FIELD_NUMBER: _builtins.int
+    REPOSITORY_WAIT_FIELD_NUMBER: _builtins.int
+    PACKS_TOTAL_FIELD_NUMBER: _builtins.int
+    PACKS_DONE_FIELD_NUMBER: _builtins.int
     phase: Global___SnapshotProgress.Phase.ValueType
     pages_total: _builtins.int
     pages_done: _builtins.int
@@ -1237,6 +1248,13 @@ class SnapshotProgress(_message.Message):
     """Bytes of packs that the worker has fetched from the repository, mostly the signatures for deltas."""
     definitions_digest: _builtins.str
     """As in ContentIdProgress. Empty: the store has no checksums, so the other replicas must read their records."""
+    packs_total: _builtins.int
+    """Before the pages: the packs that failed attempts have left, and how many of their indexes the worker has read."""
+    packs_done: _builtins.int
+    @_builtins.property
+    def repository_wait(self) -> Global___RepositoryWait:
+        """While a request to the repository is pending, the worker reports that twice a second."""
+
     def __init__(
         self,
         *,
@@ -1250,10 +1268,13 @@ class SnapshotProgress(_message.Message):
         manifest_draft: _builtins.bytes = ...,
         bytes_downloaded: _builtins.int = ...,
         definitions_digest: _builtins.str = ...,
+        repository_wait: Global___RepositoryWait | None = ...,
+        packs_total: _builtins.int = ...,
+        packs_done: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["repository_wait", b"repository_wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_downloaded", b"bytes_downloaded", "bytes_read", b"bytes_read", "bytes_uploaded", b"bytes_uploaded", "definitions_digest", b"definitions_digest", "manifest_draft", b"manifest_draft", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "phase", b"phase", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_downloaded", b"bytes_downloaded", "bytes_read", b"bytes_read", "bytes_uploaded", b"bytes_uploaded", "definitions_digest", b"definitions_digest", "manifest_draft", b"manifest_draft", "packs_done", b"packs_done", "packs_total", b"packs_total", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "phase", b"phase", "records", b"records", "repository_wait", b"repository_wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -265,7 +265,8 @@ class NodeServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CheckRepository(self, request, context):
-        """Checks that this node can write to a repository. Refused with NODE_CANNOT_WRITE otherwise.
+        """Checks that this node can write to a repository. Refused with NODE_CANNOT_WRITE otherwise, or with
+        REPOSITORY_UNREACHABLE if the repository does not answer this node at the moment.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

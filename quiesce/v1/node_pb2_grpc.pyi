@@ -78,7 +78,9 @@ class NodeStub:
     at exactly this log position.
     """
     CheckRepository: _grpc.UnaryUnaryMultiCallable[_node_pb2.CheckRepositoryRequest, _node_pb2.CheckRepositoryResponse]
-    """Checks that this node can write to a repository. Refused with NODE_CANNOT_WRITE otherwise."""
+    """Checks that this node can write to a repository. Refused with NODE_CANNOT_WRITE otherwise, or with
+    REPOSITORY_UNREACHABLE if the repository does not answer this node at the moment.
+    """
     TakeSnapshot: _grpc.UnaryStreamMultiCallable[_node_pb2.TakeSnapshotRequest, _node_pb2.SnapshotProgress]
     """Only on the node with the lease. Starts the worker that uploads the checkpoint, and streams its progress. If the
     call is cancelled, the worker stops. The last message has the manifest, and may take up to 24 MiB.
@@ -154,7 +156,9 @@ class NodeAsyncStub(NodeStub):
     at exactly this log position.
     """
     CheckRepository: _aio.UnaryUnaryMultiCallable[_node_pb2.CheckRepositoryRequest, _node_pb2.CheckRepositoryResponse]  # type: ignore[assignment]
-    """Checks that this node can write to a repository. Refused with NODE_CANNOT_WRITE otherwise."""
+    """Checks that this node can write to a repository. Refused with NODE_CANNOT_WRITE otherwise, or with
+    REPOSITORY_UNREACHABLE if the repository does not answer this node at the moment.
+    """
     TakeSnapshot: _aio.UnaryStreamMultiCallable[_node_pb2.TakeSnapshotRequest, _node_pb2.SnapshotProgress]  # type: ignore[assignment]
     """Only on the node with the lease. Starts the worker that uploads the checkpoint, and streams its progress. If the
     call is cancelled, the worker stops. The last message has the manifest, and may take up to 24 MiB.
@@ -311,7 +315,9 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.CheckRepositoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.CheckRepositoryResponse, _abc.Awaitable[_node_pb2.CheckRepositoryResponse]]:
-        """Checks that this node can write to a repository. Refused with NODE_CANNOT_WRITE otherwise."""
+        """Checks that this node can write to a repository. Refused with NODE_CANNOT_WRITE otherwise, or with
+        REPOSITORY_UNREACHABLE if the repository does not answer this node at the moment.
+        """
 
     @_abc_1.abstractmethod
     def TakeSnapshot(

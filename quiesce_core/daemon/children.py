@@ -43,6 +43,7 @@ from quiesce_core.daemon.child_protocol import (
 )
 from quiesce_core.daemon.process import NOTIFY_SOCKET, log_event
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
+from quiesce_core.repository.storage.timeouts import TEST_VARIABLE
 from quiesce_core.server.daemon_certificate import CERTIFICATES_VARIABLE, ON_BEHALF_OF_VARIABLE
 
 _log = structlog.get_logger("child")
@@ -54,9 +55,9 @@ _EXIT_TIMEOUT_S = 2.0
 _LINE_BYTES = MESSAGE_BYTES * 3 // 2
 _OUTPUT_BYTES = 4096
 _MACHINE_MEMORY_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-# The keys of repositories and the exemptions from encryption, the credentials of the daemon, and its failpoint.
+# The keys of repositories and the exemptions from encryption, the credentials of the daemon, and what tests set.
 _INHERITED_VARIABLES = frozenset(
-    (KEY_FILE_VARIABLE, PLAIN_VARIABLE, CERTIFICATES_VARIABLE, INSECURE_VARIABLE, failpoints.ENVIRONMENT)
+    (KEY_FILE_VARIABLE, PLAIN_VARIABLE, CERTIFICATES_VARIABLE, INSECURE_VARIABLE, failpoints.ENVIRONMENT, TEST_VARIABLE)
 )
 
 

@@ -37,7 +37,10 @@ class Pin(msgspec.Struct, frozen=True):
 
 
 class WriterMarker(msgspec.Struct, frozen=True):
-    """A snapshot is being written. `seen` is the number of the garbage list that the writer read before it began."""
+    """A snapshot is being written. `seen` is the number of the garbage list that the writer read before it began.
+
+    For a backup, `snapshot_id` is the id of the job, because each attempt of the job has another snapshot id.
+    """
 
     snapshot_id: str
     by: str
@@ -186,6 +189,11 @@ class MarkerStore(Generic[Marker]):
     def remove(self, name: str) -> None:
         """Remove a note. It is no error if the note is already gone."""
         self._objects.delete(name)
+
+    def remove_all(self, subject: str) -> None:
+        """Remove all notes about a subject."""
+        for name, _ in self.list_names(subject):
+            self.remove(name)
 
 
 def open_pins(objects: ObjectStore) -> MarkerStore[Pin]:

@@ -600,8 +600,7 @@ def publish_snapshot(
         repository.lock_manifest(manifest.snapshot_id)
     finally:
         claims.remove(claim_name)
-    for writer, _ in writers.list_names(manifest.snapshot_id):
-        writers.remove(writer)
+    writers.remove_all(manifest.snapshot_id)
 
 
 def find_unusable_object(repository: Repository, manifest: SnapshotContent) -> str | None:

@@ -158,7 +158,7 @@ class PackBuilder:
     """Collects compressed segments in memory until the pack has its full size."""
 
     def __init__(self) -> None:
-        self._parts: list[bytes] = [_MAGIC]
+        self._parts: list[bytes | memoryview] = [_MAGIC]
         self._entries: list[PackEntry] = []
         self.size = len(_MAGIC)
         # The signatures that wait for `place_signatures`, with their segments, and their size with index entries.
@@ -204,6 +204,8 @@ class PackBuilder:
         """Return the bytes of the pack and their digest, which is its name."""
         entries = b"".join(_ENTRY.pack(*entry) for entry in self._entries)
         data = b"".join((*self._parts, entries, _TAIL.pack(compute_digest(entries), len(self._entries), _TAIL_MAGIC)))
+        # Free the frames, so that the pack is in memory only once during its upload.
+        self._parts = [memoryview(data)[: self.size]]
         return data, compute_digest(data)
 
 

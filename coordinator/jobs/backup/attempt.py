@@ -8,21 +8,23 @@ If **the replica** dies or hangs at:
   dead, the next attempt chooses as above.
 * any step after its upload: nothing. The pages are in the repository.
 
-If **the repository** fails at check, snapshot or publish, the job fails, because no other replica would do better. A
-hang at snapshot looks like a hanging replica, so the job ends at the check of the next attempt, if there is one.
+If **the repository** is slow or has an outage at check, snapshot, publish or settle, the step waits: each request has
+its own deadline and retries. The replica returns to service meanwhile. If a request gives up, or a mount hangs, the job
+fails, because no other replica would do better. The worker reports its requests, so only a silent worker is at fault.
 If it is unknown whether the manifest was written, `_settle` decides.
 
 If **the coordinator** dies or loses its leadership at any step, this coroutine is cancelled and cleans up nothing. The
 next leader calls `run_backup` again. Without a next leader the lease expires, and the replica returns by itself.
 
-Each attempt has a new lease, snapshot id and log position. Its worker reuses the packs that are already uploaded.
+Each attempt has a new lease, snapshot id and log position. Its worker reuses the packs that are already uploaded,
+which `JobWriter` protects from garbage collection.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
@@ -33,6 +35,7 @@ from coordinator.jobs.backup.lease import BackupLease, is_own_lease, release_own
 from coordinator.jobs.backup.replicas import ReplicaCandidate, ReplicaContentId, choose_replica
 from coordinator.jobs.backup.timeouts import BackupStep, JobTimeouts
 from coordinator.jobs.backup.workers import confirm_with_replicas, upload_pages
+from coordinator.jobs.backup.writer import JobWriter
 from coordinator.jobs.manager import generate_id
 from coordinator.jobs.results import build_failure
 from coordinator.jobs.runner import JobCancelled, JobRunner
@@ -45,6 +48,7 @@ from quiesce.text import clock_ms, format_duration
 from quiesce.v1.backup_pb2 import DRAIN_ALWAYS, PUBLICATION_DONE, PUBLICATION_IN_DOUBT, PUBLICATION_UNSPECIFIED
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import CheckpointPosition
+from quiesce_core.repository.storage.link import get_link
 from quiesce_core.server.daemon_client import DaemonAdmin
 
 Result = TypeVar("Result")
@@ -74,6 +78,8 @@ _NOT_PUBLISHED_ERRORS = (
     reasons.repository_changed,
     reasons.repository_not_encrypted,
 )
+# Shorter than the shortest timeout of a step.
+_WAIT_POLL_S = 0.5
 _NOT_SETTLED = (
     "it is unknown whether the snapshot was published, because the repository does not answer. "
     "Check `quiesce snapshots` later"
@@ -89,13 +95,29 @@ class BackupContext:
     repositories: Repositories
     lineage_checker: LineageChecker
     timeouts: JobTimeouts
+    get_cluster_id: Callable[[], str]
 
 
 async def run_backup(runner: JobRunner, context: BackupContext) -> Job:
     """Make attempts until one publishes its snapshot, or until no further attempt can help. Return the result."""
+    writer = JobWriter(runner, context.repositories.get(runner.job.repository, Lane.BACKUP), context.get_cluster_id())
+    try:
+        with writer.keep_alive():
+            result = await _run_attempts(runner, context, writer)
+    except QuiesceError as error:
+        result = build_failure(error)
+    # Not in `finally`: a coordinator that abandons the job leaves the notes to the next one.
+    # After an outage they stay too, until they expire, so that the next job finds the packs.
+    if result.error.reason != errors.RepositoryUnreachable.reason:
+        await writer.release(context.timeouts.release_ms / 1000)
+    return result
+
+
+async def _run_attempts(runner: JobRunner, context: BackupContext, writer: JobWriter) -> Job:
     job, backup, timeouts = runner.job, runner.job.backup, context.timeouts
+    unreachable_nodes: set[int] = set()
     if job.attempts > 1:
-        await BackupAttempt(runner, context).clean_up_after_takeover()
+        await BackupAttempt(runner, context, writer, unreachable_nodes).clean_up_after_takeover()
     failure: QuiesceError | None = None
     while backup.publication != PUBLICATION_DONE:
         if backup.publication == PUBLICATION_IN_DOUBT:
@@ -105,7 +127,7 @@ async def run_backup(runner: JobRunner, context: BackupContext) -> Job:
             detail = f"it was interrupted {interruptions} times: the coordinators failed repeatedly. See their logs"
             raise reasons.backup_failed(step=job.step, detail=detail)
         try:
-            await BackupAttempt(runner, context).run()
+            await BackupAttempt(runner, context, writer, unreachable_nodes).run()
         except JobCancelled:
             return build_failure(reasons.backup_cancelled(job_id=job.id), cancelled=True)
         except StepFailed as failed:
@@ -158,9 +180,17 @@ class StepFailed(Exception):
 
 
 class BackupAttempt:
-    """One attempt to make the snapshot of a job."""
+    """One attempt to make the snapshot of a job.
 
-    def __init__(self, runner: JobRunner, context: BackupContext) -> None:
+    The attempts share `unreachable_nodes`: the nodes that the repository did not answer at the check. They are chosen
+    last, but do not count as failed.
+    """
+
+    def __init__(
+        self, runner: JobRunner, context: BackupContext, writer: JobWriter, unreachable_nodes: set[int]
+    ) -> None:
+        self._writer = writer
+        self._unreachable_nodes = unreachable_nodes
         self._runner, self._job, self._backup = runner, runner.job, runner.job.backup
         self._context, self._nodes, self._timeouts = context, context.nodes, context.timeouts
         self._lease = BackupLease(context.nodes, runner)
@@ -193,7 +223,8 @@ class BackupAttempt:
                 publication = self._publish(draft, content_ids, origin)
                 await self._run_step(BackupStep.PUBLISH, publication, timeouts.stall_ms, interruptible=False)
             except StepFailed:
-                await self._settle()
+                # The publication has already waited for the repository.
+                await self._settle(may_wait=False)
                 if backup.publication == PUBLICATION_UNSPECIFIED:
                     raise
 
@@ -212,7 +243,7 @@ class BackupAttempt:
                 step, work, timeout_ms / 1000, cancellable=interruptible, failure=lease_loss
             )
         except QuiesceError as error:
-            is_timeout = round(self._runner.idle_s * 1000) >= timeout_ms
+            is_timeout = round(self._runner.silent_s * 1000) >= timeout_ms
             cause = self._timeout_error if self._timeout_error and is_timeout else error
             self._runner.add_event(cause.message())
             follows_suspension = self._runner.was_just_suspended and is_error(cause, *_SUSPENSION_ERRORS)
@@ -226,26 +257,77 @@ class BackupAttempt:
     def _repository(self) -> RepositoryHandle:
         return self._context.repositories.get(self._job.repository, Lane.BACKUP)
 
+    @contextlib.contextmanager
+    def _outlast_outages(self) -> Iterator[None]:
+        """Keep the current step from timing out while a request to a bucket is pending in the block."""
+
+        async def report_waits() -> None:
+            link = get_link(self._repository.location)
+            while link.is_bucket:
+                await asyncio.sleep(_WAIT_POLL_S)
+                # After a cancel, a step that cannot be interrupted only gets its own timeout.
+                wait = None if self._job.cancelling else link.find_wait()
+                self._runner.report_repository_wait(wait.to_message() if wait else None)
+
+        reporter = asyncio.create_task(report_waits())
+        try:
+            yield
+        finally:
+            reporter.cancel()
+
     async def _check_repository(self) -> None:
-        """Check the repository, before any replica is drained."""
-        repository, request, seconds = self._repository, self._backup.request, self._timeouts.check_ms / 1000
-        if self._backup.node_id:
-            # An earlier attempt has passed the whole check. But it may have failed because the repository hangs.
-            self._timeout_error = errors.RepositoryStalled(repository=repository.location, seconds=f"{seconds:g}")
-            await repository.check_writable(create=False)
-            return
-        detail = f"it did not answer within {format_duration(seconds)}"
-        self._timeout_error = errors.RepositoryUnusable(repository=repository.location, detail=detail)
+        """Check the repository, and announce the job there, before any replica is drained."""
+        repository, seconds = self._repository, self._timeouts.check_ms / 1000
+        with self._outlast_outages():
+            if self._backup.node_id:
+                # An earlier attempt has passed the whole check. But it may have failed because the repository hangs.
+                self._timeout_error = errors.RepositoryStalled(repository=repository.location, seconds=f"{seconds:g}")
+                await repository.check_writable(create=False)
+            else:
+                detail = f"it did not answer within {format_duration(seconds)}"
+                self._timeout_error = errors.RepositoryUnusable(repository=repository.location, detail=detail)
+                await self._check_before_first_attempt()
+            await self._writer.announce()
+
+    async def _check_before_first_attempt(self) -> None:
+        repository, request = self._repository, self._backup.request
+        is_new = not repository.expected_protection.id
         await repository.check_writable(create=request.create_repository)
-        await self._context.lineage_checker.check_lineage_conflicts(
-            repository, on_progress=self._runner.report_progress
+        # Both take several round trips to a distant bucket, so they run at the same time.
+        results = await asyncio.gather(
+            self._context.lineage_checker.check_lineage_conflicts(repository, on_progress=self._runner.report_progress),
+            self._check_node_access(is_new_repository=is_new),
+            return_exceptions=True,
         )
-        address, protection = repository.address_with_profile, repository.expected_protection.to_message()
-        for node_id, error in await cluster.find_nodes_without_access(
-            self._nodes, address, protection, request.node_id
-        ):
-            self._backup.failed_nodes[:] = sorted({*self._backup.failed_nodes, node_id})
-            self._runner.add_event(error.message())
+        for result in results:
+            if isinstance(result, BaseException):
+                raise result
+
+    async def _check_node_access(self, *, is_new_repository: bool) -> None:
+        """Ask the nodes whether they can write to the repository. Raises NodeCannotWrite if none can."""
+        repository, backup = self._repository, self._backup
+
+        async def survey_access() -> cluster.RepositoryAccess:
+            protection = repository.expected_protection.to_message()
+            address = repository.address_with_profile
+            access = await cluster.survey_repository_access(self._nodes, address, protection, backup.request.node_id)
+            self._runner.report_progress()
+            return access
+
+        access = await survey_access()
+        if is_new_repository and access.find_total_outage():
+            # Either an outage has just begun, or only the coordinator can use the address, for example `localhost`.
+            await repository.check_writable(create=False)
+            access = await survey_access()
+            if error := access.find_total_outage():
+                raise error
+        self._unreachable_nodes.update(access.unreachable)
+        backup.failed_nodes[:] = sorted({*backup.failed_nodes, *access.refused})
+        for refusal in access.refused.values():
+            self._runner.add_event(refusal.message())
+        for node_id, outage in access.unreachable.items():
+            if isinstance(outage, errors.RepositoryUnreachable):
+                self._runner.add_event(f"the repository does not answer node {node_id}: {outage.fields['detail']}")
 
     async def _choose(self, node_id: int, timeout_ms: int) -> ReplicaCandidate:
         """Choose the replica; `node_id` 0: any. Wait for an election, or for a node that catches up or restarts."""
@@ -264,6 +346,7 @@ class BackupAttempt:
                     build_criteria(backup.request, jobs, clock_ms()),
                     node_id=node_id,
                     tried=frozenset(backup.failed_nodes) - {node_id},
+                    unreachable=self._unreachable_nodes,
                     # In the second half of the time, a replica that keeps serving will do.
                     wait_for_spare=may_recover and self._runner.idle_s < timeout_ms / 2000,
                 )
@@ -363,7 +446,7 @@ class BackupAttempt:
         started_s, mismatch = loop.time(), None
         async with tracker.measure(self._backup.clients.CopyFrom):
             try:
-                draft, content = await upload_pages(runner, self._nodes, self._repository, stall_s)
+                draft, content = await upload_pages(runner, self._nodes, self._repository, self._writer.id, stall_s)
             except QuiesceError as error:
                 if not is_error(error, reasons.checksum_mismatch):
                     raise
@@ -400,9 +483,10 @@ class BackupAttempt:
         backup.publication = PUBLICATION_IN_DOUBT
         await self._runner.commit()
         try:
-            await self._repository.publish_snapshot(
-                draft, backup.epoch, impact, content_ids, origin, self._runner.report_progress
-            )
+            with self._outlast_outages():
+                await self._repository.publish_snapshot(
+                    draft, backup.epoch, impact, content_ids, origin, self._runner.report_progress
+                )
         except QuiesceError as error:
             if is_error(error, *_NOT_PUBLISHED_ERRORS):
                 backup.publication = PUBLICATION_UNSPECIFIED
@@ -410,23 +494,28 @@ class BackupAttempt:
         backup.publication = PUBLICATION_DONE
         self._runner.add_event(f"snapshot {job.snapshot_id} is published")
 
-    async def _settle(self) -> None:
+    async def _settle(self, *, may_wait: bool = True) -> None:
         """Resolve a publication that is in doubt. If the repository does not answer, it stays so, and the job fails."""
         if self._backup.publication == PUBLICATION_IN_DOUBT:
+            withdrawal = self._withdraw(may_wait=may_wait)
             with contextlib.suppress(StepFailed):
-                await self._run_step(BackupStep.SETTLE, self._withdraw(), self._timeouts.settle_ms, interruptible=False)
+                await self._run_step(BackupStep.SETTLE, withdrawal, self._timeouts.settle_ms, interruptible=False)
 
-    async def _withdraw(self) -> None:
+    async def _withdraw(self, *, may_wait: bool) -> None:
         """Take the name of the manifest, so that a late write of it fails. If the manifest is there, it counts."""
         job = self._job
         while True:
             try:
-                is_withdrawn = await self._repository.withdraw_snapshot(
-                    job.snapshot_id, f"job {job.id} went on without it"
-                )
+                with self._outlast_outages() if may_wait else contextlib.nullcontext():
+                    is_withdrawn = await self._repository.withdraw_snapshot(
+                        job.snapshot_id, f"job {job.id} went on without it"
+                    )
                 break
             except QuiesceError as error:
                 self._runner.add_event(f"it is not known yet whether the snapshot was published: {error.message()}")
+                # The request may have waited for a whole outage.
+                if self._runner.idle_s * 1000 >= self._timeouts.settle_ms:
+                    raise
                 await asyncio.sleep(self._timeouts.poll_ms / 1000)
         self._backup.publication = PUBLICATION_UNSPECIFIED if is_withdrawn else PUBLICATION_DONE
         self._runner.add_event(f"snapshot {job.snapshot_id} is {'withdrawn' if is_withdrawn else 'published'}")

@@ -6,14 +6,23 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from statistics import median_low
 
 import structlog
 
 from coordinator.jobs.backup.replicas import ClusterSurvey, CurrentLease, ReplicaContentId, ReplicaStatus
 from quiesce import reasons
-from quiesce.errors import DamagedStore, NoLeader, QuiesceError, Scope, Unavailable, is_error
+from quiesce.errors import (
+    DamagedStore,
+    DeadlineExceeded,
+    NoLeader,
+    QuiesceError,
+    RepositoryUnreachable,
+    Scope,
+    Unavailable,
+    is_error,
+)
 from quiesce.v1.node_pb2 import (
     NODE_ROLE_LEADER,
     SERVING_STATE_CATCHING_UP,
@@ -63,13 +72,33 @@ async def read_majority_clock_ms(nodes: DaemonAdmin) -> int:
     return median_low([status.clock_ms for status in statuses if status.clock_ms] or [0])
 
 
-async def find_nodes_without_access(
-    nodes: DaemonAdmin, repository: str, protection: RepositoryProtection, node_id: int
-) -> list[tuple[int, QuiesceError]]:
-    """Return the nodes that cannot write to a repository, each with its error.
+@dataclass(slots=True)
+class RepositoryAccess:
+    """Which of the nodes that may upload can use a repository. The errors are by node id."""
 
-    `node_id` is the only node to ask; 0: all that may upload. A node counts only if it says so.
-    Other failures, such as a missing leader, concern later steps of the backup.
+    asked_count: int = 0
+    # These nodes cannot write to the repository.
+    refused: dict[int, QuiesceError] = field(default_factory=dict)
+    # The repository does not answer these nodes now, or their check has timed out.
+    unreachable: dict[int, QuiesceError] = field(default_factory=dict)
+
+    def find_total_outage(self) -> QuiesceError | None:
+        """Return NodeCannotWrite if each node has said that it cannot use the repository, and one sees an outage."""
+        outages = {node: error for node, error in self.unreachable.items() if isinstance(error, RepositoryUnreachable)}
+        if not outages or len(outages) + len(self.refused) < self.asked_count:
+            return None
+        node_id, error = next(iter(outages.items()))
+        detail = error.message().removesuffix(".")
+        return reasons.node_cannot_write(node_id=node_id, repository=error.fields["repository"], detail=detail)
+
+
+async def survey_repository_access(
+    nodes: DaemonAdmin, repository: str, protection: RepositoryProtection, node_id: int
+) -> RepositoryAccess:
+    """Ask the nodes whether they can write to a repository.
+
+    `node_id` is the only node to ask; 0: all that may upload. Failures that do not concern the repository, such as a
+    missing leader, are left to the later steps of the backup.
 
     Raises:
         NodeCannotWrite: no node can.
@@ -80,28 +109,33 @@ async def find_nodes_without_access(
         try:
             await nodes.check_repository(node, repository, protection=protection)
         except QuiesceError as error:
-            if is_error(error, reasons.node_cannot_write, reasons.node_refuses_repository):
-                return error
-            log.info("it is unknown whether a node can write to the repository", node=node, error=error.message())
+            return error
         return None
 
     try:
         replicas = (await survey_cluster(nodes)).replicas
     except (NoLeader, Unavailable):
-        return []
+        return RepositoryAccess()
     node_ids = [
         replica.node_id
         for replica in replicas
         if replica.healthy and (replica.node_id == node_id or not (node_id or replica.nobackup))
     ]
-    errors = await asyncio.gather(*map(check_node_access, node_ids))
-    refused = [(node, error) for node, error in zip(node_ids, errors, strict=True) if error is not None]
-    for _, error in refused:
+    access = RepositoryAccess(len(node_ids))
+    for node, error in zip(node_ids, await asyncio.gather(*map(check_node_access, node_ids)), strict=True):
+        if error is None:
+            continue
         if is_error(error, reasons.node_refuses_repository):
             raise error
-    if refused and len(refused) == len(node_ids):
-        raise refused[0][1]
-    return refused
+        if is_error(error, reasons.node_cannot_write):
+            access.refused[node] = error
+        elif isinstance(error, RepositoryUnreachable | DeadlineExceeded):
+            access.unreachable[node] = error
+        else:
+            log.info("it is unknown whether a node can write to the repository", node=node, error=error.message())
+    if access.refused and len(access.refused) == len(node_ids):
+        raise next(iter(access.refused.values()))
+    return access
 
 
 def find_leader(responses: list[tuple[Member, NodeStatus | QuiesceError]]) -> NodeStatus:

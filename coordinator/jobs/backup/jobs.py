@@ -44,7 +44,9 @@ class BackupHandler(JobHandler):
     ) -> None:
         self.store = store
         self._client = client
-        self._context = BackupContext(client.admin, store, repositories, lineage_checker, timeouts)
+        self._context = BackupContext(
+            client.admin, store, repositories, lineage_checker, timeouts, lambda: client.cluster_id or ""
+        )
 
     async def prepare(self, job: Job) -> None:
         """Add the defaults. Raises InvalidRequest, UnknownRepository, WrongCluster or UnknownDatabase."""

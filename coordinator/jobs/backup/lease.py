@@ -156,4 +156,5 @@ class BackupLease:
     async def _end_stalled_drain(self) -> None:
         while (remaining_s := round(self._ttl_s - self._runner.idle_s, 3)) > 0:  # noqa: ASYNC110 - the deadline moves
             await asyncio.sleep(remaining_s)
-        self.return_replica_to_service(f"the backup has made no progress for {format_duration(self._ttl_s)}")
+        cause = "waited for the repository" if self._runner.is_waiting_for_repository else "made no progress"
+        self.return_replica_to_service(f"the backup has {cause} for {format_duration(self._ttl_s)}")

@@ -85,6 +85,7 @@ class ReplicaCriteria:
         tried: nodes on which this job has failed.
         last_used: the node of the previous backup; 0: none.
         failed: nodes whose last backup failed.
+        unreachable: nodes that the repository did not answer when this job began.
         drain: whether to drain the replica.
         wait_for_spare: if the cluster cannot spare a replica, fail instead of reading a serving one: the caller asks
             again.
@@ -96,6 +97,7 @@ class ReplicaCriteria:
     failed: Set[int] = frozenset()
     drain: Drain.ValueType = DRAIN_AUTO
     wait_for_spare: bool = False
+    unreachable: Set[int] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,10 +189,11 @@ def _require_eligible_replica(exclusions: Mapping[int, str], criteria: ReplicaCr
 def _sort_candidates(
     survey: ClusterSurvey, criteria: ReplicaCriteria, exclusions: Mapping[int, str], *, drain: bool, drain_reason: str
 ) -> list[ReplicaCandidate]:
-    def build_sort_key(replica: ReplicaStatus) -> tuple[bool, bool, bool, bool, int, int, int, bool, int]:
+    def build_sort_key(replica: ReplicaStatus) -> tuple[int, ...]:
         return (
             bool(exclusions[replica.node_id]),
             replica.node_id in criteria.tried,
+            replica.node_id in criteria.unreachable,
             replica.node_id == survey.leader_id,
             replica.node_id in criteria.failed,
             -replica.backup_priority,

@@ -33,7 +33,8 @@ class JobTimeouts(msgspec.Struct, frozen=True):
     """The timeouts of a backup in milliseconds, and its attempts. Operators set only `lease_ms` and `stall_ms`."""
 
     lease_ms: int = 30_000
-    # Maximum time without an answer of the repository. It is short, because backups to other repositories wait.
+    # Maximum time without an answer of a directory. It is short, because backups to other repositories wait. While a
+    # request to a bucket is pending, its own deadlines apply instead, here and in `stall_ms` and `settle_ms`.
     check_ms: int = 15_000
     choose_ms: int = 10_000
     # In place of `choose_ms` after the first attempt, because a failed node may be restarting.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 from collections.abc import Sequence
 
 from coordinator.jobs.backup.cluster import ReplicaVerification
@@ -10,7 +11,7 @@ from coordinator.jobs.backup.replicas import ReplicaContentId, compare_replicas
 from coordinator.jobs.runner import JobRunner
 from coordinator.repositories.access import RepositoryHandle, decode_draft
 from quiesce import reasons
-from quiesce.errors import QuiesceError
+from quiesce.errors import QuiesceError, RepositoryUnreachable
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.text import format_node_ids, format_size
 from quiesce.v1.job_pb2 import StepProgress
@@ -20,7 +21,7 @@ from quiesce_core.server.daemon_client import DaemonAdmin
 
 
 async def upload_pages(
-    runner: JobRunner, nodes: DaemonAdmin, repository: RepositoryHandle, stall_s: float
+    runner: JobRunner, nodes: DaemonAdmin, repository: RepositoryHandle, writer_id: str, stall_s: float
 ) -> tuple[bytes, ReplicaContentId]:
     """Have the replica upload its checkpoint. Return the draft of the manifest, and the digests of its content."""
     backup = runner.job.backup
@@ -33,24 +34,29 @@ async def upload_pages(
         rate_limit=backup.request.rate_limit,
         max_response_bytes=MESSAGE_BYTES,
         full=backup.request.full,
+        writer_id=writer_id,
+        stall_ms=round(stall_s * 1000),
     )
     draft, progress = b"", SnapshotProgress()
+    was_overdue = False
     responses = nodes.take_snapshot(backup.node_id, request, idle_s=stall_s)
     async with contextlib.aclosing(responses):  # type: ignore[type-var]
         async for response in responses:
-            # A worker that repeats the same message is stuck, so only a changed message counts as progress.
+            wait = copy.deepcopy(response.repository_wait)
+            runner.report_repository_wait(wait if response.HasField("repository_wait") else None)
+            # Look twice, because every request seems overdue after the worker was suspended.
+            if wait.is_overdue and was_overdue:
+                detail = f"node {backup.node_id} is {wait.operation}: {wait.problem}"
+                raise RepositoryUnreachable(repository=repository.location, detail=detail)
+            was_overdue = wait.is_overdue
+            draft = response.manifest_draft
+            response.ClearField("manifest_draft")
+            response.ClearField("repository_wait")
+            # A worker that repeats the same counters is stuck or waits, so only a change counts as progress.
             if response != progress:
                 runner.report_progress()
-            draft, progress = response.manifest_draft, response
-            progress.ClearField("manifest_draft")
-            if progress.pages_total:
-                counters = StepProgress(
-                    done=progress.pages_done,
-                    total=progress.pages_total,
-                    unit="pages",
-                    uploaded_bytes=progress.bytes_uploaded,
-                )
-                runner.publish_progress(counters)
+                runner.publish_progress(_build_counters(response))
+            progress = response
     if not draft:
         raise reasons.snapshot_worker_failed(node_id=backup.node_id, detail="it ended without a result")
     manifest = decode_draft(draft)
@@ -72,6 +78,16 @@ async def upload_pages(
         checksum=manifest.records_checksum,
         definitions_digest=progress.definitions_digest,
     )
+
+
+def _build_counters(progress: SnapshotProgress) -> StepProgress | None:
+    if progress.pages_total:
+        return StepProgress(
+            done=progress.pages_done, total=progress.pages_total, unit="pages", uploaded_bytes=progress.bytes_uploaded
+        )
+    if progress.packs_total:
+        return StepProgress(done=progress.packs_done, total=progress.packs_total, unit="packs")
+    return None
 
 
 async def confirm_with_replicas(

@@ -2,7 +2,7 @@
 
 Such objects are first listed, and removed only after they have been listed for the whole grace period. A collector may
 die or stand still at any point, and several may run at the same time; see docs/formats/repository.md. `WriterLease`
-announces the writer of a new snapshot, and finds the objects that it must not reuse.
+announces the writer of a new snapshot, so that collectors spare what it uploads or reuses.
 """
 
 from __future__ import annotations
@@ -62,8 +62,9 @@ def collect_garbage(
     }
     previous_list = read_newest_garbage_list(objects)
     writers = [marker for marker in markers.open_writers(objects).read_all() if marker.value.until_ms > now_ms]
-    uploaded_names = _find_running_uploads(objects, infos.values(), {writer.name for writer in writers})
     unreferenced_names = find_unreferenced(infos, _list_referenced_objects(repository))
+    writer_ids = {writer.subject for writer in writers}
+    uploaded_names = _find_running_uploads(objects, infos.values(), unreferenced_names, writer_ids)
     # Writers avoid listed objects. If those of a running backup were listed, the next one would upload them again.
     garbage_names = unreferenced_names - uploaded_names.difference(previous_list.objects)
     new_list = build_next_garbage_list(previous_list, garbage_names, now_ms)
@@ -96,10 +97,25 @@ def collect_garbage(
     )
 
 
-def _find_running_uploads(objects: ObjectStore, infos: Iterable[ObjectInfo], writer_names: set[str]) -> set[str]:
-    """Return the objects that were stored after the note of one of these writers, by the clock of the storage."""
-    started_ms = [note.modified_ms for note in objects.list_objects(storage.WRITERS) if note.name in writer_names]
-    return {info.name for info in infos if started_ms and info.modified_ms >= min(started_ms)}
+def _find_running_uploads(
+    objects: ObjectStore, infos: Collection[ObjectInfo], unreferenced_names: set[str], writer_ids: set[str]
+) -> set[str]:
+    """Return the objects that these writers may have uploaded, or may have taken over from a failed backup."""
+    if (started_ms := find_writer_start_ms(objects, writer_ids)) is None:
+        return set()
+    # A writer reuses the packs that were stored after those of the last snapshot before it.
+    earlier_packs = (info for info in infos if storage.parse_pack_name(info.name) and info.modified_ms < started_ms)
+    since_ms = max((info.modified_ms for info in earlier_packs if info.name not in unreferenced_names), default=0)
+    return {info.name for info in infos if info.modified_ms >= since_ms}
+
+
+def find_writer_start_ms(objects: ObjectStore, writer_ids: Collection[str]) -> int | None:
+    """Return when the first of these writers began, by the clock of the storage; None if none of them has a note."""
+    if not writer_ids:
+        return None
+    prefixes = tuple(f"{storage.WRITERS}/{writer_id}." for writer_id in writer_ids)
+    notes = (note for note in objects.list_objects(storage.WRITERS) if note.name.startswith(prefixes))
+    return min((note.modified_ms for note in notes), default=None)
 
 
 def _list_referenced_objects(repository: Repository) -> list[Iterable[str]]:
@@ -142,8 +158,11 @@ def _iter_stale_markers(objects: ObjectStore, now_ms: int) -> Iterator[str]:
     """Yield the names of old garbage lists, of the notes of dead processes, and of old ones about deleted snapshots."""
     for replaced_list in list_garbage_lists(objects)[:-1]:
         yield replaced_list.name
-    for writer in markers.open_writers(objects).read_all():
-        if writer.value.until_ms <= now_ms:
+    writers = markers.open_writers(objects).read_all()
+    # The expired notes of an active writer stay, because the oldest one shows when the writer began.
+    active_ids = {writer.subject for writer in writers if writer.value.until_ms > now_ms}
+    for writer in writers:
+        if writer.subject not in active_ids:
             yield writer.name
     pins = markers.open_pins(objects)
     for name, _ in pins.list_names():
@@ -286,8 +305,8 @@ def write_garbage_list(objects: ObjectStore, garbage_list: GarbageList) -> bool:
 ABANDONED_MS = 30 * 24 * 3_600_000
 # Removing a snapshot takes seconds, so a removal of this age belongs to a dead process. Its note prevents pins.
 DELETE_INTENT_TTL_MS = 24 * 3_600_000
-# A writer counts as dead if it has not renewed its note for this long. This is longer than one page takes, and longer
-# than the difference between clocks.
+# A writer counts as dead if it has not renewed its note for this long. This is longer than the upload of one object,
+# and longer than the difference between clocks.
 WRITER_TTL_MS = 24 * 3_600_000
 
 
@@ -300,34 +319,50 @@ class StoredPack:
 
 
 class WriterLease:
-    """An active writer. It begins before the first look at the repository, and ends when the snapshot is published."""
+    """An active writer. It begins before the first look at the packs, and ends after the snapshot is published.
 
-    def __init__(self, repository: Repository, snapshot_id: str, clock: Callable[[], int]) -> None:
-        """Announce the writer, and then read which objects are being removed. `clock` returns Unix milliseconds."""
+    `writer_id` is the id of a backup job, or the id of the snapshot that a copy writes. All leases with the same id
+    count as one writer, which began with the first of them. `clock` returns Unix milliseconds.
+    """
+
+    def __init__(self, repository: Repository, writer_id: str, clock: Callable[[], int]) -> None:
         self._markers = markers.open_writers(repository.objects)
-        self._snapshot_id = snapshot_id
+        self._writer_id = writer_id
         self._clock = clock
         self._seen_list_number = read_newest_garbage_list(repository.objects).number
-        self._marker_name, self._renew_at_ms = self._write_marker()
-        self.excluded_names = find_unreusable_objects(repository)
+        self._renew_at_ms = self._write_marker()
 
     def renew_if_due(self) -> None:
-        """Renew the announcement if it is time. Call this often."""
+        """Renew the announcement if it is time. Call this at least every few hours."""
         if self._clock() >= self._renew_at_ms:
-            old_name = self._marker_name
-            self._marker_name, self._renew_at_ms = self._write_marker()
-            self._markers.remove(old_name)
+            # The earlier notes stay. Otherwise a collector could list the old note only, and then find it removed.
+            self._renew_at_ms = self._write_marker()
 
     def release(self) -> None:
-        """End the announcement, because there will be no snapshot. Publishing the snapshot also ends it."""
-        self._markers.remove(self._marker_name)
+        """End the announcement. Publishing a snapshot also ends the leases that have its id."""
+        self._markers.remove_all(self._writer_id)
 
-    def _write_marker(self) -> tuple[str, int]:
+    def _write_marker(self) -> int:
+        """Write a note, and return when the next one is due."""
         now_ms = self._clock()
         writer = markers.WriterMarker(
-            self._snapshot_id, markers.describe_process(), now_ms, now_ms + WRITER_TTL_MS, self._seen_list_number
+            self._writer_id, markers.describe_process(), now_ms, now_ms + WRITER_TTL_MS, self._seen_list_number
         )
-        return self._markers.add(self._snapshot_id, writer), now_ms + WRITER_TTL_MS // 8
+        self._markers.add(self._writer_id, writer)
+        return now_ms + WRITER_TTL_MS // 8
+
+
+def unlist_recent_garbage(objects: ObjectStore, since_ms: int, now_ms: int) -> None:
+    """Take the objects off the garbage list that were put on it since `since_ms`, so that a writer can reuse them.
+
+    A writer that continues after an interruption calls this after it has a new lease, because its earlier lease may
+    have expired. The next collection lists the real garbage again.
+
+    Raises:
+        DamagedObject: the list cannot be read.
+    """
+    # An unchanged list is written too. That stops a collector which has read the notes before the new lease began.
+    _unlist_selected(objects, lambda _, entry: entry.since_ms >= since_ms, now_ms, write_unchanged=True)
 
 
 def find_unreusable_objects(repository: Repository) -> frozenset[str]:
@@ -347,10 +382,16 @@ def unlist_objects(objects: ObjectStore, names: Collection[str], now_ms: int) ->
     Raises:
         DamagedObject: the list cannot be read.
     """
+    _unlist_selected(objects, lambda name, _: name in names, now_ms, write_unchanged=False)
+
+
+def _unlist_selected(
+    objects: ObjectStore, is_selected: Callable[[str, GarbageObject], bool], now_ms: int, *, write_unchanged: bool
+) -> None:
     for _ in range(_READ_ATTEMPTS):
         previous_list = read_newest_garbage_list(objects)
-        others = {name: entry for name, entry in previous_list.objects.items() if name not in names}
-        if len(others) == len(previous_list.objects):
+        others = {name: entry for name, entry in previous_list.objects.items() if not is_selected(name, entry)}
+        if len(others) == len(previous_list.objects) and not write_unchanged:
             return
         if write_garbage_list(objects, GarbageList(previous_list.number + 1, now_ms, others)):
             return

@@ -70,7 +70,7 @@ function StartButton({ jobs, isRunning }) {
 }
 
 /** The coordinator's own figures. A step that it cannot measure has no bar. */
-const StepProgress = ({ progress }) => progress && html`
+const StepProgress = ({ progress }) => progress?.unit && html`
   <p class="amount"><strong>${progress.percent} %</strong>
     <span>${progress.remaining_ms === null
       ? "time left not known yet" : `about ${formatWholeSeconds(progress.remaining_ms)} left`}</span>
@@ -97,6 +97,8 @@ function RunningBackup({ jobId, jobs }) {
       ? html`<p role="alert">This state is from <${Time} unixMs=${fetchedMs} withSeconds />.
         ${" "}<${Message} text=${error.message} /></p>`
       : html`<${StepProgress} progress=${job.progress} />`}
+    ${job.progress?.repository_wait?.problem &&
+      html`<p role="status">Waiting for the repository: ${job.progress.repository_wait.problem}</p>`}
     <small>Began <${Time} unixMs=${job.started_ms} withSeconds />.
       ${job.attempts > 1 && ` This is attempt ${job.attempts}.`}
       ${hasReplica && ` It reads node ${node_id}`}

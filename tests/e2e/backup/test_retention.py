@@ -149,7 +149,9 @@ def test_objects_reusable_by_paused_worker_are_not_collected(cluster: Cluster) -
         cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True,
     )  # fmt: skip
     try:
-        until(lambda: bool(list(repository.objects.list_objects(storage.WRITERS))), 30, "a worker has announced itself")
+        until(lambda: bool(list(repository.objects.list_objects(storage.WRITERS))), 30, "the job has announced itself")
+        with cluster.backups() as backups:
+            until(lambda: backups.list()[0].progress.total, 30, "the worker has chosen its base")
         (worker,) = workers(cluster)
         os.kill(worker, signal.SIGSTOP)
         try:

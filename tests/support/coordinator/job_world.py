@@ -216,6 +216,7 @@ class Coordinator:
     kind, error, is_follower, is_leader = JOB_KIND_BACKUP, None, False, True
     location = address_with_profile = "repository"
     expected_protection = Protection()
+    cluster_id = "c1"
 
     def __init__(self, world: World, start_delay_s: float) -> None:
         self.world = world
@@ -394,6 +395,10 @@ class Coordinator:
         return self
 
     async def check_writable(self, **_: object) -> None:
+        await self.world.call(lambda: None)
+
+    async def run(self, _call: object, **_: object) -> None:
+        """Write or remove the writer note of the job."""
         await self.world.call(lambda: None)
 
     async def publish_snapshot(self, draft: bytes, epoch: int, *_: object) -> None:

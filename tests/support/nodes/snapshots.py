@@ -30,7 +30,7 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.storage import BALLAST_FILE
-from quiesce_core.repository.upkeep.garbage import WriterLease
+from quiesce_core.repository.upkeep.garbage import WriterLease, find_unreusable_objects, find_writer_start_ms
 from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
 from quiesce_core.snapshot.manifest import Manifest, ManifestPosition
 from scripts.harness.reference_segments import PAGE_POSITIONS, decode_segment, encode_page, encode_segments
@@ -159,15 +159,23 @@ def take_snapshot(
     publish: bool = True,
     full: bool = False,
     cores: int = 1,
+    writer_id: str = "",
     warnings: list[str] | None = None,
 ) -> tuple[Manifest, SnapshotCounts]:
-    """Make a snapshot of the store as it is, as the worker's main function does."""
+    """Make a snapshot of the store as it is, as the worker's main function does. `writer_id` names its job."""
     opened = repository if isinstance(repository, Repository) else open_repository(repository, create=True)
     at = ManifestPosition(store.term, store.index, 1_700_000_000_000, 5)
     names = databases or tuple(database.name for database in store.list_databases())
-    writing = WriterLease(opened, snapshot_id, clock_ms)
+    WriterLease(opened, writer_id or snapshot_id, clock_ms)
     known = find_reusable_content(
-        opened, cluster_id, at, names, ([] if warnings is None else warnings).append, writing.excluded_names, full=full
+        opened,
+        cluster_id,
+        at,
+        names,
+        ([] if warnings is None else warnings).append,
+        find_unreusable_objects(opened),
+        full=full,
+        job_started_ms=find_writer_start_ms(opened.objects, [writer_id]),
     )
     maker = SnapshotBuilder(store, opened, known, Throttle(0), lambda counts: None, cores)
     request = SnapshotRequest(snapshot_id, cluster_id, node_id, at, databases, "test")

@@ -26,7 +26,13 @@ from quiesce_core.repository.removal import (
 )
 from quiesce_core.repository.repository import ObjectListing, list_snapshot_objects, publish_snapshot
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.garbage import ABANDONED_MS, WRITER_TTL_MS, WriterLease, collect_garbage
+from quiesce_core.repository.upkeep.garbage import (
+    ABANDONED_MS,
+    WRITER_TTL_MS,
+    WriterLease,
+    collect_garbage,
+    find_unreusable_objects,
+)
 from quiesce_core.snapshot.manifest import ManifestPosition
 from scripts.harness.reference_segments import PAGE_POSITIONS
 from tests.support.nodes.snapshots import MemoryStore
@@ -149,7 +155,9 @@ class World:
         def work(repository: Repository) -> None:
             writing = WriterLease(repository, snapshot_id, lambda: self.now)
             log_position = ManifestPosition(store.term, store.index, self.now, 5)
-            known = find_reusable_content(repository, "c1", log_position, ["d"], lambda _: None, writing.excluded_names)
+            known = find_reusable_content(
+                repository, "c1", log_position, ["d"], lambda _: None, find_unreusable_objects(repository)
+            )
             maker = SnapshotBuilder(store, repository, known, Throttle(0), lambda _: writing.renew_if_due())
             draft = maker.run(SnapshotRequest(snapshot_id, "c1", 2, log_position), started_ms=self.now)
             try:

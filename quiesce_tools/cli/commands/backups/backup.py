@@ -18,6 +18,7 @@ from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.commands.backups.recover import follow_recovery, format_recovery
 from quiesce_tools.cli.completion import complete_databases, complete_jobs, complete_nodes
 from quiesce_tools.cli.formatting import (
+    RepositoryWaitPrinter,
     build_snapshot_properties,
     format_diverged_nodes,
     format_drain_decision,
@@ -167,6 +168,7 @@ def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgr
 def _show_backup_progress(output: Output, responses: Iterator[JobProgress], *, detailed: bool) -> Job:
     """Show a bar, and return the ended job. `detailed`: also show each event, and progress without a terminal."""
     job = Job()
+    waits = RepositoryWaitPrinter(output)
     try:
         with ExitStack() as stack:
             bars = StagedProgress(output, stack)
@@ -178,12 +180,17 @@ def _show_backup_progress(output: Output, responses: Iterator[JobProgress], *, d
                 if detailed:
                     for event in response.events:
                         output.print_message(format_job_event(event), job_id=job.id, event=event)
+                progress = response.progress
+                # With `detailed`, the events say this.
+                if not detailed:
+                    waits.show(progress.repository_wait)
                 if not (detailed or output.animated):
                     continue
-                if response.HasField("progress"):
-                    pages = response.progress
-                    uploaded = pages.uploaded_bytes if output.json else format_size(pages.uploaded_bytes)
-                    bars.show_stage("Snapshot", pages.done, pages.total, pages.unit, uploaded=uploaded)
+                if progress.unit == "packs":
+                    bars.show_stage("Earlier uploads", progress.done, progress.total, progress.unit)
+                elif progress.unit:
+                    uploaded = progress.uploaded_bytes if output.json else format_size(progress.uploaded_bytes)
+                    bars.show_stage("Snapshot", progress.done, progress.total, progress.unit, uploaded=uploaded)
     except (KeyboardInterrupt, Unavailable) as error:
         if job.id:
             when = " when the coordinator answers again" if isinstance(error, Unavailable) else ""
@@ -235,7 +242,8 @@ def _describe_state(job: Job) -> str:
     if job.state != JobState.JOB_STATE_RUNNING:
         return format_enum(job, "state")
     percentage = f" {job.progress.percent}%" if job.progress.total else ""
-    return f"running: {_get_step(job)}{percentage}"
+    waiting = ", waiting for the repository" if job.progress.HasField("repository_wait") else ""
+    return f"running: {_get_step(job)}{percentage}{waiting}"
 
 
 def _resolve_job_id(backups: Backups, job_id: str) -> str:

@@ -75,8 +75,8 @@ async def test_another_coordinator_resumes_from_any_step(
     owner, name = HOLD[step]
     with monkeypatch.context() as held:
         if step == "choose":
-            # The check of the repository asks for the statuses too.
-            held.setitem(cluster.hooks, name, lambda: cluster.calls["check_repository"] and hang())
+            # The check of the repository asks for the statuses too. It ends with the note of the job.
+            held.setitem(cluster.hooks, name, lambda: Path(repository, "writers").exists() and hang())
         elif owner is DaemonAdmin:
             held.setitem(cluster.hooks, name, hang)
         else:

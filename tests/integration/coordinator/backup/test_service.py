@@ -24,6 +24,7 @@ from quiesce.errors import ErrorKind
 from quiesce.text import clock_ms
 from quiesce.v1 import backup_pb2, job_pb2, job_pb2_grpc, snapshot_pb2_grpc
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, JobProgress
+from quiesce.v1.node_pb2 import RepositoryWait, SnapshotProgress
 from quiesce_core.repository import open_repository
 from quiesce_tools.cli.formatting import format_job
 from scripts.harness.waiting import async_until
@@ -487,6 +488,45 @@ async def test_a_node_that_cannot_write_to_the_repository_is_named_and_not_drain
     with raises_error(reasons.node_cannot_write, match="not mounted"):
         await back_up(client)
     assert cluster.drained == [3]
+
+
+async def test_a_node_that_cannot_reach_the_repository_is_avoided_but_not_blamed(
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster
+) -> None:
+    _, client = running
+
+    def check_link(node_id: int, repository: str) -> None:
+        if node_id in cut_off:
+            raise errors.RepositoryUnreachable(repository=repository, detail="connection refused")
+
+    cut_off, cluster.hooks["check_repository"] = {1, 2, 3}, check_link
+    # The address of a new repository may be wrong for the nodes.
+    with raises_error(reasons.node_cannot_write, match="connection refused"):
+        await back_up(client)
+    cut_off = {2}
+    job = await back_up(client)
+    assert (cluster.drained, job.backup.failed_nodes) == ([3], [])
+    # For a known repository, the worker waits for the end of the outage.
+    cut_off = {1, 2, 3}
+    job = await back_up(client)
+    assert (job.state, job.backup.failed_nodes) == (job_pb2.JOB_STATE_SUCCEEDED, [])
+
+
+async def test_worker_is_waited_for_until_its_request_is_overdue(
+    running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def report_waits(*_: object, **__: object) -> AsyncIterator[SnapshotProgress]:
+        for seconds in range(100):
+            await asyncio.sleep(1)
+            wait = RepositoryWait(operation="writing packs/a", problem="it hangs", is_overdue=seconds > 10)
+            yield SnapshotProgress(repository_wait=wait)
+
+    _, client = running
+    monkeypatch.setattr(cluster.async_client.admin, "take_snapshot", report_waits)
+    with pytest.raises(errors.RepositoryUnreachable, match="writing packs/a: it hangs"):
+        await back_up(client)
+    (job,) = await client.list()
+    assert (job.attempts, job.backup.failed_nodes) == (1, [])
 
 
 async def test_repository_is_checked_before_drain(

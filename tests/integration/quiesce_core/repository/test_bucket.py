@@ -21,7 +21,7 @@ from quiesce_core.repository.storage import bucket, storage
 from quiesce_core.repository.storage.format_file import open_store
 from quiesce_core.repository.upkeep.copying import copy_snapshot
 from quiesce_core.repository.upkeep.damage import report_damage
-from quiesce_core.repository.upkeep.garbage import WriterLease, collect_garbage
+from quiesce_core.repository.upkeep.garbage import collect_garbage
 from scripts.harness.s3_proxy import Fault, Proxy
 from scripts.harness.s3_server import S3Server
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
@@ -147,14 +147,13 @@ def test_backups_restores_and_garbage_collection_survive_faults(address: str, pr
     assert [info.name for folder in left for info in repository.objects.list_objects(folder)] == []
 
 
-def test_node_deletes_only_its_own_markers(address: str, proxy: Proxy) -> None:
+def test_node_deletes_only_its_probe(address: str, proxy: Proxy) -> None:
     """So its identity needs no right to delete snapshots."""
     repository = open_repository(address, create=True)
     proxy.requests.clear()
     repository.objects.check_writable()
     take_snapshot(build_sample_store(pages=1), repository, "s1", publish=False)
-    WriterLease(repository, "s2", clock_ms).release()
-    assert {path.split("/")[3] for method, path in proxy.requests if method == "DELETE"} == {"probe", storage.WRITERS}
+    assert {path.split("/")[3] for method, path in proxy.requests if method == "DELETE"} == {"probe"}
 
 
 def archive_packs_and_tables(repository: Repository, proxy: Proxy, storage_class: str = "GLACIER") -> set[str]:

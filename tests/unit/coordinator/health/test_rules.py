@@ -20,6 +20,7 @@ from quiesce.errors import Unavailable
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
 from quiesce.v1.health_pb2 import ArchiveStatus, CoordinatorStatus
+from quiesce.v1.job_pb2 import Job
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED, SERVING_STATE_SERVING, Member, NodeStatus, ReplicaLease
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
 from quiesce_core.repository.archive.archive import ArchiveEnd
@@ -156,6 +157,17 @@ def test_bucket_is_probed_again_as_soon_as_its_archive_is_behind() -> None:
     for delay_ms, expected in ((0, {"default"}), (31_000, set())):
         state = HealthState(now_ms=NOW_MS, repositories=repositories, **make_archive(delay_ms))
         assert find_working_buckets(state, find_conditions(state)) == expected
+
+
+@pytest.mark.parametrize(
+    ("elapsed_ms", "problem", "is_reported"), [(15_000, "503", True), (14_000, "503", False), (900_000, "", False)]
+)
+def test_backup_that_waits_for_an_outage_is_reported(elapsed_ms: int, problem: str, is_reported: bool) -> None:
+    job = Job(id="j", repository="s3://far")
+    job.progress.repository_wait.elapsed_ms = elapsed_ms
+    job.progress.repository_wait.problem = problem
+    conditions = find_problems(backups=[job], repositories=[RepositoryStatus(name="far", address="s3://far")])
+    assert (ConditionKind.REPOSITORY_UNUSABLE in conditions) is is_reported
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ import pytest
 
 from nodes.worker.repository_check import RepositoryWriteChecks
 from quiesce import reasons
+from quiesce.errors import RepositoryUnreachable
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from tests.support.errors import raises_error
@@ -40,7 +41,7 @@ async def test_a_file_system_that_hangs_blocks_one_thread_at_most(
     node = RepositoryWriteChecks()
     first = asyncio.create_task(node.run(7, str(tmp_path)))
     await asyncio.sleep(0)
-    with raises_error(reasons.node_cannot_write, match="has not ended"):
+    with raises_error(RepositoryUnreachable, match="has not ended"):
         await node.run(7, str(tmp_path))
     await node.run(7, "/other")
     responds.set()

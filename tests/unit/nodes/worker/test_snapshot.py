@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from nodes.worker import snapshot as snapshot_module
 from nodes.worker.reuse import SPARSE_FRACTION, find_reusable_content
 from nodes.worker.snapshot import SegmentPipeline, SnapshotBuilder, SnapshotRequest
+from nodes.worker.uploads import PackUploader
 from nodes.worker.walk import SnapshotCounts
 from quiesce import reasons
 from quiesce.errors import DamagedStore, RepositoryFull, UnknownDatabase
@@ -20,7 +21,6 @@ from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordClust
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.repository.removal import remove_snapshot
-from quiesce_core.repository.upkeep.garbage import StoredPack
 from quiesce_core.snapshot import containers
 from quiesce_core.snapshot.containers import PackBuilder
 from quiesce_core.snapshot.manifest import GUARANTEED_PACKS, ManifestPosition, PackSummary, encode_manifest
@@ -326,16 +326,16 @@ def test_slow_repository_applies_backpressure(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setattr(containers, "PACK_BYTES", pack)
     too_many, stored = threading.Event(), 0
 
-    def put(builder: PackBuilder) -> StoredPack:
+    def put(builder: PackBuilder) -> bytes:
         nonlocal stored
         if not stored:
             # The worker has time to read everything, if nothing stops it.
             too_many.wait(0.3)
         stored += len(builder)
-        return StoredPack(bytes(32), builder.size)
+        return bytes(32)
 
     known = find_reusable_content(open_repository(tmp_path, create=True), "c1", ManifestPosition(1, 1, 1, 1), [], print)
-    pipeline = SegmentPipeline([], known, None, put, "zstd")
+    pipeline = SegmentPipeline([], known, None, PackUploader(put, 1), "zstd")
     for page in range(count):
         row = SegmentRow(0, 3, page, 0, os.urandom(32), 0, segment, 0, 0, 0, 1)
         pipeline.add_segment(row, pipeline.encode_segment(row, os.urandom(segment), None))

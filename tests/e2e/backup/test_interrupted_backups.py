@@ -1,0 +1,157 @@
+"""Backups to a bucket with real daemons: they wait for outages, blame no node for them, and keep their uploads."""
+
+from __future__ import annotations
+
+import base64
+import os
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+import pytest
+
+from quiesce import create
+from quiesce.errors import QuiesceError, RepositoryUnreachable
+from quiesce.text import DAY_MS, clock_ms
+from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_SUCCEEDED, Job
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.upkeep.garbage import collect_garbage, read_newest_garbage_list
+from scripts.harness.cli import quiesce
+from scripts.harness.cluster import STABLE_LEADER, Cluster
+from scripts.harness.s3_proxy import Fault, Proxy, running_proxy
+from scripts.harness.s3_server import S3Server
+from scripts.harness.waiting import until
+from tests.support.repository.timeouts import set_store_timeouts
+from tests.support.repository.verification import verify_snapshot
+
+pytestmark = pytest.mark.xdist_group("s3")
+STALL_MS = 4_000
+OUTAGE_S = 12
+
+
+@dataclass
+class Site:
+    cluster: Cluster
+    proxy: Proxy
+    repository: Repository
+
+    def run_command(self, *arguments: str) -> str:
+        answer = quiesce(*arguments, "--coordinator", self.cluster.coordinator_address)
+        assert answer.code == 0, answer.error
+        return answer.output
+
+    def wait_for_job(self, predicate: Callable[[Job], object], description: str) -> Job:
+        def find_job() -> Job | None:
+            try:
+                with self.cluster.backups() as backups:
+                    job = backups.get(backups.list()[0].id)
+            except QuiesceError:
+                return None  # no coordinator leads at the moment
+            assert predicate(job) or not job.ended_ms, job
+            return job if predicate(job) else None
+
+        job = until(find_job, 90, description)
+        assert job is not None
+        return job
+
+    def wait_for_end(self) -> Job:
+        return self.wait_for_job(lambda job: job.ended_ms, "the job has ended")
+
+    def count_writer_notes(self) -> int:
+        return len(list(self.repository.objects.list_objects(storage.WRITERS)))
+
+
+@pytest.fixture(scope="module")
+def running_site(s3: S3Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    directory, prefix, key = tmp_path_factory.mktemp("cluster"), os.urandom(8).hex(), generate_key()
+    (directory / "key").write_text(key)
+    with pytest.MonkeyPatch.context() as patch, running_proxy(s3.endpoint) as proxy:
+        patch.setenv("QUIESCE_KEY_FILE", str(directory / "key"))
+        set_store_timeouts(patch, outage_s=OUTAGE_S, silence_s=2, max_pause_s=0.5, min_bytes_per_s=20e6)
+        create_repository(s3.address(prefix), {"cluster": key}, 1)
+        options = {"repository": s3.address(prefix, proxy.endpoint), "stall-timeout": f"{STALL_MS}ms", "lease": "3s"}
+        with Cluster(directory, coordinators=2, node_options=STABLE_LEADER, coordinator_options=options) as cluster:
+            with cluster.client() as client:
+                client.create_database("shop")
+                client.create_class("shop", "Note")
+            yield Site(cluster, proxy, open_repository(s3.address(prefix)))
+
+
+@pytest.fixture
+def site(running_site: Site) -> Site:
+    """The site, with new records for two packs."""
+    with running_site.cluster.client() as client:
+        for _ in range(4):
+            texts = (base64.b64encode(os.urandom(1_000)).decode() for _ in range(1_000))
+            client.write("shop", [create({"text": text}, class_name="Note") for text in texts])
+    return running_site
+
+
+@pytest.mark.parametrize("has_lease_expired", [False, True])
+def test_backup_keeps_its_packs_after_the_death_of_its_coordinator(site: Site, has_lease_expired: bool) -> None:
+    old_packs = site.repository.list_packs().keys()
+    # The packs are uploaded, but the attempt cannot end.
+    with site.proxy.failing(Fault.UNAVAILABLE, "PUT", "/tables/"):
+        site.run_command("backup", "--detach")
+        site.wait_for_job(lambda job: job.progress.repository_wait.problem, "the worker waits")
+        uploaded_packs = site.repository.list_packs().keys() - old_packs
+        for coordinator in site.cluster.coordinators:
+            if has_lease_expired:
+                coordinator.stop()
+            else:
+                coordinator.kill()
+        with site.cluster.client() as client:
+            client.write("shop", [create({"text": "later"}, class_name="Note")])
+    # An operator runs a collector, and so does the next coordinator when it starts.
+    collect_garbage(site.repository, clock_ms() + (2 * DAY_MS if has_lease_expired else 0))
+    listed_packs = set(map(storage.parse_pack_name, read_newest_garbage_list(site.repository.objects).objects))
+    assert bool(listed_packs & uploaded_packs) is has_lease_expired
+    for coordinator in site.cluster.coordinators:
+        coordinator.start()
+
+    job = site.wait_for_end()
+    assert (job.state, job.attempts) == (JOB_STATE_SUCCEEDED, 2)
+    manifest = verify_snapshot(site.repository, job.snapshot_id)
+    assert len(uploaded_packs) > 1
+    assert uploaded_packs <= {pack.digest for pack in manifest.packs}
+    # Only the last page has changed. Without the job's notes, the worker checks the packs before it reuses them.
+    assert manifest.totals.bytes_uploaded < 1_200_000
+    assert (manifest.totals.bytes_downloaded > 100_000) is has_lease_expired
+    assert not site.count_writer_notes()
+
+
+def test_backup_waits_for_hanging_uploads_while_its_replica_serves(site: Site) -> None:
+    with site.proxy.failing(Fault.HANG, "PUT", "/packs/"):
+        site.run_command("backup", "--detach")
+        job = site.wait_for_job(lambda job: job.progress.repository_wait.elapsed_ms > STALL_MS, "the worker waits")
+        assert "waiting for the repository" in site.run_command("jobs")
+        site.cluster.wait_until_serving()
+    assert "writing packs/" in job.progress.repository_wait.operation
+    job = site.wait_for_end()
+    assert (job.state, job.attempts, list(job.backup.failed_nodes)) == (JOB_STATE_SUCCEEDED, 1, [])
+    assert any("returns to service: the backup has" in event.text for event in job.events)
+    assert any(event.text.startswith("waiting for the repository: writing packs/") for event in job.events)
+    verify_snapshot(site.repository, job.snapshot_id)
+
+
+@pytest.mark.long
+def test_endless_hang_fails_the_backup_and_blames_the_bucket(site: Site) -> None:
+    with site.proxy.failing(Fault.HANG, "PUT", "/packs/"):
+        site.run_command("backup", "--detach")
+        job = site.wait_for_end()
+    assert (job.state, job.attempts, list(job.backup.failed_nodes)) == (JOB_STATE_FAILED, 1, [])
+    assert job.error.reason == RepositoryUnreachable.reason
+    assert job.repository in job.error.message
+    # The note stays for the next job. Other tests count the notes.
+    (note,) = site.repository.objects.list_objects(storage.WRITERS)
+    site.repository.objects.delete(note.name)
+
+
+def test_cancel_does_not_wait_for_an_upload(site: Site) -> None:
+    with site.proxy.failing(Fault.HANG, "PUT", "/packs/"):
+        site.run_command("backup", "--detach")
+        job = site.wait_for_job(lambda job: job.progress.repository_wait.problem, "the worker waits")
+        site.run_command("jobs", "cancel", job.id)
+        assert site.wait_for_end().state == JOB_STATE_CANCELLED
+    assert not site.count_writer_notes()
