@@ -239,7 +239,9 @@ class Proxy(ThreadingHTTPServer):
                 return self._faults.popleft()
         if self._random.random() < self._share:
             cut = {"PUT": Fault.UPLOAD_CUT, "GET": Fault.DOWNLOAD_CUT}.get(method, Fault.SLOW_DOWN)
-            return self._random.choice([*self._random_faults, cut])
+            fault = self._random.choice([*self._random_faults, cut])
+            # S3 sends RequestTimeout only while it waits for a body. For HEAD, it would look like any other 400.
+            return None if fault is Fault.REQUEST_TIMEOUT and method == "HEAD" else fault
         return None
 
     @contextmanager

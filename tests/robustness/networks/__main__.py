@@ -13,7 +13,7 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--count", type=int, default=200, help="the number of seeds")
     parser.add_argument("--seed", type=int, default=0, help="the first seed")
-    parser.add_argument("--jobs", type=int, default=6, help="seeds at a time; they mostly wait for their links")
+    parser.add_argument("--jobs", type=int, default=4, help="seeds at a time; they mostly wait for their links")
     arguments = parser.parse_args()
     began_s = time.monotonic()
     seeds = range(arguments.seed, arguments.seed + arguments.count)

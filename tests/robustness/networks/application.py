@@ -18,7 +18,7 @@ _CLASS = "Item"
 _BULK_RECORD_BYTES = 2_000
 _SMALL_RECORD_BYTES = 30
 _BATCH_RECORDS = 250
-_WRITE_PAUSE_S = 0.2
+_WRITE_PAUSE_S = 0.5
 
 # The text of each record.
 Contents = dict[RID, str]

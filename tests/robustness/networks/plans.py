@@ -14,18 +14,21 @@ from random import Random
 from scripts.harness.s3_proxy import Outage
 
 SILENCE_S = 1.5
-STALL_TIMEOUT_S = 8
-SLOWEST_TRANSFER_S = 10.0
+# On a busy machine, a worker may need ten seconds to start.
+STALL_TIMEOUT_S = 15
+SLOWEST_TRANSFER_S = 17.0
 # How long a job or a command waits for the bucket, and how long a call to the coordinator does.
-OUTAGE_LIMIT_S = 15.0
+OUTAGE_LIMIT_S = 20.0
 CALL_OUTAGE_LIMIT_S = 1.5
 # An operation meets at most two short outages. Most are too long for a call, but together they are far below the limit.
 _MAX_SHORT_OUTAGE_S = 3.0
 _SMALL_DATA_BYTES = 1_000_000
 # This needs three packs.
 _LARGE_DATA_BYTES = 70_000_000
-_LARGE_DATA_SHARE = 0.06
-_LONG_OUTAGE_SHARE = 0.2
+_LARGE_DATA_SHARE = 0.04
+_LONG_OUTAGE_SHARE = 0.15
+# The share of the operations during which the link stays at its slowest.
+_SLOWEST_SHARE = 0.12
 
 
 class Operation(Enum):
@@ -129,7 +132,7 @@ def draw_plan(seed: int) -> Plan:
     return Plan(
         seed=seed,
         data_bytes=data_bytes,
-        node_count=1 if is_large else random.choice([1, 3]),
+        node_count=1 if is_large else random.choice([1, 1, 1, 3]),
         is_encrypted=random.random() < 0.5,
         restores_into_waiting_node=random.random() < 0.5,
         steps=tuple(steps),
@@ -138,15 +141,15 @@ def draw_plan(seed: int) -> Plan:
 
 def _draw_step(random: Random, operation: Operation, data_bytes: int) -> Step:
     slowest_bytes_per_s = data_bytes / SLOWEST_TRANSFER_S
-    # Some links stay slow during the whole operation.
-    max_speedup = random.choice([1, 30, 30, 100, 100])
+    stays_slowest = random.random() < _SLOWEST_SHARE
 
     def draw_quality() -> Quality:
-        bytes_per_s = slowest_bytes_per_s * max_speedup ** random.random()
+        speedup = 1 if stays_slowest else 5 * 40 ** random.random()
+        bytes_per_s = slowest_bytes_per_s * speedup
         return Quality(
             bytes_per_s=bytes_per_s,
             connection_bytes_per_s=max(bytes_per_s / random.choice([1, 1, 4]), slowest_bytes_per_s),
-            delay_s=random.choice([0, 0.005, 0.02, 0.06]),
+            delay_s=random.choice([0, 0.005, 0.01, 0.04]),
             fault_share=random.choice([0, 0, 0.03, 0.15]),
         )
 

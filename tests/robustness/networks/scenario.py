@@ -210,7 +210,7 @@ class _Scenario:
             positions = [ChangePosition.from_message(status.change_log.archived) for status in statuses]
             return any(position.log_index > log_index for position in positions)
 
-        until(is_archived, _OPERATION_TIMEOUT_S, f"log index {log_index} is archived", every_s=0.2)
+        until(is_archived, _OPERATION_TIMEOUT_S, f"log index {log_index} is archived", every_s=0.5)
 
     def _back_up(self, *, full: bool) -> None:
         if not full:
@@ -241,7 +241,7 @@ class _Scenario:
                 return None if job.state == JOB_STATE_RUNNING else job
             return None
 
-        job = until(find_ended_job, _OPERATION_TIMEOUT_S, "the backup of the policy ends", every_s=0.2)
+        job = until(find_ended_job, _OPERATION_TIMEOUT_S, "the backup of the policy ends", every_s=0.5)
         assert job is not None
         self._check_backup(job)
         return job
@@ -259,7 +259,7 @@ class _Scenario:
                 assert not state.failures, f"the copy has failed: {state.last_error}"
             return snapshot_id in copy.list_snapshot_ids()
 
-        until(is_copied, _OPERATION_TIMEOUT_S, "the snapshot is copied", every_s=0.3)
+        until(is_copied, _OPERATION_TIMEOUT_S, "the snapshot is copied", every_s=0.5)
         self._snapshot_ids.append(snapshot_id)
 
     def _copy_by_command(self) -> None:
