@@ -439,19 +439,24 @@ async def test_archiver_outlasts_a_long_outage_and_names_it(
 
 
 async def test_files_are_smaller_on_a_slow_link(cluster: LoggingCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    may_upload = ThreadGate()
+    loop = asyncio.get_running_loop()
+
+    def upload_slowly(upload: Callable[[], bool]) -> bool:
+        has_arrived = ThreadGate()
+        loop.call_soon_threadsafe(loop.call_later, 6, has_arrived.set)
+        has_arrived.wait(60)
+        return upload()
+
     async with archiving(cluster) as running:
         await running.catch_up()
-        intercept_uploads(monkeypatch, lambda upload: may_upload.wait(60) and upload())
-        cluster.write(1, "x" * 100_000)
-        await asyncio.sleep(30)
-        may_upload.set()
+        intercept_uploads(monkeypatch, upload_slowly)
+        cluster.write()
         await running.catch_up()
         report_count = len(running.reports)
-        cluster.write(50, "x" * 100_000)
-        await running.catch_up()
-    # Without the slow upload, the burst would fit into one file.
-    assert sum(len(report.files) for report in running.reports[report_count:]) > 1
+        cluster.write(30, "x" * 100_000)
+        await asyncio.sleep(400)
+    # On a fast link, one file has the start of the burst, and a second one has the rest.
+    assert sum(len(report.files) for report in running.reports[report_count:]) > 3
     assert cluster.read_archived() == cluster.changes
 
 
