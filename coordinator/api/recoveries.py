@@ -91,7 +91,7 @@ class RecoveriesService(job_pb2_grpc.RecoveriesServicer):
                     job = redact_job(job)
                     now_s = time.monotonic()
                     if counters := count_recovered_records(job):
-                        job.progress.CopyFrom(estimator.estimate(get_current_step(job), counters, now_s))
+                        job.progress.MergeFrom(estimator.estimate(get_current_step(job), counters, now_s))
                     if message := messages.build_message(job, now_s):
                         yield message
                     if job.HasField("error"):

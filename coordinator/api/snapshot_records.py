@@ -13,12 +13,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice
 from operator import attrgetter
-from typing import NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 import msgspec
 from google.protobuf.message import Message
@@ -68,6 +68,8 @@ SNAPSHOT_RECORDS_SERVICE = messages.DESCRIPTOR.services_by_name["SnapshotRecords
 QUEUE_S = 5.0
 # A database that no call has used for this time is closed.
 _IDLE_S = 60.0
+# The result of a read that has outlasted its call waits this long for the repetition of the call.
+_SLOW_READ_KEPT_S = 10.0
 # The tag and the length of an item in a list, and the other fields of an answer.
 _ITEM_BYTES, _RESPONSE_BYTES = 5, 16
 # A small segment counts as this much, because it may need a request of its own.
@@ -84,6 +86,8 @@ class _DatabaseRequest(Protocol):
     repository: str
     snapshot_id: str
     database: str
+
+    def SerializeToString(self, *, deterministic: bool) -> bytes: ...
 
 
 class _DatabaseKey(NamedTuple):
@@ -127,6 +131,8 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         # The database that was used last comes last.
         self._open_databases: dict[_DatabaseKey, _OpenDatabase] = {}
         self._openings: dict[_DatabaseKey, asyncio.Future[_OpenDatabase]] = {}
+        # The reads that took longer than their calls. A repetition of such a call gets its result.
+        self._slow_reads: dict[Hashable, asyncio.Future[Any]] = {}
 
     async def ListRepositories(
         self, request: messages.ListRepositoryNamesRequest, context: Context
@@ -278,7 +284,9 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
                 raise reasons.snapshot_deleted(snapshot_id=snapshot_id, repository=repository.location) from None
             return await repository.run_blocking(lambda: read_and_check(opened))
 
-        return await self._run_for_caller(repository, open_and_read)
+        request_bytes = request.SerializeToString(deterministic=True)
+        read_key = (PRINCIPAL.get(), type(request), request_bytes, until)
+        return await self._run_for_caller(repository, open_and_read, read_key)
 
     async def _open_database(self, repository: RepositoryHandle, key: _DatabaseKey) -> _OpenDatabase:
         """Return an open database, if the caller may read its recovery point. Raises NotAllowed."""
@@ -322,22 +330,45 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         if opened is not None and opened.idle_timer is not None:
             opened.idle_timer.cancel()
 
-    async def _run_for_caller(self, repository: RepositoryHandle, work: Callable[[], Awaitable[Result]]) -> Result:
+    async def _run_for_caller(
+        self, repository: RepositoryHandle, work: Callable[[], Awaitable[Result]], read_key: Hashable = None
+    ) -> Result:
         """Run `work` in a slot. Its errors have the repository's address only if the caller may list the addresses."""
         try:
-            return await self._run_in_slot(repository, work)
+            return await self._run_in_slot(repository, work, read_key)
         except QuiesceError as error:
             if (caller := CALLER.get()) is None or RIGHT_MONITOR in caller.rights:
                 raise
             raise _hide_address(error, repository.location, repository.name) from None
 
-    async def _run_in_slot(self, repository: RepositoryHandle, work: Callable[[], Awaitable[Result]]) -> Result:
+    async def _run_in_slot(
+        self, repository: RepositoryHandle, work: Callable[[], Awaitable[Result]], read_key: Hashable
+    ) -> Result:
         """Wait for one of the repository's slots, and return the result of `work`.
+
+        On a slow link, one segment may take longer than a call. So work with a `read_key` continues after the timeout,
+        and the next call with the same key waits for that work instead of starting again.
 
         Raises:
             ServerOverloaded: no slot became free.
             SnapshotReadTimeout: the work takes too long.
         """
+        task = self._slow_reads.pop(read_key, None) or await self._start_in_slot(repository, work)
+        if (await asyncio.wait([task], timeout=SNAPSHOT_READ_S))[0]:
+            return cast("Result", task.result())
+        if read_key is not None:
+            self._slow_reads[read_key] = task
+            forget = partial(self._forget_slow_read, read_key, task)
+            task.add_done_callback(lambda _: asyncio.get_running_loop().call_later(_SLOW_READ_KEPT_S, forget))
+        raise reasons.snapshot_read_timeout(repository=repository.location, seconds=SNAPSHOT_READ_S)
+
+    def _forget_slow_read(self, read_key: Hashable, task: asyncio.Future[Any]) -> None:
+        if self._slow_reads.get(read_key) is task:
+            del self._slow_reads[read_key]
+
+    async def _start_in_slot(
+        self, repository: RepositoryHandle, work: Callable[[], Awaitable[Result]]
+    ) -> asyncio.Future[Result]:
         try:
             slot = await self._slots[repository.location].wait_and_acquire(PRINCIPAL.get(), QUEUE_S)
         except ServerOverloaded:
@@ -353,9 +384,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         # A thread cannot be cancelled. It keeps its slot, so that callers who give up cannot use more memory.
         task = asyncio.ensure_future(work())
         task.add_done_callback(release_slot)
-        if not (await asyncio.wait([task], timeout=SNAPSHOT_READ_S))[0]:
-            raise reasons.snapshot_read_timeout(repository=repository.location, seconds=SNAPSHOT_READ_S)
-        return task.result()
+        return task
 
     async def _fetch_lineage(self) -> Lineage:
         if self._lineage is None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -45,6 +46,7 @@ from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.removal import pin_snapshot, read_pin_reasons, remove_for_operator, unpin_snapshot
 from quiesce_core.repository.snapshots.restore_check import check_restorable
 from quiesce_core.repository.snapshots.targets import check_no_later_changes, find_snapshot, resolve_target
+from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.repository.upkeep.summary import read_snapshot_details
 from quiesce_core.server.access import CALLER, require_right
@@ -124,27 +126,37 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         snapshot_id = require_snapshot_id(request.snapshot_id)
         loop, feed, cancelled = asyncio.get_running_loop(), ProgressFeed[VerifyProgress](), asyncio.Event()
         reported_at = 0.0
+        latest_step = VerifyProgress()
 
         def report_progress(step: VerifyProgress) -> None:
             # Called on the working thread after each segment. Inform the event loop four times per second at most.
-            nonlocal reported_at
+            nonlocal reported_at, latest_step
             if cancelled.is_set():
                 raise _VerifyCancelled
             if step.pages_done == step.pages_total or loop.time() - reported_at >= 0.25:
                 reported_at = loop.time()
+                latest_step = step
                 loop.call_soon_threadsafe(feed.publish, step)
 
+        def report_wait(wait: node_pb2.RepositoryWait | None) -> None:
+            # Without messages, the caller would give up during a slow download or an outage.
+            if wait is not None:
+                step = copy.deepcopy(latest_step)
+                step.repository_wait.CopyFrom(wait)
+                feed.publish(step)
+
+        wait_reporter = asyncio.create_task(get_link(repository.location).watch_waits(report_wait))
         verify_task = asyncio.create_task(repository.verify_snapshot(snapshot_id, report_progress))
         verify_task.add_done_callback(lambda _: feed.close())
-        last_step = VerifyProgress()
         try:
-            async for last_step in feed.subscribe():
-                yield last_step
+            async for step in feed.subscribe():
+                yield step
             await verify_task
             result = VerifyProgress(done=True)
-            result.MergeFrom(last_step)
+            result.MergeFrom(latest_step)
             yield result
         finally:
+            wait_reporter.cancel()
             cancelled.set()
             verify_task.cancel()
             with contextlib.suppress(asyncio.CancelledError, Exception):

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import copy
 import math
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
 import structlog
@@ -22,6 +22,7 @@ from quiesce.v1.job_pb2 import Job, JobState, StepProgress
 from quiesce.v1.node_pb2 import RepositoryWait
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.daemon.children import ChildFailed
+from quiesce_core.repository.storage.link import get_link
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL
 
 log = structlog.get_logger("jobs")
@@ -241,6 +242,19 @@ class JobRunner:
             raise _wrap_bug(bug) from bug
         hit_failpoint(f"{self._kind_name}.{step}.after")
         return result
+
+    @contextlib.contextmanager
+    def outlast_outages(self, location: str) -> Iterator[None]:
+        """Keep the current step from timing out while a request of this process to a bucket is pending in the block."""
+
+        def report_wait(wait: RepositoryWait | None) -> None:
+            # After a cancel, a step that cannot be interrupted only gets its own timeout.
+            self.report_repository_wait(None if self.job.cancelling else wait)
+
+        with contextlib.ExitStack() as stack:
+            if (link := get_link(location)).is_bucket:
+                stack.callback(asyncio.create_task(link.watch_waits(report_wait)).cancel)
+            yield
 
     def _reap_step_task(self, task: asyncio.Task[Any]) -> None:
         self._step_tasks.discard(task)

@@ -59,6 +59,7 @@ from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, Snap
 from quiesce_core.repository.snapshots.restore_check import check_exclusions, read_restored_accounts
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.request_pool import RequestPool
 from quiesce_core.schema.changes import build_new_database, change_schema, check_database_name
 from quiesce_core.schema.system import (
     POLICY,
@@ -153,12 +154,6 @@ def restore_node(
     opened_repository = repository if isinstance(repository, Repository) else open_repository(repository)
     manifest = find_snapshot(opened_repository, snapshot_id)
     position = until or ChangePosition(manifest.log_position.index)
-    # The lineage has only whole entries. Otherwise a snapshot with more commands of the last one would belong to it.
-    last_index = position.last_whole_index
-    timelines = compute_window(opened_repository).list_timelines(manifest.cluster_id)
-    end_index = timelines[0].end.log_index if timelines else 0
-    lineage = Lineage.from_manifest(manifest).derive_successor(cluster_id, last_index, cluster_name, end_index)
-    identity = replace(NodeIdentity.from_lineage(node_id, lineage, members, members), restored_by=restored_by)
     data = DataDirectory(data_directory)
     source = downloads.attach(opened_repository) if downloads else opened_repository
 
@@ -177,11 +172,23 @@ def restore_node(
                 load.replication = _build_standby_state(standby, load.manifest, position)
             return load_store(data, load, node_id, with_users=with_users, workers=workers)
 
+    def derive_identity(old: Manifest) -> NodeIdentity:
+        # The lineage has only whole entries, or a snapshot with more commands of the last one would belong to it.
+        last_index = position.last_whole_index
+        timelines = compute_window(opened_repository).list_timelines(old.cluster_id)
+        end_index = timelines[0].end.log_index if timelines else 0
+        lineage = Lineage.from_manifest(old).derive_successor(cluster_id, last_index, cluster_name, end_index)
+        return replace(NodeIdentity.from_lineage(node_id, lineage, members, members), restored_by=restored_by)
+
     try:
         data_directory.mkdir(parents=True, exist_ok=True)
         data.begin_initialization(for_restore=True)
         try:
-            report = _retry_after_stale_download(load_point, downloads)
+            # The identity needs many listings, one after another. The download must not wait for them.
+            with closing(RequestPool(derive_identity, 1, "lineage")) as pool:
+                pending_identity = pool.submit(manifest)
+                report = _retry_after_stale_download(load_point, downloads)
+                identity = pool.wait_for_result(pending_identity, opened_repository.location)
             write_log_and_identity(data, report.manifest, identity)
         except BaseException:
             data.discard_contents(for_restore=True)

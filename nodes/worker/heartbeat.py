@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Iterator
 
 from nodes.worker.walk import SnapshotCounts
 from quiesce.v1.node_pb2 import SnapshotProgress
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.repository.storage.link import Link
-
-# Half of the shortest `stall_timeout`.
-_HEARTBEAT_S = 0.5
 
 
 class SnapshotReporter:
@@ -50,21 +46,9 @@ class SnapshotReporter:
         progress.manifest_draft = manifest_draft
         self._parent.report(progress)
 
-    @contextlib.contextmanager
-    def send_heartbeats(self) -> Iterator[None]:
+    def send_heartbeats(self) -> contextlib.AbstractContextManager[None]:
         """While the block runs, report each request to the repository that is found pending."""
-        stopped = threading.Event()
-
-        def report_waits() -> None:
-            while not stopped.wait(_HEARTBEAT_S):
-                if self._link.find_wait() is not None:
-                    self._report()
-
-        threading.Thread(target=report_waits, name="heartbeat", daemon=True).start()
-        try:
-            yield
-        finally:
-            stopped.set()
+        return self._link.report_waits(lambda _: self._report())
 
     def _report_if_due(self) -> None:
         if self._parent.is_progress_due():

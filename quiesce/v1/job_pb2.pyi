@@ -323,7 +323,7 @@ class StepProgress(_message.Message):
     """Only for a backup: the bytes that this attempt has uploaded so far."""
     @_builtins.property
     def repository_wait(self) -> _node_pb2.RepositoryWait:
-        """Only for a backup: set while a request to the repository fails, or has been running for some seconds."""
+        """Set while a request to the repository fails, or has been running for some seconds."""
 
     def __init__(
         self,

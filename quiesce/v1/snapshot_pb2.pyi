@@ -505,10 +505,15 @@ class VerifyProgress(_message.Message):
     PAGES_DONE_FIELD_NUMBER: _builtins.int
     BYTES_READ_FIELD_NUMBER: _builtins.int
     DONE_FIELD_NUMBER: _builtins.int
+    REPOSITORY_WAIT_FIELD_NUMBER: _builtins.int
     pages_total: _builtins.int
     pages_done: _builtins.int
     bytes_read: _builtins.int
     done: _builtins.bool
+    @_builtins.property
+    def repository_wait(self) -> _node_pb2.RepositoryWait:
+        """Set in the messages that the coordinator sends while a request to the repository is pending."""
+
     def __init__(
         self,
         *,
@@ -516,10 +521,11 @@ class VerifyProgress(_message.Message):
         pages_done: _builtins.int = ...,
         bytes_read: _builtins.int = ...,
         done: _builtins.bool = ...,
+        repository_wait: _node_pb2.RepositoryWait | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["repository_wait", b"repository_wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "done", b"done", "pages_done", b"pages_done", "pages_total", b"pages_total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_read", b"bytes_read", "done", b"done", "pages_done", b"pages_done", "pages_total", b"pages_total", "repository_wait", b"repository_wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -23,6 +23,7 @@ from quiesce.errors import (
 from quiesce.text import clock_ms
 from quiesce_core.base import event_log
 from quiesce_core.base.cached_attribute import cached_attribute
+from quiesce_core.base.paths import is_bucket_address
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
 from quiesce_core.repository.markers import Pin, StoredMarker
@@ -139,6 +140,7 @@ def _check_removable(
 
 # Longer than the difference between clocks. If a reader dies, its pin holds for this long.
 READER_PIN_TTL_MS = 3_600_000
+_UNPIN_WAIT_S = 5.0
 
 
 def pin_snapshot(
@@ -300,16 +302,25 @@ def pin_while_reading(
                 old_name, name = name, write_pin()
                 markers.open_pins(repository.objects).remove(old_name)
 
+    def remove_pin() -> None:
+        # If this fails, the pin expires by itself.
+        with event_log.warn_on_error("a pin is not removed", QuiesceError, snapshot=snapshot_id):
+            markers.open_pins(repository.objects).remove(name)
+
     renewer = threading.Thread(target=renew_pin, name="pin", daemon=True)
     renewer.start()
     try:
         yield
     finally:
         stopped.set()
-        renewer.join(5.0)
-        # If this fails, the pin expires by itself.
-        with event_log.warn_on_error("a pin is not removed", QuiesceError, snapshot=snapshot_id):
-            markers.open_pins(repository.objects).remove(name)
+        renewer.join(_UNPIN_WAIT_S)
+        if is_bucket_address(repository.location):
+            # During an outage, the request is repeated for minutes. That must delay neither the result nor Ctrl-C.
+            remover = threading.Thread(target=remove_pin, name="unpin", daemon=True)
+            remover.start()
+            remover.join(_UNPIN_WAIT_S)
+        else:
+            remove_pin()
 
 
 def build_min_redundancy_check(

@@ -478,7 +478,8 @@ class LineProgress(_ThrottledProgress[str]):
         parts = [f"{self._title}: {done}"]
         if self._total:
             parts.append(f"of {format_with_unit(self._total)} ({self._done / self._total:.0%})")
-        if (rate := self._rate.estimate_rate(self._started_s + elapsed_s)) is not None:
+        # A lower rate would be shown as 0.
+        if (rate := self._rate.estimate_rate(self._started_s + elapsed_s) or 0.0) >= 1:
             parts.append(f"at {format_with_unit(rate)}/s")
         if (remaining_s := self._estimate_remaining_s(elapsed_s)) is not None and remaining_s > 0:
             parts.append(f"{format_duration(round(remaining_s))} left")

@@ -31,7 +31,7 @@ class _AmountColumn(ProgressColumn):
         unit = self._unit if self._unit == "bytes" else ""
         text = f"{format_amount(task.completed, unit)}/" if task.total else ""
         text += format_amount(task.total or task.completed, self._unit)
-        if (rate := task.fields["rate"]) is not None:
+        if (rate := task.fields["rate"] or 0.0) >= 1:
             text += f", {format_amount(rate, unit)}/s"
         return Text(text)
 

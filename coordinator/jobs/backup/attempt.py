@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
@@ -48,7 +48,6 @@ from quiesce.text import clock_ms, format_duration
 from quiesce.v1.backup_pb2 import DRAIN_ALWAYS, PUBLICATION_DONE, PUBLICATION_IN_DOUBT, PUBLICATION_UNSPECIFIED
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import CheckpointPosition
-from quiesce_core.repository.storage.link import get_link
 from quiesce_core.server.daemon_client import DaemonAdmin
 
 Result = TypeVar("Result")
@@ -78,8 +77,6 @@ _NOT_PUBLISHED_ERRORS = (
     reasons.repository_changed,
     reasons.repository_not_encrypted,
 )
-# Shorter than the shortest timeout of a step.
-_WAIT_POLL_S = 0.5
 _NOT_SETTLED = (
     "it is unknown whether the snapshot was published, because the repository does not answer. "
     "Check `quiesce snapshots` later"
@@ -257,28 +254,10 @@ class BackupAttempt:
     def _repository(self) -> RepositoryHandle:
         return self._context.repositories.get(self._job.repository, Lane.BACKUP)
 
-    @contextlib.contextmanager
-    def _outlast_outages(self) -> Iterator[None]:
-        """Keep the current step from timing out while a request to a bucket is pending in the block."""
-
-        async def report_waits() -> None:
-            link = get_link(self._repository.location)
-            while link.is_bucket:
-                await asyncio.sleep(_WAIT_POLL_S)
-                # After a cancel, a step that cannot be interrupted only gets its own timeout.
-                wait = None if self._job.cancelling else link.find_wait()
-                self._runner.report_repository_wait(wait.to_message() if wait else None)
-
-        reporter = asyncio.create_task(report_waits())
-        try:
-            yield
-        finally:
-            reporter.cancel()
-
     async def _check_repository(self) -> None:
         """Check the repository, and announce the job there, before any replica is drained."""
         repository, seconds = self._repository, self._timeouts.check_ms / 1000
-        with self._outlast_outages():
+        with self._runner.outlast_outages(self._repository.location):
             if self._backup.node_id:
                 # An earlier attempt has passed the whole check. But it may have failed because the repository hangs.
                 self._timeout_error = errors.RepositoryStalled(repository=repository.location, seconds=f"{seconds:g}")
@@ -483,7 +462,7 @@ class BackupAttempt:
         backup.publication = PUBLICATION_IN_DOUBT
         await self._runner.commit()
         try:
-            with self._outlast_outages():
+            with self._runner.outlast_outages(self._repository.location):
                 await self._repository.publish_snapshot(
                     draft, backup.epoch, impact, content_ids, origin, self._runner.report_progress
                 )
@@ -506,7 +485,7 @@ class BackupAttempt:
         job = self._job
         while True:
             try:
-                with self._outlast_outages() if may_wait else contextlib.nullcontext():
+                with self._runner.outlast_outages(self._repository.location) if may_wait else contextlib.nullcontext():
                     is_withdrawn = await self._repository.withdraw_snapshot(
                         job.snapshot_id, f"job {job.id} went on without it"
                     )

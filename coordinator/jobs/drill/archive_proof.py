@@ -14,6 +14,7 @@ import msgspec
 from quiesce import reasons
 from quiesce.errors import QuiesceError, is_error
 from quiesce.records.changes import ChangePosition
+from quiesce.v1.node_pb2 import RepositoryWait
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.base.paths import resolve_shared_repository
 from quiesce_core.daemon.child_protocol import Parent
@@ -23,7 +24,9 @@ from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import compute_window, get_snapshot_position
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, pin_base_snapshot, read_checked_table
 from quiesce_core.repository.snapshots.targets import resolve_target
+from quiesce_core.repository.storage.link import report_bucket_waits
 from quiesce_core.repository.storage.protection import Protection
+from quiesce_core.repository.storage.timeouts import RetryLimit
 from quiesce_core.snapshot.lineage import build_exact_selector
 from quiesce_core.snapshot.manifest import Manifest
 
@@ -47,6 +50,7 @@ class ProofResult(msgspec.Struct, frozen=True):
 
     base_id: str = ""
     end: bytes = b""
+    repository_wait: RepositoryWait | None = None
 
 
 PROOF = ChildProgram("proof", f"{__name__}:prove_archive", ProofResult)
@@ -115,9 +119,11 @@ def prove_archive(task: ProofTask, parent: Parent[ProofResult]) -> None:
         if parent.is_progress_due():
             parent.report(ProofResult())
 
-    repository = open_repository(resolve_shared_repository(task.repository), expected=task.protection)
-    snapshot = repository.read_manifest(task.snapshot_id)
-    base_id = prove_snapshot(repository, snapshot, report_progress)
-    selector = build_exact_selector(repository.list_snapshots(lambda _: None), snapshot.cluster_id)
-    end = resolve_target(repository, RecoveryTarget(end=True), source_cluster=selector)
+    address = resolve_shared_repository(task.repository)
+    with report_bucket_waits(address, lambda wait: parent.report(ProofResult(repository_wait=wait))):
+        repository = open_repository(address, expected=task.protection, retry_limit=RetryLimit.JOB)
+        snapshot = repository.read_manifest(task.snapshot_id)
+        base_id = prove_snapshot(repository, snapshot, report_progress)
+        selector = build_exact_selector(repository.list_snapshots(lambda _: None), snapshot.cluster_id)
+        end = resolve_target(repository, RecoveryTarget(end=True), source_cluster=selector)
     parent.report(ProofResult(base_id, end.SerializeToString()))

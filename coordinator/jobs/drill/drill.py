@@ -30,7 +30,7 @@ from quiesce.limits import ASSERTION_S
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job, StepProgress
-from quiesce.v1.node_pb2 import RESTORE_STEP_CHECK, RESTORE_STEP_INDEX, RestoreProgress
+from quiesce.v1.node_pb2 import RESTORE_STEP_CHECK, RESTORE_STEP_INDEX, RepositoryWait, RestoreProgress
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.daemon.children import ChildFailed
@@ -183,8 +183,9 @@ class RunningDrill:
         return has_archive
 
     async def _choose(self) -> tuple[Manifest, bool]:
-        manifest = await self._repository.find_manifest(self._job.snapshot_id)
-        return manifest, manifest.complete and await self._repository.has_archive(manifest.timeline_id)
+        with self._runner.outlast_outages(self._repository.location):
+            manifest = await self._repository.find_manifest(self._job.snapshot_id)
+            return manifest, manifest.complete and await self._repository.has_archive(manifest.timeline_id)
 
     async def _test_archive(self) -> None:
         """Perform the ARCHIVE_STEPS."""
@@ -193,14 +194,15 @@ class RunningDrill:
             self._repository.expected_protection,
             self._job.snapshot_id,
         )
-        result = await self._run_step(DrillStep.PROVE, self._cluster.prove_archive(task, self._report_progress))
+        result = await self._run_step(DrillStep.PROVE, self._cluster.prove_archive(task, self._report_proof_progress))
         self._report.proven_from_snapshot_id = result.base_id
         await self._run_step(DrillStep.REPLAY, self._restore_end(task, ResolvedTarget.FromString(result.end)))
         self._report.restored_end.MergeFromString(result.end)
 
     async def _restore_end(self, source: ProofTask, end: ResolvedTarget) -> None:
         """Restore the end of the archive in place of the snapshot. The node compares it with the checksums there."""
-        base = await self._repository.find_manifest(end.snapshot_id)
+        with self._runner.outlast_outages(self._repository.location):
+            base = await self._repository.find_manifest(end.snapshot_id)
         if (
             base.snapshot_id == source.snapshot_id
             and end.position == ChangePosition(base.log_position.index).to_message()
@@ -242,7 +244,8 @@ class RunningDrill:
 
     async def _store_result_in_repository(self, error: QuiesceError | None) -> None:
         record = build_drill_record(self._job, error, self._started_ms)
-        await self._run_step(DrillStep.RECORD, self._repository.put_drill_record(record))
+        with self._runner.outlast_outages(self._repository.location):
+            await self._run_step(DrillStep.RECORD, self._repository.put_drill_record(record))
 
     async def _remove_temporary_cluster(self) -> None:
         try:
@@ -269,7 +272,12 @@ class RunningDrill:
         self._runner.report_progress()
         self._runner.publish_progress(StepProgress(done=done, total=total, unit=unit) if done or total else None)
 
+    def _report_proof_progress(self, wait: RepositoryWait | None = None) -> None:
+        self._runner.report_repository_wait(wait)
+        self._report_progress()
+
     def _report_restore_progress(self, restore: RestoreProgress) -> None:
+        self._runner.report_repository_wait(restore.repository_wait if restore.HasField("repository_wait") else None)
         if restore.step == RESTORE_STEP_INDEX:
             self._report_progress(restore.index_entries, unit="entries")
         elif restore.step == RESTORE_STEP_CHECK:

@@ -25,7 +25,7 @@ from quiesce.errors import DeadlineExceeded, Unavailable, suppress_errors
 from quiesce.limits import ASSERTION_S
 from quiesce.text import format_size
 from quiesce.v1.change_pb2 import ChangePosition
-from quiesce.v1.node_pb2 import Member, RepositoryProtection, RestoreNodeRequest, RestoreProgress
+from quiesce.v1.node_pb2 import Member, RepositoryProtection, RepositoryWait, RestoreNodeRequest, RestoreProgress
 from quiesce_core.base.paths import read_free_bytes
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
 from quiesce_core.daemon.ports import find_free_port
@@ -185,10 +185,10 @@ class TemporaryCluster:
             problems += [str(failure)] * (len(assertions) - len(problems))
         return problems
 
-    async def prove_archive(self, task: ProofTask, on_progress: Callable[[], None]) -> ProofResult:
+    async def prove_archive(self, task: ProofTask, on_progress: Callable[[RepositoryWait | None], None]) -> ProofResult:
         """Prove the archive in a child process. Raises the errors of `prove_snapshot` and `resolve_target`."""
-        async for result in await self._start_child(PROOF, task, self._idle_s):  # noqa: B007 — the last one counts
-            on_progress()
+        async for result in await self._start_child(PROOF, task, self._idle_s):
+            on_progress(result.repository_wait)
         return result
 
     async def stop(self) -> None:

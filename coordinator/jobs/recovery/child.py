@@ -18,7 +18,8 @@ from quiesce.limits import RECOVERY_MEMORY_BYTES
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_size
-from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job, JobProgress
+from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job, JobProgress, StepProgress
+from quiesce.v1.node_pb2 import RepositoryWait
 from quiesce.v1.record_pb2 import RECORD_KIND_BLOB
 from quiesce.v1.recovery_pb2 import PartChanges, RecoverRequest, Recovery, RecoveryProgress, RecoveryReport
 from quiesce_core.base.paths import resolve_shared_repository
@@ -31,6 +32,8 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.snapshot_file import open_snapshot_file
 from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.storage.link import report_bucket_waits
+from quiesce_core.repository.storage.timeouts import RetryLimit
 from quiesce_core.schema.bodies import validate_and_read_class
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.daemon_client import DaemonClient
@@ -49,13 +52,17 @@ class _SupervisedAttempt(RecoveryAttempt):
         self._document = task.document
         self._client = client
         self._parent = parent
-        self._reported_step = ""
+        self._reported = RecoveryProgress()
 
     def report_progress(self, step: str, done: int = 0, total: int = 0) -> None:
-        if self._parent.is_progress_due() or step != self._reported_step:
-            self._reported_step = step
-            progress = RecoveryProgress(step=step, done=done, total=total)
-            self._parent.report(JobProgress(job=Job(recovery=Recovery(progress=progress))))
+        if self._parent.is_progress_due() or step != self._reported.step:
+            self._reported = RecoveryProgress(step=step, done=done, total=total)
+            self._parent.report(JobProgress(job=Job(recovery=Recovery(progress=self._reported))))
+
+    def report_repository_wait(self, wait: RepositoryWait) -> None:
+        """Repeat the last progress, with the reason why there is no newer one. Any thread."""
+        job = Job(recovery=Recovery(progress=self._reported), progress=StepProgress(repository_wait=wait))
+        self._parent.report(JobProgress(job=job))
 
     def report_changes(self, changes: PartChanges) -> None:
         self._parent.report(JobProgress(changes=changes))
@@ -93,7 +100,9 @@ def _open_point(source: RecoverySource, request: RecoverRequest, attempt: Recove
             raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=source.file_name)
         _validate_documents(point, request.database, attempt)
     else:
-        repository = open_repository(resolve_shared_repository(source.repository), expected=source.protection)
+        repository = open_repository(
+            resolve_shared_repository(source.repository), expected=source.protection, retry_limit=RetryLimit.JOB
+        )
         point = RecoveryPoint(
             repository,
             find_snapshot(repository, request.snapshot_id),
@@ -121,13 +130,14 @@ async def _run_engine(task: RecoveryTask, job: Job, parent: Parent[JobProgress])
     async with DaemonClient(task.cluster, name="recovery", timeout_s=_CALL_TIMEOUT_S) as client:
         attempt = _SupervisedAttempt(job, task, client, parent)
         attempt.report_progress("open")
-        point = await asyncio.to_thread(_open_point, task.source, request, attempt)
-        # The coordinator does not know the snapshot in a file.
-        request.snapshot_id = point.manifest.snapshot_id
-        if request.HasField("undo"):
-            return await undo_statement(client, point, request, attempt)
-        recover = recover_part if request.HasField("selection") else recover_database
-        return await recover(client, point, request, attempt)
+        with report_bucket_waits(task.source.repository, attempt.report_repository_wait):
+            point = await asyncio.to_thread(_open_point, task.source, request, attempt)
+            # The coordinator does not know the snapshot in a file.
+            request.snapshot_id = point.manifest.snapshot_id
+            if request.HasField("undo"):
+                return await undo_statement(client, point, request, attempt)
+            recover = recover_part if request.HasField("selection") else recover_database
+            return await recover(client, point, request, attempt)
 
 
 async def run_recovery(task: RecoveryTask, parent: Parent[JobProgress]) -> None:

@@ -156,6 +156,9 @@ class RecoveryHandler(JobHandler):
                     if event.job.state != JOB_STATE_UNSPECIFIED:
                         result = event.job
                         continue
+                    runner.report_repository_wait(
+                        event.job.progress.repository_wait if event.job.HasField("progress") else None
+                    )
                     if event.job.recovery.HasField("progress"):
                         recovery.ClearField("progress")
                     recovery.MergeFrom(event.job.recovery)

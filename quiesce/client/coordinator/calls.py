@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from quiesce import reasons
 from quiesce.client.calls import LOST_ATTEMPT, is_outcome_ambiguous
 from quiesce.client.connections import ConnectionPool
 from quiesce.errors import (
@@ -24,6 +25,7 @@ from quiesce.errors import (
     RepositoryUnreachable,
     ServerOverloaded,
     Unavailable,
+    is_error,
     wrap_errors_after_change,
 )
 from quiesce.limits import WINDOW_BYTES
@@ -52,7 +54,7 @@ class _RepositoryOutage:
         self._end_s = time.monotonic() + limit_s
         self._reported_s = -math.inf
 
-    async def wait_before_retry(self, error: RepositoryUnreachable) -> bool:
+    async def wait_before_retry(self, error: QuiesceError) -> bool:
         """Pause, and return True. Return False at once if no time is left."""
         now_s = time.monotonic()
         if now_s >= self._end_s:
@@ -94,7 +96,9 @@ class CoordinatorDispatcher:
                 if has_response:
                     raise
                 # The coordinator raises another error if the call has changed something that it must not repeat.
-                if isinstance(error, RepositoryUnreachable) and await outage.wait_before_retry(error):
+                # After a timeout, it continues a read of a snapshot, and gives the result to the repeated call.
+                is_waiting = is_error(error, RepositoryUnreachable, reasons.snapshot_read_timeout)
+                if is_waiting and await outage.wait_before_retry(error):
                     deadline_s = time.monotonic() + FAILOVER_S
                     continue
                 awaits_leader |= isinstance(error, CoordinatorNotLeader)

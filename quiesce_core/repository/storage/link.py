@@ -16,12 +16,12 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from quiesce.text import format_duration
 from quiesce.v1 import node_pb2
-from quiesce_core.base.paths import is_bucket_address
+from quiesce_core.base.paths import is_bucket_address, strip_profile
 from quiesce_core.repository.storage.timeouts import get_store_timeouts
 
 # Each upload holds a pack of 32 MiB in memory, and is sent again if the process dies.
@@ -30,6 +30,8 @@ MAX_PARALLEL_UPLOADS = 6
 LARGE_TRANSFER_BYTES = 256 << 10
 # A download reports its progress, so it needs no measured rate to be safe. This much may always be in flight.
 _MIN_DOWNLOAD_WINDOW_BYTES = 8 << 20
+# Half of the shortest `stall_timeout`.
+_WAIT_REPORT_INTERVAL_S = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +116,38 @@ class Link:
             hang_s = get_store_timeouts().hang_s
         waits = (self._describe_request(request, hang_s) for request in requests)
         return max(waits, key=lambda wait: (wait.is_overdue, bool(wait.problem), wait.elapsed_s), default=None)
+
+    @contextlib.contextmanager
+    def report_waits(self, on_wait: Callable[[RepositoryWait], None]) -> Iterator[None]:
+        """While the block runs, call `on_wait` twice a second in another thread, if a request is pending.
+
+        A child process sends these reports to its daemon, which would otherwise take a slow link for a hanging child.
+        No call follows the end of the block.
+        """
+        stopped = threading.Event()
+
+        def report() -> None:
+            while not stopped.wait(_WAIT_REPORT_INTERVAL_S):
+                if (wait := self.find_wait()) is not None:
+                    on_wait(wait)
+
+        reporter = threading.Thread(target=report, name="waits", daemon=True)
+        reporter.start()
+        try:
+            yield
+        finally:
+            stopped.set()
+            reporter.join()
+
+    async def watch_waits(self, on_wait: Callable[[node_pb2.RepositoryWait | None], None]) -> None:
+        """Call `on_wait` twice a second with the result of `find_wait`, until cancelled."""
+        # Imported here, because a worker starts faster without it.
+        import asyncio
+
+        while True:
+            await asyncio.sleep(_WAIT_REPORT_INTERVAL_S)
+            wait = self.find_wait()
+            on_wait(wait.to_message() if wait else None)
 
     def _describe_request(self, request: _Request, hang_s: float) -> RepositoryWait:
         elapsed_s = time.monotonic() - request.started_s
@@ -219,3 +253,12 @@ _links: dict[str, Link] = {}
 def get_link(location: str) -> Link:
     """Return this process's link to the repository at `location`, which is the `location` of its store."""
     return _links.get(location) or _links.setdefault(location, Link(location))
+
+
+def report_bucket_waits(
+    address: str, on_wait: Callable[[node_pb2.RepositoryWait], None]
+) -> contextlib.AbstractContextManager[None]:
+    """Return `Link.report_waits` for a bucket. Nothing is reported for a directory, whose requests may never end."""
+    if not is_bucket_address(address):
+        return contextlib.nullcontext()
+    return get_link(strip_profile(address)).report_waits(lambda wait: on_wait(wait.to_message()))

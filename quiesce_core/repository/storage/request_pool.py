@@ -19,6 +19,8 @@ Result = TypeVar("Result")
 _HANG_POLL_S = 1.0
 # With this many, a thousand small objects take less than a second.
 PARALLEL_SMALL_REQUESTS = 48
+# The read-ahead grows with each result, so that a search that ends early has not occupied a slow link for minutes.
+_FIRST_READ_AHEAD_BYTES = 1 << 20
 MAX_READ_AHEAD_BYTES = 32 << 20
 
 
@@ -107,16 +109,18 @@ def run_ahead(
     pool = RequestPool(run, parallel, "read-ahead")
     pending: deque[tuple[Future[Result], int]] = deque()
     pending_bytes = 0
+    limit_bytes = min(_FIRST_READ_AHEAD_BYTES, MAX_READ_AHEAD_BYTES)
 
     def wait_for_oldest() -> Result:
-        nonlocal pending_bytes
+        nonlocal pending_bytes, limit_bytes
         future, size = pending.popleft()
         pending_bytes -= size
+        limit_bytes = min(limit_bytes + 2 * size, MAX_READ_AHEAD_BYTES)
         return pool.wait_for_result(future, location)
 
     try:
         for request, size in requests:
-            while pending and (pending_bytes + size > MAX_READ_AHEAD_BYTES or len(pending) >= 2 * parallel):
+            while pending and (pending_bytes + size > limit_bytes or len(pending) >= 2 * parallel):
                 yield wait_for_oldest()
             pending.append((pool.submit(request), size))
             pending_bytes += size

@@ -29,6 +29,7 @@ from quiesce_core.repository.upkeep.garbage import GRACE_MS, collect_garbage
 from quiesce_core.repository.upkeep.summary import read_snapshot_details, summarise_all_snapshots, summarise_for_reader
 from quiesce_core.snapshot.manifest import LATEST, Manifest
 from quiesce_tools.cli.clients import connect_coordinator
+from quiesce_tools.cli.formatting import RepositoryWaitPrinter
 from quiesce_tools.cli.options import TIMEOUT_S
 from quiesce_tools.cli.output import pass_output
 from quiesce_tools.cli.source.files import open_user_file
@@ -169,9 +170,13 @@ class CoordinatorRoute:
 
     def verify(self, snapshot_id: str, on_progress: Callable[[int, int], None]) -> VerifyProgress:
         """Let the coordinator check every object of a snapshot."""
-        return self._connect(TIMEOUT_S).snapshots.verify(
-            snapshot_id, repository=self._name, on_progress=lambda step: on_progress(step.pages_done, step.pages_total)
-        )
+        waits = pass_output(RepositoryWaitPrinter)()
+
+        def show_step(step: VerifyProgress) -> None:
+            waits.show(step.repository_wait)
+            on_progress(step.pages_done, step.pages_total)
+
+        return self._connect(TIMEOUT_S).snapshots.verify(snapshot_id, repository=self._name, on_progress=show_step)
 
     def delete(self, snapshot_id: str, *, force: bool) -> None:
         """Delete a snapshot, or end the warnings about one that has disappeared."""

@@ -7,9 +7,10 @@ import os
 import shutil
 import signal
 import threading
+import time
 from base64 import b64encode
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -43,6 +44,7 @@ SNAPSHOT_RECORDS = 4_100
 PART_BYTES = 2_500_000
 # Manifests, listings, headers and pins.
 OVERHEAD_BYTES = 400_000
+STALL_S = 5
 
 
 class Source:
@@ -313,3 +315,28 @@ def test_waiting_nodes_keep_their_downloads_after_ctrl_c_and_outlast_an_outage(
         assert downloaded_bytes < 3 * (source.stored_bytes + OVERHEAD_BYTES) - kept_bytes
         with cluster.client() as client:
             assert count_records(client) == source.record_count
+
+
+@pytest.mark.timeout(300)
+def test_readers_of_a_snapshot_outlast_an_outage_and_say_so(
+    source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_store_timeouts(monkeypatch, outage_s=120, max_pause_s=0.5)
+    settings = {"repository": source.address, "stall-timeout": f"{STALL_S}s"}
+    with Cluster(tmp_path / "live", size=1, coordinator_options=settings) as cluster, ExitStack() as stack:
+        coordinator = f"--coordinator={cluster.coordinator_address}"
+        readers = [
+            ["recover", "s1", "--database=people", "--as=copy", "--yes"],
+            ["snapshots", "verify", "s1"],
+            ["drills", "run", "s1"],
+            ["export", "people", str(tmp_path / "people.json"), "--snapshot=s1"],
+        ]
+        with source.proxy.failing(Fault.UNAVAILABLE, "GET", "/packs/"):
+            commands = [stack.enter_context(start_command(tmp_path, *reader, coordinator)) for reader in readers]
+            for command in commands:
+                until(lambda: "SlowDown" in command.tail() or not command.running, 60, "it says why")  # noqa: B023
+            time.sleep(2 * STALL_S)
+            assert all(command.running for command in commands), [command.tail() for command in commands]
+        for command in commands:
+            assert command.wait(120) == 0, command.tail()
+        assert "ended without a result" not in cluster.coordinator.log.read_text()

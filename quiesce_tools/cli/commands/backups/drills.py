@@ -15,7 +15,7 @@ from quiesce_core.snapshot.manifest import LATEST
 from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.commands.backups.policies import assert_option
 from quiesce_tools.cli.completion import complete_policies, complete_snapshots
-from quiesce_tools.cli.formatting import format_properties
+from quiesce_tools.cli.formatting import RepositoryWaitPrinter, format_properties
 from quiesce_tools.cli.options import (
     NAMED_REPOSITORY,
     TIMEOUT_S,
@@ -98,6 +98,7 @@ def _show_drill_progress(output: Output, responses: Iterator[JobProgress]) -> Jo
     try:
         with ExitStack() as stack:
             bars = StagedProgress(output, stack)
+            waits = RepositoryWaitPrinter(output)
             for response in responses:
                 if not job.id:
                     output.print_message(f"Drill {response.job.id}", job_id=response.job.id)
@@ -107,7 +108,8 @@ def _show_drill_progress(output: Output, responses: Iterator[JobProgress]) -> Jo
                     step = response.step
                     bars.complete()
                     output.print_message(f"  {step}", job_id=job.id, step=step)
-                if response.HasField("progress"):
+                waits.show(response.progress.repository_wait)
+                if response.progress.unit:
                     progress = response.progress
                     title = f"{step.capitalize()} {progress.unit}"
                     bars.show_stage(title, progress.done, progress.total or None, progress.unit)

@@ -20,7 +20,7 @@ from quiesce.v1.recovery_pb2 import PlannedRecord, RecoveryReport, UploadRespons
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_tools.cli.clients import create_coordinator
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
-from quiesce_tools.cli.formatting import format_properties
+from quiesce_tools.cli.formatting import RepositoryWaitPrinter, format_properties
 from quiesce_tools.cli.options import (
     MutatingCommand,
     add_yes_option,
@@ -202,13 +202,15 @@ def _follow_events(
     try:
         with ExitStack() as stack:
             stages = StagedProgress(output, stack)
+            waits = RepositoryWaitPrinter(output)
             for event in events:
                 if event.HasField("changes"):
                     stages.complete()
                     on_changes(event.changes.records)
                 if event.HasField("job"):
                     job = event.job
-                if event.HasField("progress"):
+                waits.show(event.progress.repository_wait)
+                if event.progress.unit:
                     progress = event.progress
                     stages.show_stage(event.step.capitalize(), progress.done, progress.total, progress.unit)
             stages.complete()

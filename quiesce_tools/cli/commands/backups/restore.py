@@ -24,6 +24,7 @@ from quiesce.errors import (
     DamagedObject,
     DeadlineExceeded,
     InvalidConfiguration,
+    NoAnswer,
     QuiesceError,
     RepositoryUnusable,
     Unavailable,
@@ -31,7 +32,7 @@ from quiesce.errors import (
     is_error,
 )
 from quiesce.records.changes import ChangePosition
-from quiesce.text import format_amount, format_protection
+from quiesce.text import format_amount, format_duration, format_protection
 from quiesce.v1.node_pb2 import (
     SERVING_STATE_AWAITING_RESTORE,
     NodeStatus,
@@ -41,6 +42,7 @@ from quiesce.v1.node_pb2 import (
     RestoreProgress,
 )
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
+from quiesce.v1.snapshot_pb2 import SnapshotDetails
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, build_past_address
 from quiesce_core.repository import Repository
@@ -75,6 +77,8 @@ from quiesce_tools.cli.source.routes import DirectRoute
 Result = TypeVar("Result")
 _CONNECT_PAUSE_S = 0.5
 _STATUS_TIMEOUT_S = 2.0
+# Enough for three change files of the largest size, at 0.5 Mbit/s.
+_SLOW_LINK_TIMEOUT_S = 900.0
 _END = RecoveryTarget(end=True)
 # These errors themselves say what the nodes hold.
 _ERRORS_WITH_STATE = (
@@ -503,12 +507,31 @@ def _explain_local_failure(output: Output, directory: Path) -> Iterator[None]:
         raise
 
 
+def _get_snapshot(output: Output, source: Source, snapshot_id: str, **options: Any) -> SnapshotDetails:
+    """Call `Snapshots.get`. The coordinator may have to read every manifest and a change file, over a slow link."""
+
+    def get_within(timeout_s: float) -> SnapshotDetails:
+        snapshots = connect_coordinator(source.coordinator, timeout_s).snapshots
+        return snapshots.get(snapshot_id, repository=source.repository, **options)
+
+    deadline_s = time.monotonic() + LONG_TIMEOUT_S
+    try:
+        return get_within(LONG_TIMEOUT_S)
+    except NoAnswer as error:
+        if error.never_sent or time.monotonic() < deadline_s:
+            raise
+        output.print_message(
+            f"The coordinator has not found the recovery point within {format_duration(LONG_TIMEOUT_S)}. Its link to "
+            f"the repository may be slow, so this command waits for up to {format_duration(_SLOW_LINK_TIMEOUT_S)} more."
+        )
+        return get_within(_SLOW_LINK_TIMEOUT_S)
+
+
 def _restore_into_waiting_nodes(
     output: Output, source: Source, members: dict[int, str], options: RestoreOptions, wait: DaemonStartWait
 ) -> None:
-    # For `latest`, a new coordinator first reads every manifest in the bucket.
-    snapshots = connect_coordinator(source.coordinator, LONG_TIMEOUT_S).snapshots
-    get_snapshot = partial(snapshots.get, repository=source.repository)
+    snapshots = connect_coordinator(source.coordinator, _SLOW_LINK_TIMEOUT_S).snapshots
+    get_snapshot = partial(_get_snapshot, output, source)
     node_client = partial(_connect_to_members, members, source.coordinator)
     addresses = list(map(to_client_address, members.values()))
     with node_client() as client:

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, TypeVar, cast
 
 import pytest
@@ -72,10 +73,13 @@ class Site:
 
         return await asyncio.to_thread(open_and_call)
 
-    async def get(self, snapshot_id: str, repository: str = "") -> messages.SnapshotRecordList:
+    async def get(self, snapshot_id: str, repository: str = "", position: int = 0) -> messages.SnapshotRecordList:
         """Ask the service itself for one record, without Open."""
         request = messages.GetSnapshotRecordsRequest(
-            repository=repository, snapshot_id=snapshot_id, database="world", ids=[RecordId(cluster=3)]
+            repository=repository,
+            snapshot_id=snapshot_id,
+            database="world",
+            ids=[RecordId(cluster=3, position=position)],
         )
         return await self.service.Get(request, NO_CONTEXT)
 
@@ -233,9 +237,9 @@ async def test_hanging_repository_keeps_its_slots_and_delays_no_other(
             impatient.setattr(records, "QUEUE_S", 0.01)
             # The rest is for other callers.
             share = SNAPSHOT_READS - 1
-            for _ in range(share):
+            for position in range(1, share + 1):
                 with raises_error(reasons.snapshot_read_timeout):
-                    await site.get("s1")
+                    await site.get("s1", position=position)
             await async_until(lambda: len(mount.waiting_calls) == share)
             with pytest.raises(ServerOverloaded):
                 await site.get("s1")
@@ -354,3 +358,34 @@ async def test_https_proxy_does_not_capture_calls(site: Site, monkeypatch: pytes
     monkeypatch.delenv("no_proxy", raising=False)
     with Coordinator(site.address, insecure=True) as client:
         await asyncio.to_thread(client.snapshot_records.open, "s1", "world")
+
+
+async def test_read_that_outlasts_its_call_is_continued_by_the_repetition(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mount = HangingMount(monkeypatch)
+    timeouts: list[object] = []
+    build_timeout = reasons.snapshot_read_timeout
+
+    def count_timeout(**fields: Any) -> QuiesceError:
+        timeouts.append(fields)
+        return build_timeout(**fields)
+
+    monkeypatch.setattr(records, "reasons", SimpleNamespace(**vars(reasons) | {"snapshot_read_timeout": count_timeout}))
+
+    def count_records() -> int:
+        with Coordinator(site.address, insecure=True, repository_wait_s=60) as client:
+            database = client.snapshot_records.open("s1", "world")
+            pages = database.list_pages()[:1]
+            mount.hang(site.repository.location, "get_range")
+            monkeypatch.setattr(records, "SNAPSHOT_READ_S", 0.05)
+            return sum(map(len, database.read_pages(pages)))
+
+    reader = asyncio.create_task(asyncio.to_thread(count_records))
+    try:
+        await async_until(lambda: reader.done() or (bool(mount.waiting_calls) and len(timeouts) >= 4))
+        # The first page has a base and a delta at most.
+        assert len(mount.waiting_calls) <= 2
+    finally:
+        mount.repair()
+    assert await reader > 0

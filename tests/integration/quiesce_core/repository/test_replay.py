@@ -343,10 +343,10 @@ async def test_process_of_the_proof_returns_its_result_or_its_error(source: Arch
     cluster = TemporaryCluster(ScratchDirectory(tmp_path / "scratch"), idle_s=60)
     await cluster.start(source.repository.read_manifest("s2"))
     good, bad = (ProofTask(source.repository.location, Protection(), name) for name in ("s2", "s3"))
-    result = await cluster.prove_archive(good, lambda: None)
+    result = await cluster.prove_archive(good, lambda _: None)
     assert (result.base_id, ResolvedTarget.FromString(result.end).snapshot_id) == ("s1", "s3")
     with raises_error(reasons.changes_do_not_fit, match="next snapshot, s3"):
-        await cluster.prove_archive(bad, lambda: None)
+        await cluster.prove_archive(bad, lambda _: None)
     await cluster.clean()
 
 
