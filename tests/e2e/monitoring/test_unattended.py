@@ -52,7 +52,8 @@ def test_backups_continue_beside_a_hanging_repository(production: Production) ->
         # This would fail with LeaseInUse if a job waited for the other repository.
         production.run("backup")
         production.run("policies", "run", POLICY, "--wait")
-        until(lambda: "has not answered" in production.run("policies", "show", "distant"), 60, "the backup fails")
+        # The run waits through the outage limit, and each attempt waits for the silence timeout.
+        until(lambda: "is not available" in production.run("policies", "show", "distant"), 150, "the backup fails")
         until(lambda: "Repository offsite does not answer" in production.try_run("status").output, 60, "a condition")
     finally:
         production.offsite_s3.send_signal(signal.SIGCONT)
