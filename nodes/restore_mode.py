@@ -127,9 +127,9 @@ async def serve_until_restored(
 def _build_snapshot_loader(config: NodeConfig, data: DataDirectory) -> LoadSnapshot:
     from nodes.offline.download_cache import DownloadCache
     from nodes.offline.restore import restore_node
+    from quiesce_core.base.store_timeouts import RetryLimit
     from quiesce_core.repository import open_repository
     from quiesce_core.repository.storage.protection import Protection
-    from quiesce_core.repository.storage.timeouts import RetryLimit
 
     def load_snapshot(
         identity: NodeIdentity,

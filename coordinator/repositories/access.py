@@ -47,6 +47,7 @@ from quiesce_core.base.paths import (
     resolve_shared_repository,
     strip_profile,
 )
+from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.archive import list_archived_timelines
 from quiesce_core.repository.removal import pin_while_reading
@@ -61,7 +62,6 @@ from quiesce_core.repository.storage.protection import (
     format_init_command,
     needs_encryption,
 )
-from quiesce_core.repository.storage.timeouts import RetryLimit
 from quiesce_core.repository.upkeep.copying import open_copy_target
 from quiesce_core.repository.upkeep.recovery_kit import check_receipts
 from quiesce_core.repository.upkeep.summary import (

@@ -30,12 +30,12 @@ from quiesce.v1.change_pb2 import Change, ChangeLogStatus, WatchResponse
 from quiesce_core.base import event_log
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import is_bucket_address, resolve_shared_repository, strip_profile
+from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.daemon.child_protocol import ChildCrash, Parent
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive.archive_format import FILE_BYTES, IDLE_FILE_INTERVAL_S, ChangeFileHeader, get_group
 from quiesce_core.repository.archive.outline import summarize_full_groups
-from quiesce_core.repository.storage.timeouts import RetryLimit
 from quiesce_core.server.daemon_client import DaemonClient
 
 Result = TypeVar("Result")

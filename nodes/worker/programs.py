@@ -21,11 +21,11 @@ from quiesce.text import clock_ms
 from quiesce.v1.node_pb2 import SnapshotProgress, TakeSnapshotRequest
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_core.base.paths import resolve_shared_repository, strip_profile
+from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import Protection
-from quiesce_core.repository.storage.timeouts import RetryLimit
 from quiesce_core.repository.upkeep.garbage import find_unreusable_objects, find_writer_start_ms
 from quiesce_core.snapshot.manifest import ManifestPosition, encode_manifest
 

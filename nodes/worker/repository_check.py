@@ -12,10 +12,10 @@ import structlog
 from quiesce import reasons
 from quiesce.errors import QuiesceError, RepositoryMissing, RepositoryUnreachable, is_error
 from quiesce_core.base.paths import is_bucket_address, resolve_shared_repository, strip_profile
+from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import ANY_PROTECTION, Protection
-from quiesce_core.repository.storage.timeouts import RetryLimit
 
 _log = structlog.get_logger("worker")
 

@@ -29,6 +29,7 @@ from quiesce.limits import CHILD_MEMORY_BYTES, MESSAGE_BYTES
 from quiesce.rpc.credentials import INSECURE_VARIABLE
 from quiesce.text import format_duration
 from quiesce_core.base import event_log, failpoints
+from quiesce_core.base.store_timeouts import TEST_VARIABLE
 from quiesce_core.daemon.child_protocol import (
     ChildCrash,
     ChildDone,
@@ -43,7 +44,6 @@ from quiesce_core.daemon.child_protocol import (
 )
 from quiesce_core.daemon.process import NOTIFY_SOCKET, log_event
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
-from quiesce_core.repository.storage.timeouts import TEST_VARIABLE
 from quiesce_core.server.daemon_certificate import CERTIFICATES_VARIABLE, ON_BEHALF_OF_VARIABLE
 
 _log = structlog.get_logger("child")

@@ -7,10 +7,10 @@
 The folders, from the bottom up: storage/, keys/, archive/, snapshots/, upkeep/.
 """
 
+from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.repository.repository import Repository, open_repository
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.storage.storage import DirectoryStore, ObjectInfo, ObjectStore
-from quiesce_core.repository.storage.timeouts import RetryLimit
 
 __all__ = [
     "DirectoryStore",

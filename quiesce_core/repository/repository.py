@@ -24,6 +24,7 @@ from quiesce import reasons
 from quiesce.errors import DamagedObject, LeaseLost, RepositoryUnusable, UnknownSnapshot
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.base.paths import Bucket, is_bucket_address, parse_repository_address, supports_versions
+from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.repository import markers
 from quiesce_core.repository.keys.key_files import KeyFile, read_configured_key_file
 from quiesce_core.repository.storage import storage
@@ -44,7 +45,6 @@ from quiesce_core.repository.storage.protection import (
     format_repair_command,
 )
 from quiesce_core.repository.storage.storage import ObjectInfo, ObjectStore
-from quiesce_core.repository.storage.timeouts import RetryLimit
 from quiesce_core.repository.storage.tracking import TrackedStore
 from quiesce_core.snapshot.containers import (
     DEFAULT_COMPRESSION,

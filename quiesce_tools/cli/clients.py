@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from quiesce.client import Client, Coordinator
-from quiesce_core.repository.storage.timeouts import get_store_timeouts
+from quiesce_core.base.store_timeouts import get_store_timeouts
 from quiesce_tools.cli.options import TIMEOUT_S, find_credentials
 
 

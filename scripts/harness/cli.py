@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from quiesce.errors import ErrorKind
-from quiesce_core.repository.storage.timeouts import TEST_VARIABLE
+from quiesce_core.base.store_timeouts import TEST_VARIABLE
 from scripts.harness.daemon import SMALL_BALLAST, Daemon, named_error
 from scripts.harness.launcher import Forked
 from scripts.harness.paths import ROOT

@@ -17,6 +17,7 @@ from quiesce.records.changes import ChangePosition
 from quiesce.v1.node_pb2 import RepositoryWait
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.base.paths import resolve_shared_repository
+from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.daemon.children import ChildProgram
 from quiesce_core.repository import Repository, open_repository
@@ -26,7 +27,6 @@ from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, pin_
 from quiesce_core.repository.snapshots.targets import resolve_target
 from quiesce_core.repository.storage.link import report_bucket_waits
 from quiesce_core.repository.storage.protection import Protection
-from quiesce_core.repository.storage.timeouts import RetryLimit
 from quiesce_core.snapshot.lineage import build_exact_selector
 from quiesce_core.snapshot.manifest import Manifest
 

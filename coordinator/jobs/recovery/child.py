@@ -23,6 +23,7 @@ from quiesce.v1.node_pb2 import RepositoryWait
 from quiesce.v1.record_pb2 import RECORD_KIND_BLOB
 from quiesce.v1.recovery_pb2 import PartChanges, RecoverRequest, Recovery, RecoveryProgress, RecoveryReport
 from quiesce_core.base.paths import resolve_shared_repository
+from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.database import recover_database
@@ -33,7 +34,6 @@ from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.snapshot_file import open_snapshot_file
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage.link import report_bucket_waits
-from quiesce_core.repository.storage.timeouts import RetryLimit
 from quiesce_core.schema.bodies import validate_and_read_class
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.daemon_client import DaemonClient

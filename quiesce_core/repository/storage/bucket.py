@@ -25,6 +25,7 @@ from obstore.exceptions import AlreadyExistsError, PreconditionError
 from quiesce.errors import DamagedObject, ObjectArchived, RepositoryUnusable
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import Bucket, Provider
+from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.repository.storage import bucket_listing
 from quiesce_core.repository.storage.bucket_connection import (
     API_THREADS,
@@ -33,6 +34,7 @@ from quiesce_core.repository.storage.bucket_connection import (
     StoreClient,
     get_error_code,
 )
+from quiesce_core.repository.storage.link import Ticket
 from quiesce_core.repository.storage.request_pool import run_ahead
 from quiesce_core.repository.storage.retries import TransientFailure, UploadDeadline
 from quiesce_core.repository.storage.storage import (
@@ -50,7 +52,6 @@ from quiesce_core.repository.storage.storage import (
     ObjectInfo,
     is_object_name,
 )
-from quiesce_core.repository.storage.timeouts import RetryLimit
 from quiesce_core.snapshot.containers import MAX_SEALED_BYTES
 
 if TYPE_CHECKING:
@@ -111,13 +112,13 @@ class BucketStore:
                 return True
             return False if stored_writer_id is not None and mode == "create" else None
 
-        def attempt_upload() -> bool:
+        def attempt_upload(ticket: Ticket) -> bool:
             # Perhaps only the answer was lost. This short request also shows that an outage has ended, before an upload
             # begins that may hang until a distant deadline.
             if retrier.is_retry and (outcome := find_outcome()) is not None:
                 return outcome
             try:
-                with self._link.uploads.admit_transfer(len(data)):
+                with self._link.uploads.admit_transfer(ticket, len(data)):
                     self._connection.call_store_once(operation, put_object, retrier.begin_upload(deadline))
             except RepositoryUnusable as error:
                 if not isinstance(error.__cause__, AlreadyExistsError | PreconditionError):
@@ -131,7 +132,8 @@ class BucketStore:
             return True
 
         try:
-            return retrier.run(attempt_upload)
+            with self._link.uploads.join_queue(len(data)) as ticket:
+                return retrier.run(lambda: attempt_upload(ticket))
         except FileNotFoundError:
             detail = f"{operation}: the server answers 404. Check the endpoint and the bucket in the address"
             raise RepositoryUnusable(repository=self.location, detail=detail) from None
@@ -197,8 +199,10 @@ class BucketStore:
 
         def attempt_download() -> bytes:
             # The size of a whole object is not known in advance.
+            size = 0 if offset is None else length - sum(map(len, chunks))
+            downloads = self._link.downloads
             try:
-                with self._link.downloads.admit_transfer(0 if offset is None else length - sum(map(len, chunks))):
+                with downloads.join_queue(size) as ticket, downloads.admit_transfer(ticket, size):
                     self._connection.call_store_once(operation, read_remainder)
             except RepositoryUnusable as error:
                 if not chunks or get_error_code(error) != "InvalidRange":

@@ -25,11 +25,11 @@ from obstore.store import AzureStore, GCSStore, S3Store
 from quiesce.errors import InvalidConfiguration, QuiesceError, RepositoryFull, RepositoryUnusable
 from quiesce.text import clock_ms, format_duration, format_time
 from quiesce_core.base.paths import Bucket, Provider, strip_profile
+from quiesce_core.base.store_timeouts import RetryLimit, get_store_timeouts
 from quiesce_core.repository.storage.bucket_settings import BucketSettings, create_trust_file, get_settings_cache
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.retries import Retrier, TransientFailure
 from quiesce_core.repository.storage.sas_token import SAS_FILE_VARIABLE, SAS_VARIABLE
-from quiesce_core.repository.storage.timeouts import RetryLimit, get_store_timeouts
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, S3Credential

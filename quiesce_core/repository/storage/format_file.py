@@ -12,10 +12,10 @@ from typing import NamedTuple
 
 from quiesce.errors import DamagedObject, RepositoryUnusable
 from quiesce_core.base.paths import Bucket, supports_versions
+from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.repository.storage.storage import DirectoryStore, ObjectStore
-from quiesce_core.repository.storage.timeouts import RetryLimit
 from quiesce_core.snapshot.containers import (
     COMPRESSIONS,
     DEFAULT_COMPRESSION,

@@ -15,14 +15,13 @@ import contextlib
 import math
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from quiesce.text import format_duration
 from quiesce.v1 import node_pb2
 from quiesce_core.base.paths import is_bucket_address, strip_profile
-from quiesce_core.repository.storage.timeouts import get_store_timeouts
+from quiesce_core.base.store_timeouts import get_store_timeouts
 
 # Each upload holds a pack of 32 MiB in memory, and is sent again if the process dies.
 MAX_PARALLEL_UPLOADS = 6
@@ -159,6 +158,13 @@ class Link:
         return RepositoryWait(request.operation, elapsed_s, problem, is_overdue=silent_s >= hang_s)
 
 
+@dataclass(slots=True, eq=False)
+class Ticket:
+    """The place of a request in the queue of a `Channel`."""
+
+    is_in_flight: bool = False
+
+
 class Channel:
     """One direction of a link. It admits large transfers in the order of their arrival, and measures their total rate.
 
@@ -170,7 +176,7 @@ class Channel:
         # The rate of all transfers together, as the latest one has measured it. None: there was no large transfer yet.
         self.bytes_per_s: float | None = None
         self._min_window_bytes = min_window_bytes
-        self._queue: deque[object] = deque()
+        self._queue: list[Ticket] = []
         self._transfer_count = 0
         self._bytes_in_flight = 0
         # A clock that runs n times slower while n transfers share the link. It shows how long a transfer would have
@@ -180,7 +186,27 @@ class Channel:
         self._changed = threading.Condition()
 
     @contextlib.contextmanager
-    def admit_transfer(self, size: int) -> Iterator[None]:
+    def join_queue(self, size: int) -> Iterator[Ticket]:
+        """Hold a place in the queue for a transfer of `size` bytes. No later transfer begins while this one waits.
+
+        An upload keeps its place between its attempts. Otherwise, if uploads hang, each retry would first wait for
+        the deadlines of all other uploads, and the job would need many hours to give up.
+        """
+        ticket = Ticket()
+        if size < LARGE_TRANSFER_BYTES:
+            yield ticket
+            return
+        with self._changed:
+            self._queue.append(ticket)
+        try:
+            yield ticket
+        finally:
+            with self._changed:
+                self._queue.remove(ticket)
+                self._changed.notify_all()
+
+    @contextlib.contextmanager
+    def admit_transfer(self, ticket: Ticket, size: int) -> Iterator[None]:
         """Wait until a transfer of `size` bytes may begin. If the block succeeds, its duration measures the rate.
 
         The wait needs no deadline of its own, because each transfer ahead of it has one.
@@ -189,10 +215,12 @@ class Channel:
             yield
             return
         with self._changed:
-            self._wait_for_turn(size)
+            self._changed.wait_for(lambda: self._may_begin(ticket, size))
             started_virtual_s = self._advance_virtual_time()
             self._transfer_count += 1
             self._bytes_in_flight += size
+            ticket.is_in_flight = True
+            self._changed.notify_all()
         try:
             yield
             with self._changed:
@@ -203,6 +231,7 @@ class Channel:
                 self._advance_virtual_time()
                 self._transfer_count -= 1
                 self._bytes_in_flight -= size
+                ticket.is_in_flight = False
                 self._changed.notify_all()
 
     def record_timeout(self, size: int, elapsed_s: float) -> None:
@@ -222,19 +251,10 @@ class Channel:
         """Return how many transfers of `size` bytes may run at the same time."""
         return int(min(max(self._compute_window_bytes() // max(size, 1), 1), max_parallel))
 
-    def _wait_for_turn(self, size: int) -> None:
-        ticket = object()
-
-        def may_begin() -> bool:
-            fits = self._bytes_in_flight + size <= self._compute_window_bytes()
-            return self._queue[0] is ticket and (fits or not self._transfer_count)
-
-        self._queue.append(ticket)
-        try:
-            self._changed.wait_for(may_begin)
-        finally:
-            self._queue.remove(ticket)
-            self._changed.notify_all()
+    def _may_begin(self, ticket: Ticket, size: int) -> bool:
+        first_waiting = next(other for other in self._queue if not other.is_in_flight)
+        fits = self._bytes_in_flight + size <= self._compute_window_bytes()
+        return first_waiting is ticket and (fits or not self._transfer_count)
 
     def _compute_window_bytes(self) -> float:
         return max((self.bytes_per_s or 0.0) * get_store_timeouts().in_flight_s, self._min_window_bytes)

@@ -23,8 +23,8 @@ from typing import TypeVar
 from quiesce.errors import RepositoryUnreachable
 from quiesce.text import format_duration
 from quiesce_core.base import event_log
+from quiesce_core.base.store_timeouts import RetryLimit, get_store_timeouts
 from quiesce_core.repository.storage.link import Link
-from quiesce_core.repository.storage.timeouts import RetryLimit, get_store_timeouts
 
 Result = TypeVar("Result")
 

@@ -10,9 +10,9 @@ import contextlib
 import itertools
 from collections.abc import Callable, Iterator
 
+from quiesce_core.base.store_timeouts import get_store_timeouts
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.storage import ObjectInfo, ObjectStore, parse_content_digest
-from quiesce_core.repository.storage.timeouts import get_store_timeouts
 from quiesce_core.snapshot.containers import MAX_SEALED_BYTES
 
 # More time for an operation that visits all objects.

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from quiesce.errors import RepositoryUnreachable, RepositoryUnusable
 from quiesce_core.base.paths import Bucket
+from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.repository.storage.bucket import BucketStore
 from quiesce_core.repository.storage.bucket_connection import API_THREADS, BucketConnection, get_error_code
 from quiesce_core.repository.storage.request_pool import run_ahead
@@ -28,7 +29,6 @@ from quiesce_core.repository.storage.storage import (
     ObjectInfo,
     is_object_name,
 )
-from quiesce_core.repository.storage.timeouts import RetryLimit
 
 if TYPE_CHECKING:
     from obstore import GetOptions

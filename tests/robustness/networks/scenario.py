@@ -23,11 +23,11 @@ from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.policy_pb2 import PolicySpec, Schedule
+from quiesce_core.base.store_timeouts import TEST_VARIABLE
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.repository import list_snapshot_objects
 from quiesce_core.repository.storage.storage import PACKS, TABLES
-from quiesce_core.repository.storage.timeouts import TEST_VARIABLE
 from scripts.harness.cli import quiesce, user_environment
 from scripts.harness.cluster import STABLE_LEADER, Cluster, set_variables
 from scripts.harness.launcher import KEEP_PRIORITY_VARIABLE

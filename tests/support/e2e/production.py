@@ -18,7 +18,7 @@ from typing import Any
 
 from quiesce import Client
 from quiesce.rpc.credentials import Credentials
-from quiesce_core.repository.storage.timeouts import TEST_VARIABLE
+from quiesce_core.base.store_timeouts import TEST_VARIABLE
 from quiesce_core.server.daemon_certificate import DaemonCertificate
 from scripts.harness.cli import Answer, quiesce
 from scripts.harness.cluster import RunningCluster, reserve_loopback_subnet

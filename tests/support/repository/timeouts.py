@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from quiesce_core.repository.storage.timeouts import TEST_VARIABLE
+from quiesce_core.base.store_timeouts import TEST_VARIABLE
 
 
 def set_store_timeouts(monkeypatch: pytest.MonkeyPatch, **timeouts: float) -> None:

@@ -198,6 +198,23 @@ def test_uploads_that_hang_are_named(store: ObjectStore, proxy: Proxy, monkeypat
             upload.result()
 
 
+def test_upload_that_hangs_is_repeated_before_later_ones_begin(
+    store: ObjectStore, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the time until a job gives up would grow with the number of its uploads."""
+    set_store_timeouts(monkeypatch, outage_s=1, min_bytes_per_s=1e9)
+    with ThreadPoolExecutor(2) as pool:
+        with proxy.failing(Fault.HANG, "PUT", NAME):
+            hanging = pool.submit(store.put_if_absent, NAME, DATA)
+            until(lambda: proxy.requests, 60, "the first upload has begun")
+            later = pool.submit(store.put_if_absent, "packs/b", DATA)
+            assert isinstance(hanging.exception(), RepositoryUnreachable)
+        later.exception()
+    names = [path[-1] for method, path in proxy.requests if method == "PUT"]
+    assert names == sorted(names)
+    assert names.count("a") > 1
+
+
 def test_only_jobs_wait_for_a_server_that_was_never_reached(address: str, proxy: Proxy) -> None:
     with ThreadPoolExecutor(1) as pool:
         with proxy.interrupted(Outage.REFUSED):

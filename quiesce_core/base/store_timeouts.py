@@ -1,7 +1,7 @@
 """The timeouts for requests to a repository, for every kind of store and every process.
 
 They are no settings, because they follow the measured rate of the link. docs/guide/repositories.md states them for
-operators. retries.py and link.py apply them.
+operators. retries.py and link.py in repository/storage apply them.
 """
 
 from __future__ import annotations
