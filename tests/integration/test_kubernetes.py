@@ -334,8 +334,8 @@ def test_job_succeeds_without_restore_only_in_a_restored_cluster(admin: mock.Moc
     admin.members.return_value.ancestors.add(cluster_id="old")
     assert run_script(*job) == []
     admin.status.side_effect = [SERVING_STATUS, SERVING_STATUS, WAITING_STATUS]
-    with pytest.raises(SystemExit, match="Without data: quiesce-2"):
-        run_script(*job)
+    # The command finishes the node that still waits, or refuses to change anything.
+    assert run_script(*job)[:2] == ["quiesce", "restore"]
 
 
 def test_new_coordinator_waits_only_for_older_nodes(admin: mock.Mock) -> None:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from coordinator.config import KEYS as COORDINATOR_KEYS
 from coordinator.config import parse_coordinator_config
 from nodes.config import KEYS, NodeConfig, parse_node_config
+from nodes.data_directory import DataDirectory
 from nodes.restore_mode import needs_restore
 from quiesce import reasons
 from quiesce.contexts import read_contexts
@@ -256,7 +257,7 @@ def test_invalid_hosts_are_refused(hosts: list[str]) -> None:
 def test_new_node_waits_only_for_snapshots_of_its_cluster(tmp_path: Path) -> None:
     def waits(name: str) -> bool:
         values = {"node_id": 1, "data": "d", "members": "1=127.0.0.1:1", "cluster_name": name, "repository": "./plain"}
-        return asyncio.run(needs_restore(parse_node_config(values)))
+        return asyncio.run(needs_restore(parse_node_config(values), DataDirectory(tmp_path / "d")))
 
     assert not waits("shop")
     manifest, _ = take_snapshot(build_sample_store(), tmp_path / "plain", "s1")
@@ -272,12 +273,12 @@ def test_new_node_does_not_start_without_its_encrypted_repository(monkeypatch: p
     assert run(INIT) == 0
     config = read_node_config("shop/db1")
     with raises_error(reasons.repository_key_required):
-        asyncio.run(needs_restore(config))
+        asyncio.run(needs_restore(config, DataDirectory(config.data)))
     monkeypatch.setenv("QUIESCE_KEY_FILE", str(config.key_file))
-    assert not asyncio.run(needs_restore(config))
+    assert not asyncio.run(needs_restore(config, DataDirectory(config.data)))
     shutil.rmtree("first")
     with pytest.raises(RepositoryMissing):
-        asyncio.run(needs_restore(config))
+        asyncio.run(needs_restore(config, DataDirectory(config.data)))
 
 
 def test_name_of_a_repository_is_not_taken_for_a_directory(capsys: pytest.CaptureFixture[str]) -> None:
