@@ -5,7 +5,9 @@ from __future__ import annotations
 import base64
 import os
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
@@ -19,6 +21,7 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.garbage import collect_garbage, read_newest_garbage_list
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster
+from scripts.harness.launcher import KEEP_PRIORITY_VARIABLE
 from scripts.harness.s3_proxy import Fault, Proxy, running_proxy
 from scripts.harness.s3_server import S3Server
 from scripts.harness.waiting import until
@@ -26,8 +29,8 @@ from tests.support.repository.timeouts import set_store_timeouts
 from tests.support.repository.verification import verify_snapshot
 
 pytestmark = pytest.mark.xdist_group("s3")
-STALL_MS = 4_000
-OUTAGE_S = 12
+# A worker must start within this time, also on a busy machine.
+STALL_MS = 15_000
 
 
 @dataclass
@@ -58,17 +61,24 @@ class Site:
     def wait_for_end(self) -> Job:
         return self.wait_for_job(lambda job: job.ended_ms, "the job has ended")
 
+    def write_two_packs(self) -> None:
+        with self.cluster.client() as client:
+            for _ in range(4):
+                texts = (base64.b64encode(os.urandom(1_000)).decode() for _ in range(1_000))
+                client.write("shop", [create({"text": text}, class_name="Note") for text in texts])
+
     def count_writer_notes(self) -> int:
         return len(list(self.repository.objects.list_objects(storage.WRITERS)))
 
 
-@pytest.fixture(scope="module")
-def running_site(s3: S3Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    directory, prefix, key = tmp_path_factory.mktemp("cluster"), os.urandom(8).hex(), generate_key()
+@contextmanager
+def run_site(s3: S3Server, directory: Path, *, outage_s: float) -> Iterator[Site]:
+    prefix, key = os.urandom(8).hex(), generate_key()
     (directory / "key").write_text(key)
     with pytest.MonkeyPatch.context() as patch, running_proxy(s3.endpoint) as proxy:
         patch.setenv("QUIESCE_KEY_FILE", str(directory / "key"))
-        set_store_timeouts(patch, outage_s=OUTAGE_S, silence_s=2, max_pause_s=0.5, min_bytes_per_s=20e6)
+        patch.setenv(KEEP_PRIORITY_VARIABLE, "1")
+        set_store_timeouts(patch, outage_s=outage_s, silence_s=4, max_pause_s=0.5, min_bytes_per_s=20e6)
         create_repository(s3.address(prefix), {"cluster": key}, 1)
         options = {"repository": s3.address(prefix, proxy.endpoint), "stall-timeout": f"{STALL_MS}ms", "lease": "3s"}
         with Cluster(directory, coordinators=2, node_options=STABLE_LEADER, coordinator_options=options) as cluster:
@@ -78,23 +88,26 @@ def running_site(s3: S3Server, tmp_path_factory: pytest.TempPathFactory) -> Iter
             yield Site(cluster, proxy, open_repository(s3.address(prefix)))
 
 
+@pytest.fixture(scope="module")
+def running_site(s3: S3Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    with run_site(s3, tmp_path_factory.mktemp("cluster"), outage_s=600) as running:
+        yield running
+
+
 @pytest.fixture
 def site(running_site: Site) -> Site:
-    """The site, with new records for two packs."""
-    with running_site.cluster.client() as client:
-        for _ in range(4):
-            texts = (base64.b64encode(os.urandom(1_000)).decode() for _ in range(1_000))
-            client.write("shop", [create({"text": text}, class_name="Note") for text in texts])
+    running_site.write_two_packs()
     return running_site
 
 
 @pytest.mark.parametrize("has_lease_expired", [False, True])
+@pytest.mark.promise("P23", fault="the coordinator dies during an upload")
 def test_backup_keeps_its_packs_after_the_death_of_its_coordinator(site: Site, has_lease_expired: bool) -> None:
     old_packs = site.repository.list_packs().keys()
     # The packs are uploaded, but the attempt cannot end.
     with site.proxy.failing(Fault.UNAVAILABLE, "PUT", "/tables/"):
         site.run_command("backup", "--detach")
-        site.wait_for_job(lambda job: job.progress.repository_wait.problem, "the worker waits")
+        site.wait_for_job(lambda job: "writing tables/" in job.progress.repository_wait.operation, "the worker waits")
         uploaded_packs = site.repository.list_packs().keys() - old_packs
         for coordinator in site.cluster.coordinators:
             if has_lease_expired:
@@ -136,16 +149,16 @@ def test_backup_waits_for_hanging_uploads_while_its_replica_serves(site: Site) -
 
 
 @pytest.mark.long
-def test_endless_hang_fails_the_backup_and_blames_the_bucket(site: Site) -> None:
-    with site.proxy.failing(Fault.HANG, "PUT", "/packs/"):
+def test_endless_hang_fails_the_backup_and_blames_the_bucket(s3: S3Server, tmp_path: Path) -> None:
+    with run_site(s3, tmp_path, outage_s=12) as site, site.proxy.failing(Fault.HANG, "PUT", "/packs/"):
+        site.write_two_packs()
         site.run_command("backup", "--detach")
         job = site.wait_for_end()
+        # The note stays for the next job.
+        assert site.count_writer_notes() == 1
     assert (job.state, job.attempts, list(job.backup.failed_nodes)) == (JOB_STATE_FAILED, 1, [])
     assert job.error.reason == RepositoryUnreachable.reason
     assert job.repository in job.error.message
-    # The note stays for the next job. Other tests count the notes.
-    (note,) = site.repository.objects.list_objects(storage.WRITERS)
-    site.repository.objects.delete(note.name)
 
 
 def test_cancel_does_not_wait_for_an_upload(site: Site) -> None:

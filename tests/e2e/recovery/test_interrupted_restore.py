@@ -44,7 +44,8 @@ SNAPSHOT_RECORDS = 4_100
 PART_BYTES = 2_500_000
 # Manifests, listings, headers and pins.
 OVERHEAD_BYTES = 400_000
-STALL_S = 5
+# A child process must start within this time, also on a busy machine.
+STALL_S = 15
 
 
 class Source:
@@ -151,6 +152,7 @@ def interrupt_local_restore(source: Source, data: Path, arguments: list[str], si
 
 
 @pytest.mark.parametrize("source", ["encrypted"], indirect=True)
+@pytest.mark.promise("P23", fault="a restore is killed")
 def test_killed_restore_downloads_only_the_rest(source: Source, tmp_path: Path) -> None:
     data = tmp_path / "restored"
     arguments = ["restore", "--at=end", f"--repository={source.address}", f"--data={data}", "--output=json"]
@@ -238,6 +240,7 @@ def count_records(client: Client) -> int:
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.promise("P23", fault="a node is killed while it restores")
 def test_killed_node_finishes_later_and_keeps_the_writes_of_the_others(source: Source, tmp_path: Path) -> None:
     source.archive_records(10)
     with start_waiting_nodes(source, tmp_path) as (cluster, options):
@@ -335,7 +338,7 @@ def test_readers_of_a_snapshot_outlast_an_outage_and_say_so(
             commands = [stack.enter_context(start_command(tmp_path, *reader, coordinator)) for reader in readers]
             for command in commands:
                 until(lambda: "SlowDown" in command.tail() or not command.running, 60, "it says why")  # noqa: B023
-            time.sleep(2 * STALL_S)
+            time.sleep(STALL_S + 3)
             assert all(command.running for command in commands), [command.tail() for command in commands]
         for command in commands:
             assert command.wait(120) == 0, command.tail()
