@@ -21,13 +21,15 @@ from nodes.api.validation import validate_database_name
 from nodes.raft import Consensus
 from nodes.serving.calls import ClientCalls, get_remaining_timeout_s
 from nodes.state import ReplicatedState
+from nodes.state.sessions import check_same_request
 from nodes.store import StoreView
 from nodes.store.engine import INDEXES, RECORDS
 from quiesce import reasons
-from quiesce.errors import DeadlineExceeded
+from quiesce.errors import DeadlineExceeded, QuiesceError
 from quiesce.limits import VIEW_S
 from quiesce.records.changes import WatchToken
 from quiesce.v1 import change_pb2, database_pb2, record_pb2
+from quiesce.v1.peer_pb2 import Outcome
 from quiesce_core.server.access import CALLER
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
@@ -111,6 +113,23 @@ class ViewProvider:
         # In this order, because the applier's thread may open the session in between.
         if state.is_future_session(session_id) or state.get_session_owner(session_id) not in ("", caller.name):
             raise reasons.session_expired(session_id=session_id)
+
+    def find_stored_outcome(self, request: record_pb2.WriteRequest) -> Outcome | None:
+        """Return the outcome of a write that was applied before, or None if only the log can tell.
+
+        This needs no read barrier, because the outcome of a sequence number never changes.
+
+        Raises:
+            SequenceReused: another request has used this sequence number.
+        """
+        try:
+            outcome = self._state.read_outcome(request.session_id, request.sequence)
+        except QuiesceError:
+            # The applier reads the same key, and stops the node if the store is damaged.
+            return None
+        if outcome is not None:
+            check_same_request(request, outcome.request_digest)
+        return outcome
 
     def _get_applied_index(self) -> int:
         # Use the index of a view. An entry becomes visible in views shortly after it was applied.

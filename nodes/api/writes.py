@@ -7,7 +7,7 @@ from functools import partial
 from nodes.api.validation import validate_and_encode_write
 from nodes.api.views import ViewProvider
 from nodes.serving.calls import ClientCalls, get_remaining_timeout_s
-from nodes.serving.proposals import Proposer, raise_on_failure
+from nodes.serving.proposals import Proposer, WriteId, raise_on_failure
 from quiesce.v1.access_pb2 import RIGHT_RESTORE
 from quiesce.v1.record_pb2 import Operation, Put, WriteRequest, WriteResponse
 from quiesce_core.schema.system import SYSTEM
@@ -15,6 +15,10 @@ from quiesce_core.server.access import Authorizer, MethodAccess
 from quiesce_core.server.calls import Context
 
 _MAX_RESERVE_WRITE_BYTES = 256 << 10
+# The retry of a write of this size gets the outcome of the earlier attempt, and does not enter the log. On a busy
+# cluster, such a write may take longer than a client's attempt. Each further copy would then make the cluster slower and
+# add to its user's debt, so that no attempt would ever get its answer.
+_LARGE_WRITE_BYTES = 64 << 10
 # The tag of the field `put`, without its length.
 _PUT_TAG = Operation(put=Put()).SerializeToString()[:-1]
 
@@ -79,10 +83,17 @@ class WriteHandler:
         return response
 
     async def _propose_write(self, encoded: bytes, request: WriteRequest, context: Context) -> WriteResponse:
+        write_id = None
+        if request.session_id and len(encoded) >= _LARGE_WRITE_BYTES:
+            write_id = WriteId(request.session_id, request.sequence)
+            await self._proposals.wait_for_write(write_id, get_remaining_timeout_s(context))
+            if (stored_outcome := self._reads.find_stored_outcome(request)) is not None:
+                return raise_on_failure(stored_outcome).write
         (outcome,) = await self._proposals.propose_writes(
             [encoded],
             may_use_reserve=may_use_reserve(request),
             is_control=is_control_write(request),
             timeout_s=get_remaining_timeout_s(context),
+            write_id=write_id,
         )
         return raise_on_failure(outcome).write

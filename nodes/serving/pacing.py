@@ -35,8 +35,8 @@ _BURST_S, _MAX_DEBT_S = 0.5, 10.0
 _BEHIND_S = 2.0
 # A proposal of another user, or a late outcome, makes the work count for this long.
 _CONTENTION_S = 10.0
-# A proposal that goes alone holds the turn of its user for this long at most.
-_MAX_TURN_S = 600.0
+# How long the leader waits for an outcome that it needs even if the caller has left.
+MAX_OUTCOME_WAIT_S = 600.0
 # The proposals of one user that wait. The limits of the log do not cover them yet.
 _MAX_WAITING_BYTES = 16 * MEBIBYTE
 # A delay may become shorter, because the write limit ends, or another user has paid. So it is computed again.
@@ -114,11 +114,9 @@ class ProposalPacer:
             account.turn.release()
             return await self._propose_and_charge(account, propose, size, remaining_s)
         # The turn ends with the work, not with the call: the caller may leave at once.
-        work = asyncio.ensure_future(self._propose_and_charge(account, propose, size, _MAX_TURN_S))
-        work.add_done_callback(lambda _: _end_turn(account, work))
-        await asyncio.wait({work}, timeout=remaining_s)
-        if not work.done():
-            raise DeadlineExceeded(operation="The proposal", seconds=f"{timeout_s:g}")
+        work = asyncio.ensure_future(self._propose_and_charge(account, propose, size, MAX_OUTCOME_WAIT_S))
+        work.add_done_callback(lambda _: account.turn.release())
+        await wait_for_proposal(work, remaining_s)
         return work.result()
 
     async def _wait_for_turn(self, account: _ApplyAccount, size: int, max_delay_s: float) -> bool:
@@ -223,8 +221,21 @@ def _count_refusal(account: _ApplyAccount) -> ServerOverloaded:
     return reasons.user_throttled(retry_ms=_RETRY_MS)
 
 
-def _end_turn(account: _ApplyAccount, work: asyncio.Future[Result]) -> None:
-    account.turn.release()
-    if not work.cancelled():
-        # If the caller has left, asyncio would log the error as lost.
-        work.exception()
+async def wait_for_proposal(proposal: asyncio.Future[Result], timeout_s: float) -> None:
+    """Wait until a proposal has ended. It continues after a timeout, and if the caller is cancelled.
+
+    Raises:
+        DeadlineExceeded: it has not ended within `timeout_s` seconds.
+    """
+    # Each retry of a client waits again, and must not add another callback.
+    proposal.remove_done_callback(_retrieve_error)
+    proposal.add_done_callback(_retrieve_error)
+    await asyncio.wait({proposal}, timeout=timeout_s)
+    if not proposal.done():
+        raise DeadlineExceeded(operation="The proposal", seconds=f"{timeout_s:.3g}")
+
+
+def _retrieve_error(proposal: asyncio.Future[Result]) -> None:
+    """Keep asyncio from logging the error of a proposal whose caller has left."""
+    if not proposal.cancelled():
+        proposal.exception()

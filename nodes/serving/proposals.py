@@ -8,15 +8,16 @@ clock. See docs/decisions/0013-log-time.md.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 from nodes.levels import set_and_check_level
 from nodes.raft import Consensus
-from nodes.serving.pacing import ProposalPacer
+from nodes.serving.pacing import MAX_OUTCOME_WAIT_S, ProposalPacer, wait_for_proposal
 from quiesce import reasons
 from quiesce.errors import NotApplied, QuiesceError, is_error
 from quiesce.text import clock_ms
@@ -46,6 +47,13 @@ _PACED_COMMANDS = frozenset(
 _COMMAND_HEADER_BYTES = 64
 # What a backup needs. These commands may use the reserve.
 _BACKUP_COMMANDS = frozenset({"open_session", "acquire_lease", "checkpoint"})
+
+
+class WriteId(NamedTuple):
+    """Identifies a write in all its attempts."""
+
+    session_id: int
+    sequence: int
 
 
 class LogClock:
@@ -105,6 +113,8 @@ class Proposer:
         self._level = level
         # Calendar time minus monotonic time, at the last command.
         self._clock_offset_ms: float | None = None
+        # The proposals with a `write_id` that have no outcome yet. The limits of the log bound their number and size.
+        self._pending_writes: dict[WriteId, asyncio.Task[Sequence[peer_pb2.Outcome]]] = {}
 
     def calendar_ms(self) -> int:
         """Return the Unix milliseconds that the clocks of a majority have reached. Unlike log time, it can go back."""
@@ -165,11 +175,18 @@ class Proposer:
         )
 
     async def propose_writes(
-        self, writes: Sequence[bytes], *, timeout_s: float, may_use_reserve: bool = False, is_control: bool = False
+        self,
+        writes: Sequence[bytes],
+        *,
+        timeout_s: float,
+        may_use_reserve: bool = False,
+        is_control: bool = False,
+        write_id: WriteId | None = None,
     ) -> Sequence[peer_pb2.Outcome]:
         """Propose independent writes, given as encoded WriteRequests. Return the outcome of each.
 
         `may_use_reserve`: a full disk accepts them. `is_control`: the cluster needs them, so they count for no user.
+        With a `write_id`, `wait_for_write` finds the proposal, even after this call has timed out.
 
         Raises:
             NotLeader, NoLeader, NodeOverloaded, DiskFull: nothing was proposed.
@@ -177,17 +194,35 @@ class Proposer:
         """
         header, size = self._build_command(), sum(map(len, writes))
 
-        async def propose_now(remaining_s: float) -> Sequence[peer_pb2.Outcome]:
+        async def append_to_log(remaining_s: float) -> Sequence[peer_pb2.Outcome]:
             header.time_ms = self.clock.now_ms()
             if not is_control:
                 header.work_limit = self.compute_work_limit(header.user)
             with self.admit_command(size, may_use_reserve):
                 return await self._consensus.propose_writes(writes, header, timeout_s=remaining_s)
 
+        async def propose_now(remaining_s: float) -> Sequence[peer_pb2.Outcome]:
+            if write_id is None:
+                return await append_to_log(remaining_s)
+            proposal = asyncio.create_task(append_to_log(MAX_OUTCOME_WAIT_S))
+            self._pending_writes[write_id] = proposal
+            proposal.add_done_callback(lambda _: self._pending_writes.pop(write_id, None))
+            await wait_for_proposal(proposal, remaining_s)
+            return proposal.result()
+
         if is_control:
             return await propose_now(timeout_s)
         log_bytes = size + len(writes) * _COMMAND_HEADER_BYTES
         return await self.pacer.propose(header.user, propose_now, size=log_bytes, timeout_s=timeout_s, alone=False)
+
+    async def wait_for_write(self, write_id: WriteId, timeout_s: float) -> None:
+        """Wait until an earlier attempt of a write is applied or has failed, if this node has proposed one.
+
+        Raises:
+            DeadlineExceeded: it is still pending.
+        """
+        if (proposal := self._pending_writes.get(write_id)) is not None:
+            await wait_for_proposal(proposal, timeout_s)
 
     def _build_command(self, **fields: Any) -> peer_pb2.Command:
         """Return a command with the time, and with what the change log needs: the user, and the calendar time."""

@@ -19,6 +19,7 @@ from nodes.state import change_log, membership
 from nodes.state.commands import CommandPosition, apply_command, decode_commands
 from nodes.state.sessions import SESSION_NUMBER_BITS
 from nodes.state.working import WorkingState
+from nodes.store import keys
 from nodes.store.engine import close_on_error
 from nodes.store.store import Store, StoreFileSystem
 from quiesce.errors import DamagedStore
@@ -93,6 +94,20 @@ class ReplicatedState:
     def get_session_owner(self, session_id: int) -> str:
         """Return the user that has opened a session; empty if this is not known."""
         return self._working.sessions.get_owner(session_id)
+
+    def read_outcome(self, session_id: int, sequence: int) -> Outcome | None:
+        """Return the stored outcome of a write with the digest of its request, or None. Any thread may call this.
+
+        Raises:
+            StoreClosed, DamagedStore, DiskFailed: the store cannot be read.
+        """
+        # Nearly all writes are new, and need no view.
+        if not self._working.sessions.has_outcome(session_id, sequence):
+            return None
+        key = keys.outcome_key(session_id, sequence)
+        with self.store.open_view() as view:
+            rows = dict(view.scan_meta(key, keys.get_prefix_end(key)))
+        return Outcome.FromString(rows[key]) if key in rows else None
 
     def is_future_session(self, session_id: int) -> bool:
         """Return whether the id of a session belongs to an entry that is not applied yet."""

@@ -134,6 +134,11 @@ class Sessions:
         session = self._sessions.get(session_id)
         return "" if session is None else session.owner
 
+    def has_outcome(self, session_id: int, sequence: int) -> bool:
+        """Return whether the outcome of a write is kept. Any thread may call this."""
+        session = self._sessions.get(session_id)
+        return session is not None and sequence in session.outcome_sizes
+
     def expire_idle(self, now_ms: int) -> None:
         """Close the sessions that were unused for too long."""
         while self._sessions:

@@ -48,8 +48,8 @@ def import_and_recover(primary: Cluster, client: Client, name: str) -> None:
     run("export", name, f"{name}.json.gz")
     run("import", f"{name}.json.gz", "--database", f"{name}_imported")
     run("backup")
-    # More than the follower sends in one message.
-    client.write(name, [create({"text": "x" * 5 * 2**20}, class_name="V")] * 2)
+    # More than the follower sends in one message. It costs the three nodes two seconds of processor time.
+    client.write(name, [create({"text": "x" * 5 * 2**20}, class_name="V")] * 2, timeout_s=120)
     run("recover", "latest", "--database", name, "--replace", "--yes")
 
 

@@ -6,32 +6,46 @@ import asyncio
 import threading
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
+import grpc.aio
 import pytest
 
+from nodes.raft import Consensus
 from nodes.serving import gate
 from nodes.state import ReplicatedState, user_work
-from quiesce import AsyncClient, create
-from quiesce.errors import BatchTooLarge
+from quiesce import AsyncClient, create, reasons
+from quiesce.errors import BatchTooLarge, DeadlineExceeded
 from quiesce.records import expect
+from quiesce.rpc import from_rpc_error, open_channel
+from quiesce.v1.record_pb2 import OpenSessionRequest, WriteRequest, WriteResponse
+from quiesce.v1.record_pb2_grpc import RecordsStub
 from quiesce_core.schema import write_budget
 from scripts.harness.waiting import async_until
+from tests.support.errors import raises_error
 from tests.support.nodes.whole_node import run_node
 
 
+@pytest.fixture
+def apply_lock(monkeypatch: pytest.MonkeyPatch) -> threading.Lock:
+    """While a test holds this lock, the node applies nothing."""
+    apply_entries = ReplicatedState.apply
+    lock = threading.Lock()
+
+    def apply_under_lock(*arguments: Any, **options: Any) -> Any:
+        with lock:
+            return apply_entries(*arguments, **options)
+
+    monkeypatch.setattr(ReplicatedState, "apply", apply_under_lock)
+    return lock
+
+
 async def test_burst_is_throttled_and_stalled_node_is_not_ready(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, apply_lock: threading.Lock
 ) -> None:
     monkeypatch.setattr(write_budget, "WRITE_WORK", 1_000_000)
     monkeypatch.setattr(user_work, "UNAPPLIED_WORK", 5_000_000)
     monkeypatch.setattr(gate, "APPLY_STALL_S", 0.3)
-    apply_entries, apply_lock = ReplicatedState.apply, threading.Lock()
-
-    def apply_under_lock(*arguments: Any, **options: Any) -> Any:
-        with apply_lock:
-            return apply_entries(*arguments, **options)
-
-    monkeypatch.setattr(ReplicatedState, "apply", apply_under_lock)
     async with (
         run_node(tmp_path / "node", monkeypatch) as (node, address),
         AsyncClient(address, insecure=True, timeout_s=60) as client,
@@ -56,3 +70,42 @@ async def test_burst_is_throttled_and_stalled_node_is_not_ready(
             await async_until(lambda: not node.is_ready())
         await waiting
         await async_until(node.is_ready)
+
+
+async def test_retries_of_a_large_write_do_not_enter_the_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, apply_lock: threading.Lock
+) -> None:
+    async with (
+        run_node(tmp_path / "node", monkeypatch) as (_, address),
+        AsyncClient(address, insecure=True, timeout_s=60) as client,
+        open_channel(address) as channel,
+    ):
+        await client.create_database("people")
+        await client.create_class("people", "A")
+        stub = RecordsStub(channel)
+        session = await stub.OpenSession(OpenSessionRequest(), timeout=60)
+        propose_writes = mock.create_autospec(Consensus.propose_writes, side_effect=Consensus.propose_writes)
+        monkeypatch.setattr(Consensus, "propose_writes", propose_writes)
+
+        async def write(letter: str, timeout_s: float = 60) -> WriteResponse:
+            operations = [create({"text": letter * 100_000}, class_name="A")]
+            request = WriteRequest(database="people", session_id=session.session_id, sequence=1, operations=operations)
+            try:
+                response: WriteResponse = await stub.Write(request, timeout=timeout_s)
+            except grpc.aio.AioRpcError as error:
+                raise from_rpc_error(error, addresses=address) from None
+            return response
+
+        with apply_lock:
+            first_attempt = asyncio.create_task(write("x"))
+            await async_until(lambda: propose_writes.called)
+            first_attempt.cancel()
+            with pytest.raises(DeadlineExceeded):
+                await write("x", timeout_s=0.5)
+            last_attempt = asyncio.create_task(write("x"))
+        outcome = await last_attempt
+        assert len(outcome.written) == 1
+        assert await write("x") == outcome
+        with raises_error(reasons.sequence_reused):
+            await write("y")
+        assert propose_writes.call_count == 1
