@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import shlex
 import threading
-import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from enum import Enum, auto
@@ -23,6 +21,7 @@ import structlog
 
 from coordinator.repositories.known_repositories import KnownRepositories
 from coordinator.repositories.threads import BackgroundThreads, run_detached
+from coordinator.repositories.waiting import MIN_REPORTED_OUTAGE_S, wait_for_repositories
 from quiesce import reasons
 from quiesce.errors import (
     DamagedObject,
@@ -80,7 +79,6 @@ from quiesce_core.snapshot.manifest import Manifest, PolicyDocument, decode_mani
 log = structlog.get_logger()
 
 Result = TypeVar("Result")
-_STALL_POLL_S = 1.0
 # A repository that takes longer to open counts as stalled. The first step of a backup has the same limit.
 _PROBE_TIMEOUT_S = 15.0
 # After this time, a caller gets the result of the previous probe. The health monitor waits six seconds.
@@ -98,6 +96,8 @@ class Lane(Enum):
     UPKEEP = auto()
     # Drills, recoveries and verifications. Their requests outlast an outage, as do those of backups and upkeep.
     JOBS = auto()
+    # Policies that wait for the end of an outage before they start their backups.
+    SCHEDULES = auto()
     # Short commands of operators.
     REQUESTS = auto()
     # Users who read records from snapshots.
@@ -199,7 +199,7 @@ class RepositoryHandle:
         self._lane = lane
         # An operator can also start retention, and then waits for the answer.
         is_own_upkeep = lane is Lane.UPKEEP and PRINCIPAL.get() == OWN_WORK
-        self._outlasts_outages = is_own_upkeep or lane in (Lane.BACKUP, Lane.JOBS)
+        self._outlasts_outages = is_own_upkeep or lane in (Lane.BACKUP, Lane.JOBS, Lane.SCHEDULES)
 
     @property
     def name(self) -> str:
@@ -250,39 +250,20 @@ class RepositoryHandle:
             RepositoryStalled: a repository hangs. The call continues if the repository answers again.
             RepositoryBusy: too many earlier calls to this repository are still running.
         """
-        started_s, suspects = time.monotonic(), list[str]()
         # A pair has its own threads, because a source that hangs must not use up those of the target.
         locations = (self.location, source.location) if source else (self.location,)
-        task = asyncio.ensure_future(self._owner.threads[self._lane, locations].run(self.location, call))
+        threads = self._owner.threads[self._lane, locations]
         try:
-            while not (await asyncio.wait([task], timeout=min(_STALL_POLL_S, self._owner.stall_s)))[0]:
-                # Older operations do not count: they may hang for ever on a mount that was replaced.
-                stalled = [address for address in locations if self._is_stalled(address, started_s)]
-                # Look twice, because all deadlines have passed after this process was suspended.
-                if stalled and stalled == suspects:
-                    raise RepositoryStalled(repository=stalled[0], seconds=f"{self._owner.stall_s:g}")
-                suspects = stalled
-            if isinstance(task.exception(), RepositoryBusy):
-                self.check_not_stalled()
-            return task.result()
-        finally:
-            task.cancel()
+            return await wait_for_repositories(threads.run(self.location, call), locations, hang_s=self._owner.stall_s)
+        except RepositoryBusy:
+            self.check_not_stalled()
+            raise
 
     def check_not_stalled(self) -> None:
         """Raise RepositoryStalled if any operation on a repository has passed its deadline, and still runs."""
-        if self._is_stalled(self.location):
+        wait = get_link(self.location).find_wait(hang_s=self._owner.stall_s)
+        if wait is not None and wait.is_overdue:
             raise RepositoryStalled(repository=self.location, seconds=f"{self._owner.stall_s:g}")
-
-    def _is_stalled(self, location: str, since_s: float = -math.inf) -> bool:
-        pending = get_link(location).find_wait(hang_s=self._owner.stall_s, since_s=since_s)
-        return pending is not None and pending.is_overdue
-
-    def _check_no_outage(self) -> None:
-        """Raise RepositoryUnreachable if a request of this process has failed for a while, and is still repeated."""
-        link = get_link(self.location)
-        pending = link.find_wait()
-        if link.is_bucket and pending is not None and pending.problem and pending.elapsed_s >= _PROBE_TIMEOUT_S:
-            raise RepositoryUnreachable(repository=self.location, detail=f"{pending.operation}: {pending.problem}")
 
     def _open(
         self, expected: Protection, *, create: bool = False, on_progress: Callable[[], None] = lambda: None
@@ -370,10 +351,8 @@ class RepositoryHandle:
         For a bucket, this waits through an outage as a backup would, and returns the error if the outage is too long.
         """
         if is_bucket_address(self.location):
-            open_patiently = partial(self.in_lane(Lane.BACKUP)._open, ANY_PROTECTION)  # noqa: SLF001
             try:
-                # The threads of the backups must stay free, however many policies wait.
-                await self.in_lane(Lane.PROBES).run_blocking(open_patiently)
+                await self.in_lane(Lane.SCHEDULES).read_protection()
             except QuiesceError as error:
                 if isinstance(error, RepositoryUnreachable):
                     return error
@@ -445,7 +424,9 @@ class RepositoryHandle:
 
         # Reads may work while writes hang.
         self.check_not_stalled()
-        self._check_no_outage()
+        link = get_link(self.location)
+        if link.is_bucket and (outage := link.find_outage(MIN_REPORTED_OUTAGE_S)) is not None:
+            raise outage
         probe = asyncio.create_task(run_probe())
         self._owner.running_probes.add(probe)
         probe.add_done_callback(self._owner.running_probes.discard)

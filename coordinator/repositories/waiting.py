@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from quiesce.errors import RepositoryStalled
-from quiesce_core.repository.storage.link import get_link
+from quiesce_core.repository.storage.link import HangDetector, get_link
 
 Result = TypeVar("Result")
 _POLL_S = 1.0
@@ -23,31 +23,26 @@ MIN_REPORTED_OUTAGE_S = 15.0
 
 def describe_outage(location: str, since_s: float = -math.inf) -> str:
     """Return why requests that began after the monotonic time `since_s` keep failing, or "" if none does."""
-    pending = get_link(location).find_wait(since_s=since_s)
-    if pending is None or not pending.problem or pending.elapsed_s < MIN_REPORTED_OUTAGE_S:
+    outage = get_link(location).find_outage(MIN_REPORTED_OUTAGE_S, since_s)
+    if outage is None:
         return ""
-    return f"Waiting for repository {location}: {pending.problem}"
+    return f"Waiting for repository {location}: {outage.fields['detail']}"
 
 
-async def call_repository(
-    call: Callable[[], Result], location: str, *, hang_s: float, on_poll: Callable[[], object] = lambda: None
+async def wait_for_repositories(
+    call: Awaitable[Result], locations: Sequence[str], *, hang_s: float, on_poll: Callable[[], object] = lambda: None
 ) -> Result:
-    """Run a call in a thread of a child process. `on_poll` is called each second until the call has ended.
+    """Return the result of a call that uses repositories in a thread. `on_poll` is called each second meanwhile.
 
     Raises:
-        RepositoryStalled: the repository is a directory, and a small request has hung for `hang_s` seconds.
+        RepositoryStalled: a repository is a directory, and a small request has hung for `hang_s` seconds.
     """
-    started_s = time.monotonic()
-    task = asyncio.ensure_future(asyncio.to_thread(call))
-    was_overdue = False
+    detector = HangDetector(locations, time.monotonic(), hang_s)
+    task = asyncio.ensure_future(call)
     try:
-        while not (await asyncio.wait([task], timeout=_POLL_S))[0]:
-            pending = get_link(location).find_wait(hang_s=hang_s, since_s=started_s)
-            is_overdue = pending is not None and pending.is_overdue
-            # Look twice, because every request seems overdue after this process was suspended.
-            if is_overdue and was_overdue:
-                raise RepositoryStalled(repository=location, seconds=f"{hang_s:g}")
-            was_overdue = is_overdue
+        while not (await asyncio.wait([task], timeout=min(_POLL_S, hang_s)))[0]:
+            if (hang := detector.find_hang()) is not None:
+                raise RepositoryStalled(repository=hang.fields["repository"], seconds=f"{hang_s:g}") from hang
             on_poll()
         return task.result()
     finally:

@@ -15,7 +15,7 @@ from typing import TypeVar
 
 import msgspec
 
-from coordinator.repositories.waiting import call_repository, describe_outage
+from coordinator.repositories.waiting import describe_outage, wait_for_repositories
 from quiesce import reasons
 from quiesce.limits import CHILD_MEMORY_BYTES, MEBIBYTE
 from quiesce.records.changes import ChangePosition, check_known_fields
@@ -71,7 +71,7 @@ async def run_follower(task: FollowerTask, parent: Parent[FollowerReport]) -> No
         parent.report(FollowerReport(has_succeeded=False, outage=describe_outage(location)))
 
     async def read(call: Callable[[], Result]) -> Result:
-        return await call_repository(call, location, hang_s=_HANG_S, on_poll=report_wait)
+        return await wait_for_repositories(asyncio.to_thread(call), [location], hang_s=_HANG_S, on_poll=report_wait)
 
     async with DaemonClient(task.cluster, name="archive follower", timeout_s=_CALL_TIMEOUT_S) as client:
         replication = await client.admin.get_replication()

@@ -19,7 +19,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import dataclass, field, replace
 from typing import NoReturn, TypeVar
 
-from coordinator.repositories.waiting import call_repository, describe_outage
+from coordinator.repositories.waiting import describe_outage, wait_for_repositories
 from coordinator.state.change_log import fetch_log_end, has_diverged
 from coordinator.upkeep.archive_state import ArchiveProgress, ArchiverReport, ArchiverTask
 from quiesce import reasons
@@ -116,7 +116,7 @@ class Archiver:
             raise errors.exceptions[0] from None
 
     async def _call_repository(self, call: Callable[[], Result]) -> Result:
-        return await call_repository(call, self._location, hang_s=self._task.stall_s)
+        return await wait_for_repositories(asyncio.to_thread(call), [self._location], hang_s=self._task.stall_s)
 
     def _open_archive(self) -> Archive:
         address = resolve_shared_repository(self._task.repository)

@@ -62,7 +62,8 @@ class RepositoryWriteChecks:
         self._checking.append(repository)
         threading.Thread(target=probe_repository, name="repository", daemon=True).start()
         while not (await asyncio.wait([result], timeout=_POLL_S))[0]:
-            _check_no_outage(repository, started_s)
+            if (outage := get_link(strip_profile(repository)).find_outage(_OUTAGE_S, started_s)) is not None:
+                raise outage
         if (error := result.result()) is not None:
             if isinstance(error, RepositoryUnreachable):
                 raise error
@@ -70,14 +71,6 @@ class RepositoryWriteChecks:
             raise (reasons.node_refuses_repository if refused else reasons.node_cannot_write)(
                 node_id=node_id, repository=repository, detail=error.message().removesuffix(".")
             ) from error
-
-
-def _check_no_outage(repository: str, since_s: float) -> None:
-    """Raise RepositoryUnreachable if a request that began after the monotonic time `since_s` keeps failing."""
-    location = strip_profile(repository)
-    wait = get_link(location).find_wait(since_s=since_s)
-    if wait is not None and wait.problem and wait.elapsed_s >= _OUTAGE_S:
-        raise RepositoryUnreachable(repository=location, detail=f"{wait.operation}: {wait.problem}")
 
 
 def _try_repository_write(repository: str, expected_protection: Protection) -> QuiesceError | None:

@@ -15,9 +15,10 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
+from quiesce.errors import RepositoryUnreachable
 from quiesce.text import format_duration
 from quiesce.v1 import node_pb2
 from quiesce_core.base.paths import is_bucket_address, strip_profile
@@ -45,6 +46,10 @@ class RepositoryWait:
     problem: str = ""
     # True if the caller should give up, because the request cannot end by itself. A dead mount reports no error.
     is_overdue: bool = False
+
+    def to_error(self, location: str) -> RepositoryUnreachable:
+        """Return the problem as an error of the repository at `location`."""
+        return RepositoryUnreachable(repository=location, detail=f"{self.operation}: {self.problem}")
 
     def to_message(self) -> node_pb2.RepositoryWait:
         """Return the wait as workers and jobs report it."""
@@ -115,6 +120,16 @@ class Link:
             hang_s = get_store_timeouts().hang_s
         waits = (self._describe_request(request, hang_s) for request in requests)
         return max(waits, key=lambda wait: (wait.is_overdue, bool(wait.problem), wait.elapsed_s), default=None)
+
+    def find_outage(self, min_s: float, since_s: float = -math.inf) -> RepositoryUnreachable | None:
+        """Return the error for a pending request that has had a problem for `min_s` seconds, or None.
+
+        `since_s` is as in `find_wait`.
+        """
+        wait = self.find_wait(since_s=since_s)
+        if wait is None or not wait.problem or wait.elapsed_s < min_s:
+            return None
+        return wait.to_error(self.location)
 
     @contextlib.contextmanager
     def report_waits(self, on_wait: Callable[[RepositoryWait], None]) -> Iterator[None]:
@@ -273,6 +288,34 @@ _links: dict[str, Link] = {}
 def get_link(location: str) -> Link:
     """Return this process's link to the repository at `location`, which is the `location` of its store."""
     return _links.get(location) or _links.setdefault(location, Link(location))
+
+
+class HangDetector:
+    """Finds requests to directories that will not end by themselves. Its caller polls it while it waits for a thread.
+
+    `since_s` and `hang_s` are as in `Link.find_wait`.
+    """
+
+    def __init__(self, locations: Sequence[str], since_s: float, hang_s: float | None = None) -> None:
+        self._locations = locations
+        self._since_s = since_s
+        self._hang_s = hang_s
+        self._suspected_locations: set[str] = set()
+
+    def find_hang(self) -> RepositoryUnreachable | None:
+        """Return the error for a repository that is overdue in this call and in the previous one, or None.
+
+        One observation is not enough, because every request seems overdue after this process was suspended.
+        """
+        for location in dict.fromkeys(self._locations):
+            wait = get_link(location).find_wait(hang_s=self._hang_s, since_s=self._since_s)
+            if wait is None or not wait.is_overdue:
+                self._suspected_locations.discard(location)
+            elif location in self._suspected_locations:
+                return wait.to_error(location)
+            else:
+                self._suspected_locations.add(location)
+        return None
 
 
 def report_bucket_waits(

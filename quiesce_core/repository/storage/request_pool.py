@@ -10,8 +10,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from queue import SimpleQueue
 from typing import Generic, TypeVar
 
-from quiesce.errors import RepositoryUnreachable
-from quiesce_core.repository.storage.link import get_link
+from quiesce_core.repository.storage.link import HangDetector
 
 Request = TypeVar("Request")
 Result = TypeVar("Result")
@@ -61,21 +60,11 @@ class RequestPool(Generic[Request, Result]):
 
     def wait_for_any(self, futures: Collection[Future[Result]], *locations: str) -> set[Future[Result]]:
         """Return the requests that have ended, as soon as there is one. Raises the errors of `wait_for_result`."""
-        was_overdue = False
+        detector = HangDetector(locations, self._created_s)
         while not (ended := wait(futures, _HANG_POLL_S, FIRST_COMPLETED).done):
-            error = self._find_hang(locations)
-            # Look twice, because every request seems overdue after this process was suspended.
-            if error is not None and was_overdue:
-                raise error
-            was_overdue = error is not None
+            if (hang := detector.find_hang()) is not None:
+                raise hang
         return ended
-
-    def _find_hang(self, locations: Iterable[str]) -> RepositoryUnreachable | None:
-        for location in locations:
-            pending = get_link(location).find_wait(since_s=self._created_s)
-            if pending is not None and pending.is_overdue:
-                return RepositoryUnreachable(repository=location, detail=f"{pending.operation}: {pending.problem}")
-        return None
 
     def close(self) -> None:
         """Drop the requests that have not begun. The threads end after the others."""
