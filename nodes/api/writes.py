@@ -16,8 +16,8 @@ from quiesce_core.server.calls import Context
 
 _MAX_RESERVE_WRITE_BYTES = 256 << 10
 # The retry of a write of this size gets the outcome of the earlier attempt, and does not enter the log. On a busy
-# cluster, such a write may take longer than a client's attempt. Each further copy would then make the cluster slower and
-# add to its user's debt, so that no attempt would ever get its answer.
+# cluster, such a write may take longer than a client's attempt. Each further copy would then make the cluster slower
+# and add to its user's debt, so that no attempt would ever get its answer.
 _LARGE_WRITE_BYTES = 64 << 10
 # The tag of the field `put`, without its length.
 _PUT_TAG = Operation(put=Put()).SerializeToString()[:-1]

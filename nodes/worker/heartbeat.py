@@ -23,6 +23,7 @@ class SnapshotReporter:
         self._link = link
         self._hang_s = hang_s
         self._counts = SnapshotCounts()
+        self._reported_pages = 0
         self._packs_done = 0
         self._packs_total = 0
         # Keeps the reports of the two threads in order.
@@ -61,6 +62,14 @@ class SnapshotReporter:
                 progress.repository_wait.CopyFrom(wait.to_message())
             self._parent.report(progress)
 
+    def _advance_reported_pages(self) -> int:
+        """Return the pages to show as done. On a slow link, the reading is many minutes ahead of the uploads."""
+        counts = self._counts
+        # Pages count while their pack is filled, and the progress must not fall back when its upload begins.
+        pages = max(self._reported_pages, counts.pages_done - counts.pages_in_flight)
+        self._reported_pages = min(pages, counts.pages_done)
+        return self._reported_pages
+
     def _build_progress(self) -> SnapshotProgress:
         counts = self._counts
         return SnapshotProgress(
@@ -68,7 +77,7 @@ class SnapshotReporter:
             packs_total=self._packs_total,
             packs_done=self._packs_done,
             pages_total=counts.pages_total,
-            pages_done=counts.pages_done,
+            pages_done=self._advance_reported_pages(),
             pages_reused=counts.pages_reused + counts.pages_matched,
             bytes_read=counts.bytes_read,
             bytes_uploaded=counts.bytes_uploaded,

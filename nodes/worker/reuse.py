@@ -14,6 +14,7 @@ from contextlib import closing
 from typing import NamedTuple
 
 from quiesce.errors import DamagedObject, ObjectArchived
+from quiesce_core.base.paths import is_bucket_address
 from quiesce_core.repository import Repository
 from quiesce_core.repository.snapshots.pack_reads import PackFetcher
 from quiesce_core.repository.snapshots.recovery_point import read_checked_table
@@ -338,8 +339,9 @@ class OrphanPacks:
         self.bytes_read = 0
         # A pack is normally read once before it is reused: it may be left of a snapshot that was deleted because of
         # damage. But a download from a bucket could take as long as a new upload, and a pack that this job has stored
-        # there is as reliable as if its worker had not died. Only objects in buckets have a version.
-        self._intact_by_pack = {pack: True for pack, info in packs.items() if pack in own_packs and info.version}
+        # there is as reliable as if its worker had not died.
+        trusted_packs = own_packs if is_bucket_address(repository.location) else ()
+        self._intact_by_pack = dict.fromkeys(trusted_packs, True)
         self._entries: dict[bytes, bytes] = {}
 
     def read_indexes(self, on_index_read: Callable[[int, int], None]) -> None:

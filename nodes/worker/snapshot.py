@@ -78,6 +78,7 @@ class SnapshotBuilder:
         self._walk = CheckpointWalk(source, reusable.base, throttle, progress, cores)
         self._last_table: PageTable | None = None
         self._counts_lock = threading.Lock()
+        self._pages_done_at_last_pack = 0
 
     @property
     def counts(self) -> SnapshotCounts:
@@ -158,8 +159,15 @@ class SnapshotBuilder:
 
     def _store_pack(self, builder: PackBuilder) -> bytes:
         """Store a pack, and return its digest. Several threads call this."""
+        with self._counts_lock:
+            pages_done = self.counts.pages_done
+            # The count starts again if the pages are visited a second time.
+            page_count = max(pages_done - self._pages_done_at_last_pack, 0)
+            self._pages_done_at_last_pack = pages_done
+            self.counts.pages_in_flight += page_count
         stored_pack = put_pack(self._repository, builder, self._reusable.excluded_names)
         with self._counts_lock:
+            self.counts.pages_in_flight -= page_count
             self.counts.bytes_uploaded += stored_pack.uploaded_bytes
         return stored_pack.digest
 

@@ -70,6 +70,8 @@ class SnapshotCounts:
 
     pages_total: int = 0
     pages_done: int = 0
+    # The part of `pages_done` whose packs are being uploaded.
+    pages_in_flight: int = 0
     pages_reused: int = 0
     pages_matched: int = 0
     pages_uploaded: int = 0

@@ -34,7 +34,7 @@ from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.repository import Repository, list_snapshot_objects, list_snapshot_tables, open_repository
 from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.storage.link import get_link
+from quiesce_core.repository.storage.link import Channel, get_link
 from quiesce_core.repository.storage.protection import ANY_PROTECTION, Protection
 from quiesce_core.repository.storage.request_pool import RequestPool
 from quiesce_core.repository.upkeep.archive_upkeep import fill_holes
@@ -152,7 +152,7 @@ def copy_snapshot(
                     time.sleep(_PAUSE_S)
         except BaseException:
             with event_log.warn_on_error("the note of a failed copy stays until it expires", QuiesceError):
-                writer_lease.release()
+                writer_lease.abandon()
             raise
         _copy_drills(source, target, snapshot_id)
     return True
@@ -210,13 +210,16 @@ def _copy_objects(
     max_parallel = max(source_link.max_parallel_uploads, target_link.max_parallel_uploads)
     # A directory gets one object at a time, also if several come from a bucket.
     upload_slots = threading.Semaphore(target_link.max_parallel_uploads)
+    # A bucket admits only the downloads of ranges, because it does not know the size of a whole object in advance.
+    downloads = Channel(min_window_bytes=0)
 
     def copy_object(wanted: _StoredObject) -> None:
         # A thawed object can be read now, but only for some days. After a repair, no publication locks the objects.
         must_replace = is_repair or wanted.name in archived_names
         store = target.replace_content_addressed if must_replace else target.put_content_addressed
         with _attribute_refusal(wanted.name):
-            data = source.get_verified(wanted.name, wanted.digest, wanted.size)
+            with downloads.join_queue(wanted.size) as ticket, downloads.admit_transfer(ticket, wanted.size):
+                data = source.get_verified(wanted.name, wanted.digest, wanted.size)
             with upload_slots:
                 store(wanted.name, data)
 

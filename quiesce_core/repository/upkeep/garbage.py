@@ -329,6 +329,7 @@ class WriterLease:
         self._markers = markers.open_writers(repository.objects)
         self._writer_id = writer_id
         self._clock = clock
+        self._note_names: list[str] = []
         self._seen_list_number = read_newest_garbage_list(repository.objects).number
         self._renew_at_ms = self._write_marker()
 
@@ -342,13 +343,18 @@ class WriterLease:
         """End the announcement. Publishing a snapshot also ends the leases that have its id."""
         self._markers.remove_all(self._writer_id)
 
+    def abandon(self) -> None:
+        """End only this lease, after a failure. Another process with the same id may still be writing."""
+        for name in self._note_names:
+            self._markers.remove(name)
+
     def _write_marker(self) -> int:
         """Write a note, and return when the next one is due."""
         now_ms = self._clock()
         writer = markers.WriterMarker(
             self._writer_id, markers.describe_process(), now_ms, now_ms + WRITER_TTL_MS, self._seen_list_number
         )
-        self._markers.add(self._writer_id, writer)
+        self._note_names.append(self._markers.add(self._writer_id, writer))
         return now_ms + WRITER_TTL_MS // 8
 
 
@@ -395,6 +401,10 @@ def _unlist_selected(
             return
         if write_garbage_list(objects, GarbageList(previous_list.number + 1, now_ms, others)):
             return
+    # This costs only time: a snapshot is never published without its objects.
+    event_log.warning(
+        "the garbage list kept changing, so some objects may be uploaded again", repository=objects.location
+    )
 
 
 def put_pack(repository: Repository, builder: PackBuilder, excluded_names: Collection[str]) -> StoredPack:

@@ -141,6 +141,7 @@ def test_backup_waits_for_hanging_uploads_while_its_replica_serves(site: Site) -
         assert "waiting for the repository" in site.run_command("jobs")
         site.cluster.wait_until_serving()
     assert "writing packs/" in job.progress.repository_wait.operation
+    assert job.progress.percent < 100
     job = site.wait_for_end()
     assert (job.state, job.attempts, list(job.backup.failed_nodes)) == (JOB_STATE_SUCCEEDED, 1, [])
     assert any("returns to service: the backup has" in event.text for event in job.events)

@@ -113,3 +113,17 @@ def test_job_takes_back_its_packs_after_its_lease_has_expired(repository: Reposi
     unlist_recent_garbage(repository.objects, started_ms, later_ms)
     _, counts = take_snapshot(store, repository, "s2", writer_id="job")
     assert counts.pages_uploaded == 0
+
+
+def test_damaged_pack_of_the_same_job_in_a_directory_is_not_reused(
+    repository: Repository, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = build_sample_store()
+    take_snapshot(store, repository, "s1", publish=False, writer_id="job")
+    for info in repository.list_packs().values():
+        data = repository.objects.get(info.name)
+        repository.objects.replace(info.name, data[:20] + bytes(20) + data[40:])
+    # Let the files count as old. They then have versions, like the objects of a bucket.
+    monkeypatch.setattr(storage, "_FILE_TIME_RESOLUTION_S", 0)
+    take_snapshot(store, repository, "s2", writer_id="job")
+    verify_snapshot(repository, "s2")

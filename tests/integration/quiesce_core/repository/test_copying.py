@@ -15,11 +15,12 @@ from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.link import MAX_PARALLEL_UPLOADS
 from quiesce_core.repository.upkeep.copying import copy_snapshot
-from quiesce_core.repository.upkeep.garbage import collect_garbage
+from quiesce_core.repository.upkeep.garbage import WriterLease, collect_garbage
 from quiesce_tools.cli.main import run
 from scripts.harness.s3_proxy import Fault, Proxy
 from scripts.harness.s3_server import S3Server
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
+from tests.support.repository.timeouts import set_store_timeouts
 from tests.support.repository.verification import verify_snapshot
 
 pytestmark = [pytest.mark.usefixtures("no_power_is_lost"), pytest.mark.xdist_group("s3")]
@@ -78,3 +79,27 @@ def test_refused_pack_stops_only_the_snapshots_that_need_it(
         assert run(["repository", "copy", source.location, target.location]) != 0
     assert name in capsys.readouterr().err
     assert target.list_snapshot_ids() == {"large", "small"} - {refused_id}
+
+
+def test_failed_copy_leaves_the_lease_of_a_concurrent_copy(
+    source: Repository, target: Repository, proxy: Proxy
+) -> None:
+    WriterLease(target, "small", clock_ms)
+    concurrent_notes = list(target.objects.list_objects(storage.WRITERS))
+    with proxy.failing(Fault.DENIED, "PUT", "/snapshots/"), pytest.raises(RepositoryUnusable):
+        copy_snapshot(source, target, source.read_manifest("small"), lambda *_: None)
+    assert list(target.objects.list_objects(storage.WRITERS)) == concurrent_notes
+
+
+def test_slow_link_downloads_one_pack_at_a_time(
+    source: Repository, target: Repository, proxy: Proxy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    manifest = source.read_manifest("large")
+    copy_snapshot(source, target, manifest, lambda *_: None)
+    # At this rate, the link does not carry two packs within `in_flight_s`.
+    set_store_timeouts(monkeypatch, in_flight_s=0.01)
+    proxy.bytes_per_s = 3_000_000
+    proxy.peak_requests = 0
+    assert copy_snapshot(target, open_repository(tmp_path / "third", create=True), manifest, lambda *_: None)
+    # Small objects wait for no pack, and the proxy may still count a request whose answer has just arrived.
+    assert proxy.peak_requests < MAX_PARALLEL_UPLOADS - 1
