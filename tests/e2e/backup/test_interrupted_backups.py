@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import math
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -14,11 +15,12 @@ import pytest
 from quiesce import create
 from quiesce.errors import QuiesceError, RepositoryUnreachable
 from quiesce.text import DAY_MS, clock_ms
-from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.garbage import collect_garbage, read_newest_garbage_list
+from scripts.harness.archiving import turn_on, wait_until_restorable
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.launcher import KEEP_PRIORITY_VARIABLE
@@ -72,15 +74,15 @@ class Site:
 
 
 @contextmanager
-def run_site(s3: S3Server, directory: Path, *, outage_s: float) -> Iterator[Site]:
+def run_site(s3: S3Server, directory: Path, *, outage_s: float, min_bytes_per_s: float = 20e6) -> Iterator[Site]:
     prefix, key = os.urandom(8).hex(), generate_key()
     (directory / "key").write_text(key)
     with pytest.MonkeyPatch.context() as patch, running_proxy(s3.endpoint) as proxy:
         patch.setenv("QUIESCE_KEY_FILE", str(directory / "key"))
         patch.setenv(KEEP_PRIORITY_VARIABLE, "1")
-        set_store_timeouts(patch, outage_s=outage_s, silence_s=4, max_pause_s=0.5, min_bytes_per_s=20e6)
+        set_store_timeouts(patch, outage_s=outage_s, silence_s=4, max_pause_s=0.5, min_bytes_per_s=min_bytes_per_s)
         create_repository(s3.address(prefix), {"cluster": key}, 1)
-        options = {"repository": s3.address(prefix, proxy.endpoint), "stall-timeout": f"{STALL_MS}ms", "lease": "3s"}
+        options = {"repository": s3.address(prefix, proxy.endpoint), "stall-timeout": f"{STALL_MS}ms", "lease": "8s"}
         with Cluster(directory, coordinators=2, node_options=STABLE_LEADER, coordinator_options=options) as cluster:
             with cluster.client() as client:
                 client.create_database("shop")
@@ -169,3 +171,20 @@ def test_cancel_does_not_wait_for_an_upload(site: Site) -> None:
         site.run_command("jobs", "cancel", job.id)
         assert site.wait_for_end().state == JOB_STATE_CANCELLED
     assert not site.count_writer_notes()
+
+
+@pytest.mark.timeout(300)
+def test_changes_are_archived_while_a_backup_saturates_the_link(s3: S3Server, tmp_path: Path) -> None:
+    with run_site(s3, tmp_path, outage_s=600, min_bytes_per_s=10_000) as site, site.cluster.client() as client:
+        site.write_two_packs()
+        turn_on(site.cluster)
+        site.wait_for_end()
+        # At this rate, the backup of 4 MB would take 200 s.
+        site.proxy.bytes_per_s = 20_000
+        site.run_command("backup", "--full", "--detach")
+        site.wait_for_job(lambda job: "writing packs/" in job.progress.repository_wait.operation, "a pack is uploaded")
+        client.write("shop", [create({"text": "during the backup"}, class_name="Note")])
+        wait_until_restorable(site.cluster)
+        site.wait_for_job(lambda job: job.state == JOB_STATE_RUNNING, "the backup is still running")
+        site.proxy.bytes_per_s = math.inf
+        assert site.wait_for_end().state == JOB_STATE_SUCCEEDED

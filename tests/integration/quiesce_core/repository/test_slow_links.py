@@ -29,9 +29,9 @@ from tests.support.repository.timeouts import set_store_timeouts
 pytestmark = [pytest.mark.xdist_group("s3"), pytest.mark.timeout(120)]
 
 SILENCE_S = 1.0
-# At this rate, `DATA` needs twice the time that an answer may be silent.
-SLOW_BYTES_PER_S = 200_000
 DATA = os.urandom(400_000)
+# The kernel can buffer `DATA`, and then delivers it even after the upload has timed out.
+LARGE_DATA = DATA * 10
 NAME = "packs/a"
 
 OUTAGES: dict[str, Callable[[Proxy], AbstractContextManager[None]]] = {
@@ -62,7 +62,7 @@ def scaled_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
         silence_s=SILENCE_S,
         first_pause_s=0.01,
         max_pause_s=0.2,
-        min_bytes_per_s=SLOW_BYTES_PER_S / 2,
+        min_bytes_per_s=100_000,
     )
 
 
@@ -90,16 +90,16 @@ def find_problem(store: ObjectStore) -> str:
 def test_transfers_may_take_longer_than_the_silence(bucket_server: BucketServer) -> None:
     with running_proxy(bucket_server.endpoint) as proxy:
         store = open_store(parse_repository_address(bucket_server.address(os.urandom(8).hex(), proxy.endpoint)))
-        proxy.bytes_per_s = SLOW_BYTES_PER_S
-        assert store.put_if_absent(NAME, DATA)
-        assert store.get(NAME, len(DATA)) == DATA
-        assert max(proxy.uploaded_bytes, proxy.downloaded_bytes) < 1.5 * len(DATA)
+        proxy.bytes_per_s = len(LARGE_DATA) / (2 * SILENCE_S)
+        assert store.put_if_absent(NAME, LARGE_DATA)
+        assert store.get(NAME, len(LARGE_DATA)) == LARGE_DATA
+        assert max(proxy.uploaded_bytes, proxy.downloaded_bytes) < 1.5 * len(LARGE_DATA)
 
 
 def test_deadline_grows_after_the_link_has_become_slow(store: ObjectStore, proxy: Proxy) -> None:
-    store.put_if_absent("packs/fast", DATA * 10)
-    proxy.bytes_per_s = SLOW_BYTES_PER_S
-    assert store.put_if_absent(NAME, DATA)
+    store.put_if_absent("packs/fast", LARGE_DATA)
+    proxy.bytes_per_s = len(LARGE_DATA) / (3 * SILENCE_S)
+    assert store.put_if_absent(NAME, LARGE_DATA)
 
 
 @pytest.mark.parametrize("fault", [Fault.REQUEST_TIMEOUT, Fault.UNAVAILABLE, Fault.HANG])
