@@ -825,6 +825,14 @@ def restore_running(*, node_id: object) -> None:
     """
 
 
+@_row(NotApplied, Status.FAILED_PRECONDITION, exit_code=ExitCode.UNAVAILABLE)
+def restore_node_unreachable(*, address: object, detail: object) -> None:
+    """The coordinator cannot reach the node at {address}: {detail}.
+
+    Start the node or open its port, and repeat the restore.
+    """
+
+
 @_row(QuiesceError, Status.ABORTED, exit_code=ExitCode.UNAVAILABLE)
 def restore_incomplete(*, state: object, detail: object, command: object) -> None:
     """The restore is incomplete. {state}. {detail}.

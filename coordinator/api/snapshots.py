@@ -33,7 +33,8 @@ from coordinator.upkeep.repository_monitor import RepositoryMonitor
 from coordinator.upkeep.results import WorkKind
 from quiesce import reasons
 from quiesce.addresses import to_client_address
-from quiesce.errors import DamagedObject, InvalidRequest, QuiesceError, UnknownSnapshot, is_error
+from quiesce.client.calls import describe_failure
+from quiesce.errors import DamagedObject, InvalidRequest, QuiesceError, Unavailable, UnknownSnapshot, is_error
 from quiesce.limits import RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import node_pb2, retention_pb2, snapshot_pb2, snapshot_pb2_grpc
@@ -214,7 +215,13 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             end = await repository.run(lambda opened: resolve_target(opened, target, snapshot_id=manifest.snapshot_id))
             check_no_later_changes(manifest, end)
         async with _connect_to_new_nodes(request) as nodes:
-            survey = await survey_new_members(nodes, request.members)
+            try:
+                survey = await survey_new_members(nodes, request.members)
+            except Unavailable as error:
+                # A client would take this error for a failure of the coordinator, and try another one.
+                raise reasons.restore_node_unreachable(
+                    address=error.fields["addresses"], detail=describe_failure(error)
+                ) from error
         plan = plan_restore(request, manifest, survey.waiting.values())
         wanted = node_pb2.RestoreNodeRequest(
             repository=repository.address_with_profile,

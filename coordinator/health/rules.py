@@ -81,8 +81,11 @@ def _check_cluster(state: HealthState) -> Iterator[Condition]:
         observer = f"coordinator {state.observer}" if state.observer else "this machine"
         if state.awaits_restore:
             summary = "The nodes have no data, and wait for a restore."
-            remedy = "Restore the newest state with `quiesce restore --at end`: docs/runbooks/site-lost.md"
-            remedy = f"{remedy}. For a standby, give --standby instead: two primaries would both accept writes."
+            remedy = (
+                "Unless a restore is running, restore the newest state with `quiesce restore --at end`: "
+                "docs/runbooks/site-lost.md. For a standby, give --standby instead: two primaries would both accept "
+                "writes."
+            )
         elif not isinstance(error, NotAuthenticated):
             summary = f"No node answers {observer}."
             remedy = "Start the nodes. If they run, check their addresses, their ports and the certificates."

@@ -138,7 +138,8 @@ class JobRunner:
             self._next_outage_event_s = self._waiting_s + self._outage_event_pause_s
             self._outage_event_pause_s *= 2
             self.add_event(f"waiting for the repository: {visible_wait.operation}: {visible_wait.problem}")
-        self._publish_state()
+        # The estimate of the remaining time must include this wait.
+        self.publish_progress(self._step_progress)
 
     @property
     def is_waiting_for_repository(self) -> bool:

@@ -179,6 +179,7 @@ class AsyncSnapshots(ServiceClient):
 
         Raises:
             RestoreIncomplete: only some nodes have finished. The error says whether their cluster serves.
+            RestoreNodeUnreachable: the coordinator cannot connect to a node. Nothing was restored.
             RestoreDiffers: some nodes have finished an earlier restore, with other arguments.
         """
         request = _build_restore_request(

@@ -269,7 +269,14 @@ def test_killed_node_finishes_later_and_keeps_the_writes_of_the_others(source: S
         source.archive_records(10)
         refused(run("restore", "s1", *options), reasons.restore_differs)
         refused(run(*restore, "--without-database=people"), reasons.restore_differs)
-        assert read_result(run(*restore, "--output=json"))["records"] == restored_count
+        cluster.nodes[2].kill()
+        refused(run(*restore, "--wait=1s"), reasons.restore_node_unreachable, cluster.members[2])
+        # An operator starts the node, and repeats the command without waiting for it.
+        with start_command(tmp_path, *restore) as command:
+            until(lambda: "Waiting for" in command.tail(), 60, "the command waits for the node")
+            cluster.nodes[2].start()
+            assert command.wait(120) == 0, command.tail()
+            assert f"{restored_count:,} records" in command.tail()
         cluster.wait_until_serving()
         cluster.nodes[1].kill()
         with cluster.client() as client:

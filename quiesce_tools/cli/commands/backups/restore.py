@@ -535,7 +535,13 @@ def _restore_into_waiting_nodes(
     node_client = partial(_connect_to_members, members, source.coordinator)
     addresses = list(map(to_client_address, members.values()))
     with node_client() as client:
-        earlier_request = _find_earlier_restore(output, _fetch_statuses(client, addresses))
+        statuses = _fetch_statuses(client, addresses)
+        earlier_request = _find_earlier_restore(output, statuses)
+        was_attempted = any(status.HasField("restored_by") or status.prepared_cluster_ids for status in statuses)
+        if earlier_request is None and was_attempted:
+            # Perhaps only a node that is still starting can show that an earlier restore is unfinished.
+            _wait_for_members(client, addresses, wait)
+            earlier_request = _find_earlier_restore(output, _fetch_statuses(client, addresses))
     if earlier_request is not None:
         source = _select_earlier_point(source, earlier_request)
         options = replace(options, target=source.target)
