@@ -26,7 +26,9 @@ from typing import IO, Any
 
 import quiesce_tools.cli.commands
 from quiesce.sql.parsing.parser import parse_statement
+from quiesce_core.daemon import child_main
 from quiesce_tools.__main__ import main
+from scripts.harness.forked_children import fork_children_with
 from scripts.harness.paths import ROOT
 
 # These act while a process starts or imports modules, so such a process must start in the usual way.
@@ -34,6 +36,10 @@ _ACT_AT_START = ("LD_PRELOAD", "QUIESCE_FAILPOINT")
 # With this variable, a forked process and its workers keep their priority. On a busy machine, a worker at idle priority
 # stands still for ten seconds and more, which a test with shorter timeouts would take for a hang.
 KEEP_PRIORITY_VARIABLE = "TEST_KEEP_PRIORITY"
+# If the launcher starts with this variable, the children of its daemons are forked, too. That is no default, because
+# other tests find these children by their command lines.
+FORK_CHILDREN_VARIABLE = "TEST_FORK_CHILDREN"
+_CHILD_MODULES = ("nodes.worker.programs", "coordinator.upkeep.archiver", "quiesce_core.repository.storage.bucket")
 _REQUEST_BYTES = 1 << 20
 _PR_SET_PDEATHSIG = 1
 
@@ -49,7 +55,7 @@ def needs_own_session(arguments: Sequence[str]) -> bool:
 class Forked:
     """A process made by the launcher, with the methods of `subprocess.Popen` that the tests use."""
 
-    def __init__(self, launcher: Launcher, pid: int) -> None:
+    def __init__(self, launcher: LauncherClient, pid: int) -> None:
         self.pid = pid
         self.returncode: int | None = None
         self._launcher = launcher
@@ -75,23 +81,12 @@ class Forked:
         return self.returncode
 
 
-class Launcher:
-    """The process that forks commands. It ends with the process that made it, and so does all that it forked."""
+class LauncherClient:
+    """The connection to a process that forks on request."""
 
-    def __init__(self) -> None:
-        self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    def __init__(self, connection: socket.socket) -> None:
+        self._socket = connection
         self._lock = threading.Lock()
-        with theirs:
-            command = [sys.executable, "-m", "scripts.harness.launcher", str(theirs.fileno())]
-            # Linux shares the processors between sessions. In one session, the busy processes of other tests would take
-            # all the time from the workers of a backup, which have idle priority.
-            self._process = subprocess.Popen(
-                command, cwd=ROOT, pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL, start_new_session=True
-            )
-
-    @staticmethod
-    def can_start(environment: Mapping[str, str]) -> bool:
-        return sys.platform == "linux" and not any(name in environment for name in _ACT_AT_START)
 
     def start(
         self,
@@ -113,6 +108,25 @@ class Launcher:
             self._socket.sendmsg([json.dumps(request).encode()], rights)
             return json.loads(self._socket.recv(_REQUEST_BYTES))
 
+
+class Launcher(LauncherClient):
+    """The process that forks commands. It ends with the process that made it, and so does all that it forked."""
+
+    def __init__(self) -> None:
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        super().__init__(ours)
+        with theirs:
+            command = [sys.executable, "-m", "scripts.harness.launcher", str(theirs.fileno())]
+            # Linux shares the processors between sessions. In one session, the busy processes of other tests would take
+            # all the time from the workers of a backup, which have idle priority.
+            self._process = subprocess.Popen(
+                command, cwd=ROOT, pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL, start_new_session=True
+            )
+
+    @staticmethod
+    def can_start(environment: Mapping[str, str]) -> bool:
+        return sys.platform == "linux" and not any(name in environment for name in _ACT_AT_START)
+
     def close(self) -> None:
         self._socket.close()
         self._process.wait()
@@ -123,6 +137,9 @@ def _import_all() -> None:
         importlib.import_module(module.name)
     for name in ("nodes.daemon", "coordinator.daemon", "quiesce_tools.cli.doctor.command"):
         importlib.import_module(name)
+    if FORK_CHILDREN_VARIABLE in os.environ:
+        for name in _CHILD_MODULES:
+            importlib.import_module(name)
     # The first use builds the parser.
     parse_statement("SELECT 1")
 
@@ -159,8 +176,28 @@ def _serve(requests: socket.socket) -> list[str] | None:
         requests.send(json.dumps(child).encode())
 
 
+def _start_child_launcher() -> None:
+    """Give this daemon a launcher for its children. It must be forked now, before the daemon has threads."""
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    if launcher_pid := os.fork():
+        theirs.close()
+        fork_children_with(LauncherClient(ours), launcher_pid)
+        return
+    ours.close()
+    # The end of the daemon closes the socket. Then this process ends, and the system kills its children.
+    if (arguments := _serve(theirs)) is not None:
+        sys.argv = [child_main.__name__, *arguments]
+        child_main.main()
+    os._exit(0)
+
+
 def _ignore_priority_changes() -> None:
-    for name in ("sched_setscheduler", "setpriority", "nice"):
+    def refuse_idle_priority(*_: object) -> None:
+        raise PermissionError
+
+    # If a node believed that its worker has idle priority, it would replace the worker when the machine is busy.
+    os.sched_setscheduler = refuse_idle_priority
+    for name in ("setpriority", "nice"):
         setattr(os, name, lambda *_: 0)
 
 
@@ -178,4 +215,6 @@ if __name__ == "__main__":
         sys.argv = ["quiesce", *command]
         if KEEP_PRIORITY_VARIABLE in os.environ:
             _ignore_priority_changes()
+        if FORK_CHILDREN_VARIABLE in os.environ and command[0] in ("node", "coordinator"):
+            _start_child_launcher()
         main()

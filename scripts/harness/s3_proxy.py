@@ -36,8 +36,6 @@ from urllib.parse import urlsplit
 # With the segments and buffers of the loopback device, a sender could hand megabytes to its kernel at once.
 _SEGMENT_BYTES = 1460
 _RECEIVE_BUFFER_BYTES = 65_536
-# A body crosses the link in chunks that take this long, so that parallel transfers take turns.
-_CHUNK_S = 0.01
 _MAX_CHUNK_BYTES = 262_144
 # A transfer whose thread woke up late may catch up by this much. Otherwise a busy machine would slow the link down.
 _CATCH_UP_S = 0.1
@@ -153,6 +151,8 @@ class Proxy(ThreadingHTTPServer):
         # The bandwidth in each direction, which all connections share, and the bandwidth of a single connection.
         self.bytes_per_s = math.inf
         self.connection_bytes_per_s = math.inf
+        # A body crosses the link in chunks that take this long, so that parallel transfers take turns.
+        self.chunk_s = 0.01
         self.uplink = _Direction()
         self.downlink = _Direction()
         # The highest number of requests that were in progress at once. A test may reset it to 0.
@@ -273,6 +273,12 @@ class Proxy(ThreadingHTTPServer):
         """Pause the loop of the server, for which a socket that does not listen is always ready."""
         if self.outage is Outage.REFUSED:
             time.sleep(_POLL_S)
+
+    def shutdown(self) -> None:
+        """End the loop of the server. A socket that stops listening wakes the loop, so it need not poll often."""
+        with suppress(OSError):
+            socket.socket.shutdown(self.socket, socket.SHUT_RD)
+        super().shutdown()
 
     def server_close(self) -> None:
         """Close the listening socket, and end the requests that hang."""
@@ -401,7 +407,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _choose_chunk_bytes(self) -> int:
         bytes_per_s = min(self.server.bytes_per_s, self.server.connection_bytes_per_s)
-        return int(min(max(bytes_per_s * _CHUNK_S, _SEGMENT_BYTES), _MAX_CHUNK_BYTES))
+        return int(min(max(bytes_per_s * self.server.chunk_s, _SEGMENT_BYTES), _MAX_CHUNK_BYTES))
 
     def _cross_link(self, direction: _Direction, size: int, previous_crossed_at: float) -> float:
         """Wait until a chunk has crossed the link, and return the time at which it was due."""
@@ -446,7 +452,7 @@ class _Handler(BaseHTTPRequestHandler):
 def running_proxy(upstream: str, tls: ssl.SSLContext | None = None, host: str = "127.0.0.1") -> Iterator[Proxy]:
     """Run a proxy during the block."""
     with Proxy(upstream, tls, host) as proxy:
-        thread = threading.Thread(target=proxy.serve_forever, name="proxy", args=(_POLL_S,))
+        thread = threading.Thread(target=proxy.serve_forever, name="proxy")
         thread.start()
         try:
             yield proxy

@@ -18,7 +18,8 @@ _CLASS = "Item"
 _BULK_RECORD_BYTES = 2_000
 _SMALL_RECORD_BYTES = 30
 _BATCH_RECORDS = 250
-_WRITE_PAUSE_S = 0.5
+# The archiver writes a change file every two seconds, so it always has something to upload.
+_WRITE_PAUSE_S = 1.0
 
 # The text of each record.
 Contents = dict[RID, str]

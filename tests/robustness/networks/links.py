@@ -40,7 +40,8 @@ class Disturbance:
     def apply(self) -> Iterator[None]:
         """Disturb the link during the block. Afterwards, it is perfect."""
         self._set_quality(self._step.quality)
-        thread = threading.Thread(target=self._change_link, args=(len(self._proxy.requests),))
+        begin_at_bytes = self._count_traffic_bytes() + self._step.undisturbed_bytes
+        thread = threading.Thread(target=self._change_link, args=(begin_at_bytes,))
         thread.start()
         try:
             yield
@@ -49,10 +50,13 @@ class Disturbance:
             thread.join()
             self._set_quality(_PERFECT_QUALITY)
 
-    def _change_link(self, earlier_requests: int) -> None:
+    def _count_traffic_bytes(self) -> int:
+        return self._proxy.uploaded_bytes + self._proxy.downloaded_bytes
+
+    def _change_link(self, begin_at_bytes: int) -> None:
         # A command that has never reached its server assumes a wrong address, and does not wait for long.
-        while len(self._proxy.requests) == earlier_requests:
-            if self._ended.wait(0.01):
+        while self._count_traffic_bytes() <= begin_at_bytes:
+            if self._ended.wait(self._proxy.chunk_s):
                 return
         for change in self._step.changes:
             if self._ended.wait(change.pause_s):

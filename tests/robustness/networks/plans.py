@@ -7,7 +7,7 @@ the data, which is longer than the silence timeout and the stall timeout, as wit
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from random import Random
 
@@ -74,11 +74,12 @@ class LinkChange:
 
 @dataclass(frozen=True)
 class Step:
-    """An operation. The changes of the link begin with its first request."""
+    """An operation. The changes of the link begin after its first request, and after `undisturbed_bytes` of traffic."""
 
     operation: Operation
     quality: Quality
     changes: tuple[LinkChange, ...]
+    undisturbed_bytes: int = 0
 
 
 @dataclass(frozen=True)
@@ -135,7 +136,7 @@ def draw_plan(seed: int) -> Plan:
         node_count=1 if is_large else random.choice([1, 1, 1, 3]),
         is_encrypted=random.random() < 0.5,
         restores_into_waiting_node=random.random() < 0.5,
-        steps=tuple(steps),
+        steps=tuple(_aim_at_transfer(random, step, data_bytes) for step in steps),
     )
 
 
@@ -160,6 +161,19 @@ def _draw_step(random: Random, operation: Operation, data_bytes: int) -> Step:
         outage = random.choice([None, *Outage])
         changes.append(LinkChange(pause_s, draw_quality(), outage, random.uniform(0.2, _MAX_SHORT_OUTAGE_S)))
     return Step(operation, quality, tuple(changes))
+
+
+def _aim_at_transfer(random: Random, step: Step, data_bytes: int) -> Step:
+    """Move the first change into the transfer of the data, for half of the operations that transfer all data.
+
+    An operation begins with many small requests. After a pause in seconds, most outages would only hit those.
+    """
+    transfers_little = step.operation in (Operation.INCREMENTAL_BACKUP, Operation.PRUNE)
+    if transfers_little or not step.changes or random.random() < 0.5:
+        return step
+    first_change, *later_changes = step.changes
+    changes = (replace(first_change, pause_s=0), *later_changes)
+    return replace(step, changes=changes, undisturbed_bytes=random.randrange(data_bytes))
 
 
 def _add_long_outage(random: Random, step: Step, data_bytes: int) -> Step:

@@ -29,7 +29,7 @@ from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.repository import list_snapshot_objects
 from quiesce_core.repository.storage.storage import PACKS, TABLES
 from scripts.harness.cli import quiesce, user_environment
-from scripts.harness.cluster import STABLE_LEADER, Cluster, set_variables
+from scripts.harness.cluster import Cluster, set_variables
 from scripts.harness.launcher import KEEP_PRIORITY_VARIABLE
 from scripts.harness.s3_proxy import Proxy, running_proxy
 from scripts.harness.s3_server import BUCKET, S3Server
@@ -45,6 +45,10 @@ _COPY = "copy"
 _OPERATION_TIMEOUT_S = 90
 _CLUSTER_OPERATIONS = (Operation.ARCHIVE, Operation.FULL_BACKUP, Operation.INCREMENTAL_BACKUP, Operation.POLICY_COPY)
 _MAX_REFUSALS = 5
+# Idle nodes spend much of their processor time on ticks and heartbeats. An election needs 5 to 10 s without a leader.
+_NODE_OPTIONS = {"tick": "500ms", "heartbeat-ticks": "1", "election-ticks": "10"}
+# Each chunk wakes the proxy and its client. This is still far below the silence timeout.
+_LINK_CHUNK_S = 0.04
 
 
 @dataclass(eq=False)
@@ -122,6 +126,8 @@ class _Scenario:
             create_repository(self._format_address(name), keys, clock_ms())
         self._cluster_link = resources.enter_context(running_proxy(self._s3.endpoint))
         self._remote_link = resources.enter_context(running_proxy(self._s3.endpoint))
+        self._cluster_link.chunk_s = _LINK_CHUNK_S
+        self._remote_link.chunk_s = _LINK_CHUNK_S
         self._cluster_link.retry_after_s = 1
         options = {
             "repository": self._format_address(_PRIMARY, self._cluster_link),
@@ -131,7 +137,7 @@ class _Scenario:
         self._cluster = Cluster(
             self._directory / "cluster",
             size=plan.node_count,
-            node_options=STABLE_LEADER,
+            node_options=_NODE_OPTIONS,
             coordinator_options=options,
         )
         resources.callback(self._cluster.kill)
@@ -174,7 +180,7 @@ class _Scenario:
                 waited_s = time.monotonic() - disturbance.long_outage_began_s
                 # Earlier failures of a request count towards the limit, too.
                 assert waited_s > OUTAGE_LIMIT_S / 2, f"it gave up after only {waited_s:.1f} s"
-            self.counts["failures after a long outage"] += 1
+            self.counts[f"long outages that failed: {step.operation.value}"] += 1
             self._had_long_outage = True
             self._repeat_refused_calls(operation, None)
         self._had_long_outage |= disturbance.long_outage_began_s is not None
