@@ -126,10 +126,15 @@ class S3Server(BucketServer):
         until(stores_object, what="the S3 server starts")
 
 
+def find_minio() -> str:
+    """Return the path of MinIO. Skip the test without it."""
+    return program("minio", "conda-forge's package minio-server")
+
+
 @contextmanager
 def running_s3(directory: Path, credentials: tuple[str, str] = (KEY, SECRET)) -> Iterator[S3Server]:
     """Run a server in `directory` during the block. The default credentials are in the environment."""
-    server = S3Server(program("minio", "conda-forge's package minio-server"), directory, credentials)
+    server = S3Server(find_minio(), directory, credentials)
     with set_variables(AWS_ACCESS_KEY_ID=KEY, AWS_SECRET_ACCESS_KEY=SECRET):
         try:
             server.start()

@@ -1,19 +1,18 @@
 """A sample of the generated links of tests/robustness/networks. `make networks` runs 200 seeds."""
 
-from pathlib import Path
-
 import pytest
 
-from scripts.harness.s3_server import S3Server
+from scripts.harness.s3_server import find_minio
 from tests.robustness.networks.plans import STALL_TIMEOUT_S, Operation, draw_plan
-from tests.robustness.networks.scenario import run_seed
+from tests.robustness.networks.runner import PASSED, run_seeds
 
 SEED = 7309
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.promise("P23", fault="the link to the bucket is slow, throttled and interrupted")
-def test_long_work_finishes_over_a_slow_and_interrupted_link(s3: S3Server, tmp_path: Path) -> None:
+def test_long_work_finishes_over_a_slow_and_interrupted_link() -> None:
+    find_minio()
     plan = draw_plan(SEED)
     # If the generator changes, choose another quick seed with these properties.
     backup = next(step for step in plan.steps if step.operation is Operation.FULL_BACKUP)
@@ -21,4 +20,8 @@ def test_long_work_finishes_over_a_slow_and_interrupted_link(s3: S3Server, tmp_p
     assert all(plan.data_bytes / quality.bytes_per_s > STALL_TIMEOUT_S for quality in qualities)
     assert plan.is_encrypted
 
-    assert run_seed(plan, s3, tmp_path)["outages"]
+    # In a job, the proxy and MinIO do not compete with the other tests for one share of the processors.
+    counts = run_seeds([SEED], job_count=1)
+
+    assert counts[PASSED], "the output shows the steps and the error"
+    assert counts["outages"]

@@ -71,6 +71,8 @@ def _prepare_job() -> Iterator[S3Server]:
         variables = set_variables(
             # A context of the user would lead the commands to another cluster.
             XDG_CONFIG_HOME=str(directory),
+            # A coordinator that is killed leaves its temporary files.
+            TMPDIR=str(directory),
             # Each client of the bucket would parse all certificate authorities of the machine, although it uses HTTP.
             SSL_CERT_FILE=str(certificates / "ca.crt"),
             SSL_CERT_DIR=None,

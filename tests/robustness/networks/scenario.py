@@ -234,7 +234,7 @@ class _Scenario:
         assert not job.backup.failed_nodes, f"the backup blames a node:\n{events}"
         assert job.attempts == 1, f"the backup began again:\n{events}"
         if job.state != JOB_STATE_SUCCEEDED:
-            raise OperationFailed(job.error.message, has_begun=bool(job.backup.node_id))
+            raise OperationFailed(job.error.message)
         return job.snapshot_id
 
     def _wait_for_policy_backup(self, previous_job_id: str) -> Job:
