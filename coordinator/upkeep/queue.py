@@ -96,7 +96,7 @@ def postpone_on_error(*, unless: tuple[type[QuiesceError], ...] = ()) -> Iterato
     except unless:
         raise
     except QuiesceError as error:
-        log.warning("upkeep waits for the cluster", error=error.message())
+        log.warning("upkeep is postponed", error=error.message())
         raise WorkPostponed from error
 
 

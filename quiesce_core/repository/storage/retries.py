@@ -65,7 +65,8 @@ class Retrier:
         self._outage_began_s = 0.0
         self._attempt_began_s = 0.0
         self._has_reported = False
-        self._follows_interrupt = isinstance(sys.exception(), KeyboardInterrupt)
+        # The outage may be that of another repository: a copy whose source has failed cleans up in its target.
+        self._is_cleanup = isinstance(sys.exception(), KeyboardInterrupt | RepositoryUnreachable)
         # Shows the latest failure in `Link.find_wait`, until the request makes progress.
         self._visible_problem = contextlib.ExitStack()
         # Set while the current attempt uploads.
@@ -139,7 +140,7 @@ class Retrier:
         # After a failure or Ctrl-C, the work removes its notes from the repository. That must not delay its end by
         # another whole outage, because the notes also expire by themselves.
         has_just_given_up = time.monotonic() - self._link.gave_up_s < timeouts.short_outage_s
-        if self._limit is RetryLimit.CALL or has_probably_wrong_address or has_just_given_up or self._follows_interrupt:
+        if self._limit is RetryLimit.CALL or has_probably_wrong_address or has_just_given_up or self._is_cleanup:
             return min(timeouts.short_outage_s, timeouts.outage_s)
         return timeouts.outage_s
 

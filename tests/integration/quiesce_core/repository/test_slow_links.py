@@ -189,6 +189,21 @@ def test_long_outage_names_the_bucket(
         list(pool.map(assert_fails, OPERATIONS))
 
 
+def test_cleanup_in_another_repository_does_not_wait_for_a_second_outage(
+    store: ObjectStore, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A copy removes its note from the target after it has given up on the source, and both may share one uplink."""
+    store.put_if_absent(NAME, b"x")
+    pauses_s: list[float] = []
+    monkeypatch.setattr(retries, "sleep", pauses_s.append)
+    try:
+        raise RepositoryUnreachable(repository="s3://source", detail="the server does not answer")
+    except RepositoryUnreachable:
+        with proxy.interrupted(Outage.RESET), pytest.raises(RepositoryUnreachable):
+            store.delete(NAME)
+    assert sum(pauses_s) < 1
+
+
 def test_uploads_that_hang_are_named(store: ObjectStore, proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
     set_store_timeouts(monkeypatch, outage_s=1)
     with ThreadPoolExecutor(1) as pool, proxy.failing(Fault.HANG, "PUT"):
