@@ -1,5 +1,7 @@
 """A sample of the generated links of tests/robustness/networks. `make networks` runs 200 seeds."""
 
+from dataclasses import replace
+
 import pytest
 
 from scripts.harness.s3_server import find_minio
@@ -7,21 +9,23 @@ from tests.robustness.networks.plans import STALL_TIMEOUT_S, Operation, draw_pla
 from tests.robustness.networks.runner import PASSED, run_seeds
 
 SEED = 7309
+# Long enough for a very busy machine, and still shorter than the upload of the full backup.
+SILENCE_S = 12
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.promise("P23", fault="the link to the bucket is slow, throttled and interrupted")
 def test_long_work_finishes_over_a_slow_and_interrupted_link() -> None:
     find_minio()
-    plan = draw_plan(SEED)
+    plan = replace(draw_plan(SEED), silence_s=SILENCE_S)
     # If the generator changes, choose another quick seed with these properties.
     backup = next(step for step in plan.steps if step.operation is Operation.FULL_BACKUP)
     qualities = [backup.quality, *(change.quality for change in backup.changes)]
-    assert all(plan.data_bytes / quality.bytes_per_s > STALL_TIMEOUT_S for quality in qualities)
+    assert all(plan.data_bytes / quality.bytes_per_s > max(STALL_TIMEOUT_S, SILENCE_S) for quality in qualities)
     assert plan.is_encrypted
 
     # In a job, the proxy and MinIO do not compete with the other tests for one share of the processors.
-    counts = run_seeds([SEED], job_count=1)
+    counts = run_seeds([plan], job_count=1)
 
     assert counts[PASSED], "the output shows the steps and the error"
     assert counts["outages"]

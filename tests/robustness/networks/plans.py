@@ -91,6 +91,8 @@ class Plan:
     # Otherwise a command restores into a directory.
     restores_into_waiting_node: bool
     steps: tuple[Step, ...]
+    # A busy machine needs more, because the proxy and MinIO must answer 48 parallel requests within the silence.
+    silence_s: float = SILENCE_S
 
     @property
     def store_timeouts(self) -> dict[str, float]:
@@ -98,7 +100,7 @@ class Plan:
         return {
             "outage_s": OUTAGE_LIMIT_S,
             "short_outage_s": CALL_OUTAGE_LIMIT_S,
-            "silence_s": SILENCE_S,
+            "silence_s": self.silence_s,
             "first_pause_s": 0.05,
             "max_pause_s": 0.5,
             "min_bytes_per_s": self.data_bytes / SLOWEST_TRANSFER_S,

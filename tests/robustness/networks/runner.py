@@ -23,22 +23,22 @@ from scripts.harness.cluster import set_variables, use_test_certificate
 from scripts.harness.daemon import Daemon
 from scripts.harness.launcher import FORK_CHILDREN_VARIABLE, Launcher
 from scripts.harness.s3_server import S3Server, running_s3
-from tests.robustness.networks.plans import draw_plan
+from tests.robustness.networks.plans import Plan
 from tests.robustness.networks.scenario import run_seed
 
 PASSED = "passed seeds"
 FAILED = "failed seeds"
 
 
-def run_seeds(seeds: Sequence[int], job_count: int) -> Counter[str]:
-    """Run the seeds, print a line for each, and return the sum of their counts."""
+def run_seeds(plans: Sequence[Plan], job_count: int) -> Counter[str]:
+    """Run the plans of seeds, print a line for each, and return the sum of their counts."""
     context = get_context("spawn")
     # A job takes the next seed when it is free, because some seeds take five times as long as others. None ends it.
-    waiting_seeds: Queue[int | None] = context.Queue()
+    waiting_plans: Queue[Plan | None] = context.Queue()
     job_totals: Queue[Counter[str]] = context.Queue()
-    for seed in [*seeds, *[None] * job_count]:
-        waiting_seeds.put(seed)
-    jobs = [context.Process(target=_run_job, args=(waiting_seeds, job_totals)) for _ in range(job_count)]
+    for plan in [*plans, *[None] * job_count]:
+        waiting_plans.put(plan)
+    jobs = [context.Process(target=_run_job, args=(waiting_plans, job_totals)) for _ in range(job_count)]
     with contextlib.ExitStack() as cleanup:
         for job in jobs:
             job.start()
@@ -48,7 +48,7 @@ def run_seeds(seeds: Sequence[int], job_count: int) -> Counter[str]:
     return sum((job_totals.get() for job in jobs if job.exitcode == 0), Counter[str]())
 
 
-def _run_job(waiting_seeds: Queue[int | None], job_totals: Queue[Counter[str]]) -> None:
+def _run_job(waiting_plans: Queue[Plan | None], job_totals: Queue[Counter[str]]) -> None:
     # Linux shares the processors between sessions, and the daemons have their own. If all proxies and all MinIOs were
     # in one session, they would starve on a busy machine, and the links would have outages that no plan contains.
     os.setsid()
@@ -57,8 +57,8 @@ def _run_job(waiting_seeds: Queue[int | None], job_totals: Queue[Counter[str]]) 
     set_parent_death_signal(signal.SIGTERM)
     totals: Counter[str] = Counter()
     with contextlib.suppress(KeyboardInterrupt), _prepare_job() as s3:
-        while (seed := waiting_seeds.get()) is not None:
-            totals += _run_and_report(seed, s3)
+        while (plan := waiting_plans.get()) is not None:
+            totals += _run_and_report(plan, s3)
     job_totals.put(totals)
 
 
@@ -86,15 +86,14 @@ def _prepare_job() -> Iterator[S3Server]:
         yield resources.enter_context(running_s3(directory / "s3"))
 
 
-def _run_and_report(seed: int, s3: S3Server) -> Counter[str]:
-    plan = draw_plan(seed)
-    directory = Path(tempfile.mkdtemp(prefix=f"quiesce-networks-{seed}-"))
+def _run_and_report(plan: Plan, s3: S3Server) -> Counter[str]:
+    directory = Path(tempfile.mkdtemp(prefix=f"quiesce-networks-{plan.seed}-"))
     began_s = time.monotonic()
     try:
         counts = run_seed(plan, s3, directory)
     except Exception:  # noqa: BLE001 - the other seeds do not depend on this one
-        print(f"Seed {seed} FAILED:\n{traceback.format_exc()}", flush=True)
+        print(f"Seed {plan.seed} FAILED:\n{traceback.format_exc()}", flush=True)
         return Counter([FAILED])
-    print(f"Seed {seed} passed in {time.monotonic() - began_s:.0f} s: {plan}", flush=True)
+    print(f"Seed {plan.seed} passed in {time.monotonic() - began_s:.0f} s: {plan}", flush=True)
     shutil.rmtree(directory)
     return counts + Counter([PASSED])
