@@ -197,7 +197,7 @@ def test_cleanup_in_another_repository_does_not_wait_for_a_second_outage(
     pauses_s: list[float] = []
     monkeypatch.setattr(retries, "sleep", pauses_s.append)
     try:
-        raise RepositoryUnreachable(repository="s3://source", detail="the server does not answer")
+        raise RepositoryUnreachable(repository="s3://source", detail="no answer")  # noqa: TRY301 - as in a copy
     except RepositoryUnreachable:
         with proxy.interrupted(Outage.RESET), pytest.raises(RepositoryUnreachable):
             store.delete(NAME)
