@@ -146,7 +146,7 @@ BALLAST_FILE = ".ballast"
 _BALLAST_BYTES, _BALLAST_DISK_SHARE = 4 << 20, 1 / 16
 # What a note needs besides its bytes: whole blocks, and new folders.
 _NOTE_OVERHEAD_BYTES = 16 << 10
-_FILE_TIME_RESOLUTION_S = 2.0
+FILE_TIME_RESOLUTION_S = 2.0
 _AT_FDCWD = -100
 _RENAME_NOREPLACE = 1
 
@@ -441,7 +441,7 @@ def _derive_file_version(file_stat: os.stat_result) -> str:
 
     File times are coarse, so a second change within the same tick would be invisible. Git's index has the same rule.
     """
-    if time.time() - file_stat.st_ctime < _FILE_TIME_RESOLUTION_S:
+    if time.time() - file_stat.st_ctime < FILE_TIME_RESOLUTION_S:
         return ""
     return f"{file_stat.st_ino}-{file_stat.st_ctime_ns}"
 

@@ -124,6 +124,6 @@ def test_damaged_pack_of_the_same_job_in_a_directory_is_not_reused(
         data = repository.objects.get(info.name)
         repository.objects.replace(info.name, data[:20] + bytes(20) + data[40:])
     # Let the files count as old. They then have versions, like the objects of a bucket.
-    monkeypatch.setattr(storage, "_FILE_TIME_RESOLUTION_S", 0)
+    monkeypatch.setattr(storage, "FILE_TIME_RESOLUTION_S", 0)
     take_snapshot(store, repository, "s2", writer_id="job")
     verify_snapshot(repository, "s2")
