@@ -44,7 +44,6 @@ _PRIMARY = "primary"
 _COPY = "copy"
 _OPERATION_TIMEOUT_S = 90
 _CLUSTER_OPERATIONS = (Operation.ARCHIVE, Operation.FULL_BACKUP, Operation.INCREMENTAL_BACKUP, Operation.POLICY_COPY)
-_MAX_REFUSALS = 5
 # Idle nodes spend much of their processor time on ticks and heartbeats. An election needs 5 to 10 s without a leader.
 _NODE_OPTIONS = {"tick": "500ms", "heartbeat-ticks": "1", "election-ticks": "10"}
 # Each chunk wakes the proxy and its client. This is still far below the silence timeout.
@@ -56,8 +55,6 @@ class OperationFailed(Exception):
     """An operation has ended with an error of the product."""
 
     message: str
-    # False: a call was refused before the work began. The caller of a call does not wait for long.
-    has_begun: bool = True
 
     def __str__(self) -> str:
         return self.message
@@ -170,36 +167,21 @@ class _Scenario:
         disturbance = Disturbance(link, step, self._plan.seed, self._log)
         try:
             with disturbance.apply():
-                self._repeat_refused_calls(operation, disturbance)
+                operation()
         except OperationFailed as failure:
             if disturbance.long_outage_began_s is None:
                 raise
             self._log(f"  failed: {failure}")
             self._check_error(failure)
-            if failure.has_begun:
-                waited_s = time.monotonic() - disturbance.long_outage_began_s
-                # Earlier failures of a request count towards the limit, too.
-                assert waited_s > OUTAGE_LIMIT_S / 2, f"it gave up after only {waited_s:.1f} s"
+            waited_s = time.monotonic() - disturbance.long_outage_began_s
+            # Earlier failures of a request count towards the limit, too.
+            assert waited_s > OUTAGE_LIMIT_S / 2, f"it gave up after only {waited_s:.1f} s"
             self.counts[f"long outages that failed: {step.operation.value}"] += 1
             self._had_long_outage = True
-            self._repeat_refused_calls(operation, None)
+            operation()
         self._had_long_outage |= disturbance.long_outage_began_s is not None
         self.counts["operations"] += 1
         self.counts["outages"] += len(disturbance.outages)
-
-    def _repeat_refused_calls(self, operation: Callable[[], None], disturbance: Disturbance | None) -> None:
-        for _ in range(_MAX_REFUSALS):
-            try:
-                operation()
-            except OperationFailed as failure:
-                if failure.has_begun or (disturbance and disturbance.long_outage_began_s):
-                    raise
-                self._log(f"  refused: {failure}")
-                self._check_error(failure)
-                self.counts["refused calls"] += 1
-            else:
-                return
-        operation()
 
     def _check_error(self, failure: OperationFailed) -> None:
         assert f"s3://{BUCKET}/{self._prefix}/" in failure.message, "the error does not name the bucket"
@@ -316,7 +298,6 @@ class _Scenario:
     def _restore_into_waiting_node(self, address: str, target: list[str], directory: Path) -> Contents:
         options = {"repository": address, "stall-timeout": f"{STALL_TIMEOUT_S}s"}
         cluster = Cluster(directory, size=1, await_restore=True, coordinator_options=options)
-        earlier_requests = len(self._remote_link.requests)
         try:
             cluster.start()
             cluster.wait_until_awaiting_restore()
@@ -324,9 +305,6 @@ class _Scenario:
             self._run_command("restore", *target, *daemons, "--member", f"1={cluster.members[1]}")
             with cluster.client() as client:
                 return {record.rid: record["text"] for record in client.scan(DATABASE)}
-        except OperationFailed as failure:
-            failure.has_begun = any(f"/{PACKS}" in path for _, path in self._remote_link.requests[earlier_requests:])
-            raise
         finally:
             cluster.kill()
 
