@@ -61,8 +61,10 @@ def run_history(seed: int) -> Counter[str]:
 
 def _requests_without_threads() -> AbstractContextManager[object]:
     """Objects in memory need no read-ahead, and threads would take most of the time."""
+    initialize_pool = RequestPool.__init__
 
-    def initialize(pool: Any, run: Callable[[object], object], *_: object, **__: object) -> None:
+    def initialize(pool: Any, run: Callable[[object], object], parallel: int, thread_name: str) -> None:
+        initialize_pool(pool, run, parallel, thread_name)
         pool.run = run
 
     def submit(pool: Any, request: object) -> Future[object]:
@@ -73,7 +75,7 @@ def _requests_without_threads() -> AbstractContextManager[object]:
             future.set_exception(error)
         return future
 
-    return patch.multiple(RequestPool, __init__=initialize, submit=submit, close=lambda _: None)
+    return patch.multiple(RequestPool, __init__=initialize, submit=submit)
 
 
 class _Checker:
