@@ -105,7 +105,7 @@ fn is_in_range(message: &Message) -> bool {
         message.commit_term,
         message.reject_hint,
     ];
-    // Nodes do not request a state transfer: the leader detects which follower needs one.
+    // Nodes do not use `request_snapshot`. `RaftCore::build_snapshot_message` gives the reason.
     numbers.iter().all(|number| *number < MAX_TERM_OR_INDEX) && message.request_snapshot == 0
 }
 

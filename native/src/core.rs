@@ -4,11 +4,12 @@ use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList};
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Message, MessageType};
-use raft::{Config, RawNode, ReadOnlyOption, SnapshotStatus, StateRole};
+use raft::{Config, RawNode, ReadOnlyOption, SnapshotStatus, StateRole, Storage};
 
 use crate::admission::{admit, is_plausible_term, Admission};
 use crate::configuration;
 use crate::convert;
+use crate::elections::{tick_without_campaign, VoteDelay};
 use crate::ready::{LightReady, Ready};
 use crate::status::Status;
 use crate::view::LogView;
@@ -25,6 +26,8 @@ pub struct RaftCore {
     announced_conf_index: u64,
     /// What `claim` returns.
     claim: Option<(u64, u64, u64)>,
+    may_campaign: bool,
+    vote_delay: Option<VoteDelay>,
 }
 
 fn to_py_error(error: raft::Error) -> PyErr {
@@ -84,13 +87,29 @@ impl RaftCore {
             pending: None,
             announced_conf_index: 0,
             claim: None,
+            may_campaign: true,
+            vote_delay: None,
         })
     }
 
     /// Advances the core's clock by one tick. Returns whether `ready` probably has something to
     /// return.
     fn tick(&mut self) -> bool {
+        if !self.may_campaign {
+            tick_without_campaign(&mut self.node.raft);
+            return true;
+        }
         self.node.tick()
+    }
+
+    /// Keeps this node a follower for good. It still stores entries and votes.
+    fn forbid_campaigns(&mut self) {
+        self.may_campaign = false;
+    }
+
+    /// While the vote is delayed, this node supports only the most complete log of all voters.
+    fn set_vote_delayed(&mut self, delayed: bool) {
+        self.vote_delay = delayed.then(VoteDelay::default);
     }
 
     /// Processes messages of a peer. Returns how many were refused.
@@ -106,7 +125,9 @@ impl RaftCore {
                 let last = self.node.raft.raft_log.last_index();
                 self.claim = Some((sender, message.commit, last));
             }
-            let accepted = admission == Admission::Accept && self.accept(message).is_ok();
+            let accepted = admission == Admission::Accept
+                && self.obeys_election_limits(&message)
+                && self.accept(message).is_ok();
             refused += usize::from(!accepted);
         }
         refused
@@ -179,6 +200,9 @@ impl RaftCore {
     }
 
     fn campaign(&mut self) -> PyResult<()> {
+        if !self.may_campaign {
+            return Ok(());
+        }
         self.node.campaign().map_err(to_py_error)
     }
 
@@ -262,6 +286,12 @@ impl RaftCore {
         Ok(list.unbind())
     }
 
+    /// Returns [(index, term, encoded entry)] for the end of the log: all entries after `index`, and
+    /// up to `earlier_bytes` of the entries before them.
+    fn encode_tail(&self, py: Python<'_>, index: u64, earlier_bytes: u64) -> PyResult<Py<PyList>> {
+        convert::encode_entries(py, &self.node.store().tail(index, earlier_bytes))
+    }
+
     /// Returns the term of an entry, or None if the entry is not in the log.
     fn term_at(&self, index: u64) -> Option<u64> {
         match self.node.raft.raft_log.term(index) {
@@ -291,6 +321,32 @@ impl RaftCore {
     ) {
         let conf = (voters, learners).into();
         self.node.mut_store().set_snapshot(index, term, data, conf);
+    }
+
+    /// Returns (index, message) of a state transfer at `min_index` or later, for a follower that has
+    /// lost its store. If there is none, `snapshot_wanted` reports that.
+    ///
+    /// raft-rs has `request_snapshot` for this. But with it, the follower acknowledges no entries
+    /// during the transfer, and discards its log afterwards.
+    fn build_snapshot_message<'py>(
+        &self,
+        py: Python<'py>,
+        to: u64,
+        min_index: u64,
+    ) -> PyResult<Option<(u64, Bound<'py, PyBytes>)>> {
+        let Ok(snapshot) = self.node.store().snapshot(min_index, to) else {
+            return Ok(None);
+        };
+        let index = snapshot.get_metadata().index;
+        let mut message = Message {
+            to,
+            from: self.node.raft.id,
+            term: self.node.raft.term,
+            ..Message::default()
+        };
+        message.set_msg_type(MessageType::MsgSnapshot);
+        message.set_snapshot(snapshot);
+        Ok(Some((index, convert::encode(py, &message)?)))
     }
 
     fn clear_snapshot(&mut self) {
@@ -366,6 +422,16 @@ impl RaftCore {
 }
 
 impl RaftCore {
+    fn obeys_election_limits(&mut self, message: &Message) -> bool {
+        if message.get_msg_type() == MessageType::MsgTimeoutNow {
+            return self.may_campaign;
+        }
+        match &mut self.vote_delay {
+            Some(delay) => delay.admit(&self.node.raft, message),
+            None => true,
+        }
+    }
+
     /// Passes on a message of a peer.
     ///
     /// A leader confirms with a round of heartbeats that no later leader had acknowledged anything

@@ -18,6 +18,7 @@ mod configuration;
 mod convert;
 mod core;
 mod delta;
+mod elections;
 mod elements;
 mod export;
 mod index_keys;

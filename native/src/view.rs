@@ -137,6 +137,25 @@ impl LogView {
             .take()
     }
 
+    /// Copies all entries after `index`, and up to `earlier_bytes` of the entries before them.
+    pub fn tail(&self, index: u64, earlier_bytes: u64) -> Vec<Entry> {
+        let mut low = self.first();
+        let mut size = 0;
+        for entry in self
+            .entries
+            .iter()
+            .rev()
+            .filter(|entry| entry.index <= index)
+        {
+            size += entry.get_data().len() as u64 + ENTRY_OVERHEAD;
+            if size > earlier_bytes {
+                low = entry.index + 1;
+                break;
+            }
+        }
+        self.slice(low, self.last() + 1, None)
+    }
+
     /// Copies entries of [low, high): at least one, then as many as fit into `max_bytes`.
     pub fn slice(&self, low: u64, high: u64, max_bytes: Option<u64>) -> Vec<Entry> {
         let from = (low - self.first()) as usize;

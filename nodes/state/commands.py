@@ -100,6 +100,9 @@ def apply_command(working: WorkingState, command: Command, position: CommandPosi
         DamagedStore, DiskFailed: this node cannot continue. The same is true for any other exception.
     """
     kind = command.WhichOneof("command")
+    if kind == "compare_replicas":
+        # If the time advanced, an idle change log would record a clock event at each comparison.
+        return Outcome(done=Done())
     if kind in _DIRECT_STORE_COMMANDS:
         working.flush(commands_done=position.number)
     _advance_log_time(working, command.time_ms)

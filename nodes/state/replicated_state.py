@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
@@ -17,6 +17,7 @@ from google.protobuf.message import DecodeError
 from nodes.raft.applier import CheckpointMetadata, CommittedEntry
 from nodes.state import change_log, membership
 from nodes.state.commands import CommandPosition, apply_command, decode_commands
+from nodes.state.divergence import compute_replica_digest
 from nodes.state.sessions import SESSION_NUMBER_BITS
 from nodes.state.working import WorkingState
 from nodes.store import keys
@@ -36,6 +37,8 @@ FLUSH_INDEX_BYTES = 1 << 20
 # After this many entries or bytes, the store is synced. After a power failure, a node applies about that much again.
 SYNC_ENTRIES = 65_536
 SYNC_BYTES = 16 << 20
+# A replica can be compared with another one that lags by fewer comparisons than this.
+_KEPT_DIGESTS = 8
 
 
 class ReplicatedState:
@@ -61,6 +64,8 @@ class ReplicatedState:
         # Whether there is enough free space for a checkpoint that verifies another node's snapshot. A checkpoint for
         # the node's own lease is always taken.
         self.may_verify: Callable[[], bool] = lambda: True
+        # The digests at the latest comparisons, by log index. It is replaced as a whole, so any thread may read it.
+        self.digests: Mapping[int, bytes] = {}
         self.store = Store(directory / "store", files)
         self.checkpoints = Checkpoints(directory / "checkpoints", files)
         # Held while entries are applied, so that a checkpoint for another node is taken between two calls.
@@ -175,6 +180,7 @@ class ReplicatedState:
             self.store.replace_with_checkpoint(directory)
             self._working = WorkingState(self.store)
             self._log_position = None
+            self.digests = {}
         self._notify_lease_change()
         self.checkpoints.remove_all_except(self._get_lease_epoch())
 
@@ -249,6 +255,13 @@ class ReplicatedState:
         working.set_applied(entry.index, entry.term)
         if self._log_position is not None and self._get_lease_epoch() != self._log_position.epoch:
             self._log_position = None
+        if any(command.HasField("compare_replicas") for command in commands):
+            self._record_digest(entry.index)
+
+    def _record_digest(self, index: int) -> None:
+        self._working.flush()
+        digests = [*self.digests.items(), (index, compute_replica_digest(self.store.engine))]
+        self.digests = dict(digests[-_KEPT_DIGESTS:])
 
     def _create_checkpoint(self) -> None:
         """Write the state as of the checkpoint's entry, and keep a checkpoint of it under its epoch."""

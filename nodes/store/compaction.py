@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from nodes.store import keys
 from nodes.store.change_log import CHANGE_KEY, KEYS_END, ChangeLogState, get_key_after
 from nodes.store.engine import CHANGES, INDEXES, PAGES, RECORDS, KeyRange, Table
+from nodes.store.write_stamps import ANCHOR_KEY
 from quiesce_core.schema.compiled_schema import CompiledSchema
 
 
@@ -76,7 +77,7 @@ def find_dropped_ranges(family: str, tables: Iterable[Table], databases: Mapping
     for table in tables:
         for key in (table.first_key, table.last_key):
             # A shorter key is the bound of a range deletion.
-            if len(key) <= layout.size:
+            if len(key) <= layout.size or key >= ANCHOR_KEY:
                 continue
             database_id, part_id = layout.unpack_from(key)
             if database_id not in live_ids:

@@ -35,6 +35,7 @@ from rocksdict import (
 )
 
 from nodes.store.rocksdb_files import check_manifest, find_manifest
+from nodes.store.write_stamps import ANCHOR_KEY, STAMPS_END, encode_stamp_key, find_last_write_number
 from quiesce import reasons
 from quiesce.errors import DamagedStore, DiskFailed
 from quiesce.limits import CONNECTIONS, MEBIBYTE, RESERVED_FILES
@@ -126,7 +127,7 @@ class Engine:
 
     Raises:
         DirectoryInUse: the directory is open in another process or in another object.
-        DamagedStore: it is not a store, or a checksum does not match.
+        DamagedStore: it is not a store, a checksum does not match, or its column families do not form one state.
         DiskFailed: a disk operation failed, or the disk is full.
     """
 
@@ -170,6 +171,26 @@ class Engine:
             self._db = Rdict(str(directory), options, families, access)
             self._families = {name: self._db.get_column_family(name) for name in families}
             self._handles = {name: self._db.get_column_family_handle(name) for name in families}
+        with close_on_error(self.close):
+            stamps = {name: list(self._scan_stamps(name)) for name in families}
+            try:
+                self._write_number = find_last_write_number(stamps)
+            except ValueError as error:
+                raise DamagedStore(path=directory, detail=str(error)) from error
+        self._unstamped_families = {name for name in families if not stamps[name]}
+
+    def _scan_stamps(self, family: str) -> Iterator[tuple[bytes, bytes]]:
+        return scan_range(self.open_cursor(family, STAMPS_END), ANCHOR_KEY, STAMPS_END, self.directory)
+
+    def _add_stamps(self, batch: Batch) -> None:
+        previous_key = encode_stamp_key(self._write_number)
+        next_key = encode_stamp_key(self._write_number + 1)
+        family_count = bytes([len(self._handles)])
+        for family in self._unstamped_families:
+            batch.put(ANCHOR_KEY, b"", self._handles[family])
+        for handle in self._handles.values():
+            batch.delete(previous_key, handle)
+            batch.put(next_key, family_count, handle)
 
     def _build_family_options(self, family: str) -> Options:
         large_memtable = family in (RECORDS, INDEXES, CHANGES)
@@ -185,6 +206,7 @@ class Engine:
             with self.translate_errors("creating a column family"):
                 self._families[CHANGES] = self._db.create_column_family(CHANGES, self._build_family_options(CHANGES))
                 self._handles[CHANGES] = self._db.get_column_family_handle(CHANGES)
+            self._unstamped_families.add(CHANGES)
 
     @contextlib.contextmanager
     def translate_errors(self, operation: str) -> Iterator[None]:
@@ -302,10 +324,13 @@ class Engine:
         if not wal:
             # A property, although the stub declares a method.
             options.disable_wal = True  # type: ignore[assignment, method-assign]
+        self._add_stamps(batch)
         try:
             self._db.write(batch, options)
         except Exception as error:
             raise translate_rocksdb_error(error, "writing", self.directory) from error
+        self._write_number += 1
+        self._unstamped_families.clear()
         while self._unwritten_ranges:
             self.deleted_ranges.append((self._unwritten_ranges.pop(), self.get_sequence_number()))
 

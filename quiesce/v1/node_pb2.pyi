@@ -157,6 +157,7 @@ class NodeStatus(_message.Message):
     SCRUB_FIELD_NUMBER: _builtins.int
     STATE_TRANSFERS_FIELD_NUMBER: _builtins.int
     REPLICATION_FIELD_NUMBER: _builtins.int
+    REPAIR_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.str
     """Empty: the node waits for a restore, or for the other initial members."""
@@ -233,6 +234,8 @@ class NodeStatus(_message.Message):
 
     @_builtins.property
     def replication(self) -> _change_pb2.Replication: ...
+    @_builtins.property
+    def repair(self) -> Global___RepairStatus: ...
     def __init__(
         self,
         *,
@@ -272,14 +275,77 @@ class NodeStatus(_message.Message):
         scrub: Global___ScrubStatus | None = ...,
         state_transfers: _abc.Iterable[Global___StateTransferStatus] | None = ...,
         replication: _change_pb2.Replication | None = ...,
+        repair: Global___RepairStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "lease", b"lease", "replication", b"replication", "restored_by", b"restored_by", "scrub", b"scrub"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "lease", b"lease", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "scrub", b"scrub"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "prepared_cluster_ids", b"prepared_cluster_ids", "replication", b"replication", "restored_by", b"restored_by", "role", b"role", "sas_token_expires_ms", b"sas_token_expires_ms", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "prepared_cluster_ids", b"prepared_cluster_ids", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "role", b"role", "sas_token_expires_ms", b"sas_token_expires_ms", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeStatus: _TypeAlias = NodeStatus  # noqa: Y015
+
+@_typing.final
+class RepairStatus(_message.Message):
+    """The comparison of a node with the other replicas, and its repairs. During a repair, a node answers every call with
+    NODE_REPAIRING.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Repair(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        FINISHED_MS_FIELD_NUMBER: _builtins.int
+        CAUSE_FIELD_NUMBER: _builtins.int
+        finished_ms: _builtins.int
+        """In Unix milliseconds."""
+        cause: _builtins.str
+        """What was wrong. The text contains no data."""
+        def __init__(
+            self,
+            *,
+            finished_ms: _builtins.int = ...,
+            cause: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "finished_ms", b"finished_ms"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    REPAIRS_FIELD_NUMBER: _builtins.int
+    COMPARED_INDEX_FIELD_NUMBER: _builtins.int
+    TIED_NODES_FIELD_NUMBER: _builtins.int
+    OBSTACLE_FIELD_NUMBER: _builtins.int
+    compared_index: _builtins.int
+    """The log index of the last comparison since the node started. 0: none."""
+    obstacle: _builtins.str
+    """Not empty: the store is damaged or has diverged, and this is why its repair has not begun."""
+    @_builtins.property
+    def repairs(self) -> _containers.RepeatedCompositeFieldContainer[Global___RepairStatus.Repair]:
+        """The repairs of the store and of the Raft log in the last 24 hours, oldest first."""
+
+    @_builtins.property
+    def tied_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The voters whose rolling checksums differ from this node's, if no majority agrees with either side."""
+
+    def __init__(
+        self,
+        *,
+        repairs: _abc.Iterable[Global___RepairStatus.Repair] | None = ...,
+        compared_index: _builtins.int = ...,
+        tied_nodes: _abc.Iterable[_builtins.int] | None = ...,
+        obstacle: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compared_index", b"compared_index", "obstacle", b"obstacle", "repairs", b"repairs", "tied_nodes", b"tied_nodes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RepairStatus: _TypeAlias = RepairStatus  # noqa: Y015
 
 @_typing.final
 class StateTransferStatus(_message.Message):

@@ -132,6 +132,7 @@ class RaftBatch(_message.Message):
     DROPPED_DATABASES_FIELD_NUMBER: _builtins.int
     RESERVE_EXHAUSTED_FIELD_NUMBER: _builtins.int
     CHANGE_LOG_LIMIT_FIELD_NUMBER: _builtins.int
+    REPLICA_FIELD_NUMBER: _builtins.int
     clock_ms: _builtins.int
     """The sender's clock in Unix milliseconds. Log time follows the clocks of a majority. 0: not reported."""
     disk_full: _builtins.bool
@@ -148,6 +149,10 @@ class RaftBatch(_message.Message):
     def messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Encoded eraftpb.Message of raft-rs."""
 
+    @_builtins.property
+    def replica(self) -> Global___ReplicaReport:
+        """Set in the first batch of a connection, and after each change."""
+
     def __init__(
         self,
         *,
@@ -158,14 +163,103 @@ class RaftBatch(_message.Message):
         dropped_databases: _builtins.int = ...,
         reserve_exhausted: _builtins.bool = ...,
         change_log_limit: _builtins.int = ...,
+        replica: Global___ReplicaReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["replica", b"replica"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_log_limit", b"change_log_limit", "clock_ms", b"clock_ms", "disk_full", b"disk_full", "dropped_databases", b"dropped_databases", "messages", b"messages", "refuses_writes", b"refuses_writes", "reserve_exhausted", b"reserve_exhausted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_log_limit", b"change_log_limit", "clock_ms", b"clock_ms", "disk_full", b"disk_full", "dropped_databases", b"dropped_databases", "messages", b"messages", "refuses_writes", b"refuses_writes", "replica", b"replica", "reserve_exhausted", b"reserve_exhausted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RaftBatch: _TypeAlias = RaftBatch  # noqa: Y015
+
+@_typing.final
+class ReplicaReport(_message.Message):
+    """What a node tells all other nodes about its store. See docs/decisions/0190-a-node-repairs-its-store.md."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Health:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _HealthEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[ReplicaReport._Health.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        HEALTH_UNSPECIFIED: ReplicaReport._Health.ValueType  # 0
+        HEALTH_SOUND: ReplicaReport._Health.ValueType  # 1
+        """No fault of this store is known."""
+        HEALTH_VERIFIED: ReplicaReport._Health.ValueType  # 2
+        """The node has read its whole store since it learned of a fault in the cluster, and has found no damage."""
+        HEALTH_DIVERGED: ReplicaReport._Health.ValueType  # 3
+        """The store differs from the majority."""
+        HEALTH_DAMAGED: ReplicaReport._Health.ValueType  # 4
+        """The scrub has found damage in the store."""
+        HEALTH_REPAIRING: ReplicaReport._Health.ValueType  # 5
+        """The node has set its store aside, and waits for a new one."""
+
+    class Health(_Health, metaclass=_HealthEnumTypeWrapper): ...
+    HEALTH_UNSPECIFIED: ReplicaReport.Health.ValueType  # 0
+    HEALTH_SOUND: ReplicaReport.Health.ValueType  # 1
+    """No fault of this store is known."""
+    HEALTH_VERIFIED: ReplicaReport.Health.ValueType  # 2
+    """The node has read its whole store since it learned of a fault in the cluster, and has found no damage."""
+    HEALTH_DIVERGED: ReplicaReport.Health.ValueType  # 3
+    """The store differs from the majority."""
+    HEALTH_DAMAGED: ReplicaReport.Health.ValueType  # 4
+    """The scrub has found damage in the store."""
+    HEALTH_REPAIRING: ReplicaReport.Health.ValueType  # 5
+    """The node has set its store aside, and waits for a new one."""
+
+    @_typing.final
+    class DigestsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    HEALTH_FIELD_NUMBER: _builtins.int
+    DIGESTS_FIELD_NUMBER: _builtins.int
+    MIN_INDEX_FIELD_NUMBER: _builtins.int
+    REPAIR_SOURCES_FIELD_NUMBER: _builtins.int
+    health: Global___ReplicaReport.Health.ValueType
+    min_index: _builtins.int
+    """The node asks for a comparison at this index or later. During a repair, the new store must not be older either."""
+    @_builtins.property
+    def digests(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
+        """The digests of the store at the latest `compare_replicas` commands, by log index."""
+
+    @_builtins.property
+    def repair_sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """During a repair: the nodes from which the sender accepts a store. The leader sends its store if it is among them."""
+
+    def __init__(
+        self,
+        *,
+        health: Global___ReplicaReport.Health.ValueType = ...,
+        digests: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
+        min_index: _builtins.int = ...,
+        repair_sources: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digests", b"digests", "health", b"health", "min_index", b"min_index", "repair_sources", b"repair_sources"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplicaReport: _TypeAlias = ReplicaReport  # noqa: Y015
 
 @_typing.final
 class StateOffer(_message.Message):
@@ -474,6 +568,7 @@ class Command(_message.Message):
     TRIM_CHANGES_FIELD_NUMBER: _builtins.int
     APPLY_CHANGES_FIELD_NUMBER: _builtins.int
     CHANGE_ROLE_FIELD_NUMBER: _builtins.int
+    COMPARE_REPLICAS_FIELD_NUMBER: _builtins.int
     proposal_id: _builtins.int
     """Chosen by the proposer to find the waiting caller. The state does not depend on it."""
     time_ms: _builtins.int
@@ -561,6 +656,8 @@ class Command(_message.Message):
     def apply_changes(self) -> _change_pb2.ApplyChangesRequest: ...
     @_builtins.property
     def change_role(self) -> _change_pb2.ChangeRoleRequest: ...
+    @_builtins.property
+    def compare_replicas(self) -> Global___CompareReplicas: ...
     def __init__(
         self,
         *,
@@ -600,12 +697,13 @@ class Command(_message.Message):
         trim_changes: Global___TrimChanges | None = ...,
         apply_changes: _change_pb2.ApplyChangesRequest | None = ...,
         change_role: _change_pb2.ChangeRoleRequest | None = ...,
+        compare_replicas: Global___CompareReplicas | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "apply_changes", b"apply_changes", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "change_role", b"change_role", "checkpoint", b"checkpoint", "command", b"command", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "trim_changes", b"trim_changes", "write", b"write"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "apply_changes", b"apply_changes", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "change_role", b"change_role", "checkpoint", b"checkpoint", "command", b"command", "compare_replicas", b"compare_replicas", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "trim_changes", b"trim_changes", "write", b"write"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "apply_changes", b"apply_changes", "build_index", b"build_index", "builds_indexes_in_steps", b"builds_indexes_in_steps", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "change_role", b"change_role", "checkpoint", b"checkpoint", "clock_jumped", b"clock_jumped", "clock_lead_ms", b"clock_lead_ms", "command", b"command", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "session_owner", b"session_owner", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "time_ms", b"time_ms", "trim_changes", b"trim_changes", "user", b"user", "work_limit", b"work_limit", "write", b"write"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "apply_changes", b"apply_changes", "build_index", b"build_index", "builds_indexes_in_steps", b"builds_indexes_in_steps", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "change_role", b"change_role", "checkpoint", b"checkpoint", "clock_jumped", b"clock_jumped", "clock_lead_ms", b"clock_lead_ms", "command", b"command", "compare_replicas", b"compare_replicas", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "level", b"level", "open_session", b"open_session", "proposal_id", b"proposal_id", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "session_owner", b"session_owner", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "time_ms", b"time_ms", "trim_changes", b"trim_changes", "user", b"user", "work_limit", b"work_limit", "write", b"write"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "acquire_lease", "renew_lease", "release_lease", "checkpoint", "advance_clock", "change_membership", "adopt_membership", "change_addresses", "build_index", "change_account", "raise_level", "hold_level", "append_audit_entries", "record_verification", "set_key_owners", "publish_recovered", "set_change_log", "record_archived", "trim_changes", "apply_changes", "change_role"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "acquire_lease", "renew_lease", "release_lease", "checkpoint", "advance_clock", "change_membership", "adopt_membership", "change_addresses", "build_index", "change_account", "raise_level", "hold_level", "append_audit_entries", "record_verification", "set_key_owners", "publish_recovered", "set_change_log", "record_archived", "trim_changes", "apply_changes", "change_role", "compare_replicas"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -875,6 +973,23 @@ class AdvanceClock(_message.Message):
 Global___AdvanceClock: _TypeAlias = AdvanceClock  # noqa: Y015
 
 @_typing.final
+class CompareReplicas(_message.Message):
+    """Each replica computes the digest of its rolling checksums after this entry. It changes nothing, not even the log time."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CompareReplicas: _TypeAlias = CompareReplicas  # noqa: Y015
+
+@_typing.final
 class SetChangeLog(_message.Message):
     """Turns the change log on or off. Does nothing if it is in that state already."""
 
@@ -1022,19 +1137,45 @@ class DivergedNodes(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class FoundAtEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NAMED_AT_FIELD_NUMBER: _builtins.int
+    FOUND_AT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def named_at(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
         """By node id: the index of the log entry that named the node last."""
+
+    @_builtins.property
+    def found_at(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """By node id: the log index at which its store differed. The finding does not apply to a store that it got later."""
 
     def __init__(
         self,
         *,
         named_at: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        found_at: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["named_at", b"named_at"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["found_at", b"found_at", "named_at", b"named_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

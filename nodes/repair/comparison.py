@@ -1,0 +1,80 @@
+"""Draws conclusions from the reports of the replicas. Pure."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from quiesce.v1.peer_pb2 import ReplicaReport
+
+_HEALTHY = (ReplicaReport.HEALTH_SOUND, ReplicaReport.HEALTH_VERIFIED)
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaReports:
+    """The latest report of each member that has sent one, and the ids of all voters."""
+
+    reports: Mapping[int, ReplicaReport]
+    voters: Collection[int]
+
+    def has_fault(self) -> bool:
+        """Return whether any replica is faulty or differs from another one. All replicas then verify their stores."""
+        if any(report.health not in _HEALTHY for report in self.reports.values()):
+            return True
+        return any(self._compare(*pair) is False for pair in itertools.combinations(self.reports, 2))
+
+    def agrees_with_majority(self, node_id: int) -> bool:
+        """Return whether a majority of the voters has the checksums of a node. The node itself counts."""
+        return self._is_majority([voter for voter in self.voters if self._compare(node_id, voter)])
+
+    def is_outvoted(self, node_id: int) -> bool:
+        """Return whether a majority of the voters agrees on other checksums than those of a node."""
+        return bool(self._find_agreeing_majority(self._list_differing_voters(node_id), 0))
+
+    def list_tied_voters(self, node_id: int) -> list[int]:
+        """Return the voters that differ from a node, unless a majority decides who is right."""
+        if self.agrees_with_majority(node_id) or self.is_outvoted(node_id):
+            return []
+        return self._list_differing_voters(node_id)
+
+    def find_repair_sources(self, min_index: int) -> list[int]:
+        """Return a majority of voters whose stores are verified, and were equal at `min_index` or later; or nothing."""
+        return self._find_agreeing_majority(self._list_voters(ReplicaReport.HEALTH_VERIFIED), min_index)
+
+    def explain_missing_sources(self) -> str:
+        """Return why `find_repair_sources` finds none."""
+        healthy_voters = self._list_voters(*_HEALTHY)
+        if not self._is_majority(healthy_voters):
+            return f"it knows of only {len(healthy_voters)} healthy stores among {len(self.voters)} voters"
+        if not self._find_agreeing_majority(healthy_voters, 0):
+            return "no majority of the voters has reported equal checksums yet"
+        return "the other nodes are still verifying their stores"
+
+    def _compare(self, node_id: int, other_id: int, min_index: int = 0) -> bool | None:
+        """Return whether two replicas were equal at their latest common comparison. None: they have none."""
+        if node_id not in self.reports or other_id not in self.reports:
+            return None
+        digests = self.reports[node_id].digests
+        other_digests = self.reports[other_id].digests
+        index = max((index for index in digests if index in other_digests and index >= min_index), default=None)
+        return None if index is None else digests[index] == other_digests[index]
+
+    def _find_agreeing_majority(self, candidates: Collection[int], min_index: int) -> list[int]:
+        """Return a majority among `candidates` in which each pair is equal, or an empty list."""
+        for node_id in candidates:
+            group = [other_id for other_id in candidates if self._compare(node_id, other_id, min_index)]
+            # Two replicas can both equal a lagging one, and differ from each other at a later comparison.
+            is_unanimous = all(self._compare(*pair) for pair in itertools.combinations(group, 2))
+            if is_unanimous and self._is_majority(group):
+                return group
+        return []
+
+    def _list_differing_voters(self, node_id: int) -> list[int]:
+        return [voter for voter in sorted(self.voters) if self._compare(node_id, voter) is False]
+
+    def _list_voters(self, *healths: ReplicaReport.Health.ValueType) -> list[int]:
+        return sorted(node for node, report in self.reports.items() if node in self.voters and report.health in healths)
+
+    def _is_majority(self, node_ids: Collection[int]) -> bool:
+        return 2 * len(node_ids) > len(self.voters)
