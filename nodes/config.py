@@ -211,7 +211,8 @@ KEYS = (
     ),
     ConfigKey(
         "log_retention", _parse_log_retention, "",
-        "Size of the log that is kept for nodes that are behind.  [default: 256MiB, or less on a small disk]",
+        "Size of the log that is kept, on disk and in memory, for nodes that are behind or down.  "
+        "[default: 256MiB, or less on a small disk]",
         SIZE, rare=True,
     ),
     ConfigKey("cache_size", _parse_memory_size, "64MiB", "Memory for blocks of the store.", SIZE, rare=True),

@@ -304,6 +304,7 @@ class RunningNode:
                 heartbeat_ticks=config.heartbeat_ticks,
                 election_ticks=config.election_ticks,
                 accepts_append=self._watermark.admit_append,
+                is_space_low=self._watermark.is_space_low,
                 get_reserve_bytes=self._watermark.get_state_transfer_threshold,
                 checkpoint_rate=config.checkpoint_rate,
                 level=LEVEL,

@@ -177,8 +177,8 @@ def _check_state_transfer(leader: NodeStatus, node: int) -> Iterator[Condition]:
         if transfer.node_id == node and transfer.obstacle:
             yield Condition(
                 Kind.STATE_TRANSFER_SLOW, str(node), _ERROR, f"The state transfer to node {node} does not end.",
-                "Repair its disk or its network, or lower `checkpoint_rate` to its speed. Then transfer the "
-                "leadership, to begin again: docs/guide/membership.md",
+                "If the writes outpace it, reduce them, or raise `checkpoint_rate` or `log_retention`. Otherwise "
+                "repair the disk or the network of the node: docs/guide/membership.md",
                 detail=f"Obstacle: {transfer.obstacle}",
             )  # fmt: skip
         elif transfer.node_id == node and transfer.write_limit:

@@ -97,6 +97,10 @@ class Watermark:
         is_stuck = self.may_use_reserve and self.free < self.floor // 2 + self._refused_bytes
         return self.free < self.floor or is_stuck or (self.nearly_exhausted and self.awaits_drop)
 
+    def is_space_low(self) -> bool:
+        """Return whether the disk is so close to refusing writes that the log must not be kept for absent nodes."""
+        return self.free < 2 * self.write_threshold
+
     def measure_free_space(self) -> None:
         """Measure the free space, and update `full`. Blocking."""
         written_bytes = self._written_bytes

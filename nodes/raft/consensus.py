@@ -125,6 +125,7 @@ class Consensus:
             options=self._options,
             on_unreachable=self._on_unreachable,
             on_refused=lambda peer: self._removal_watcher.record_refusal(peer),  # noqa: PLW0108 - it is created below
+            get_first_log_index=lambda: self._node.status.first_index,
         )
         self._removal_watcher = RemovalWatcher(
             get_other_voters=lambda: self.peers.voters - {node_id},
@@ -309,6 +310,7 @@ class Consensus:
             # The largest write must also fit beside a user who holds a whole share.
             amount = min(amount, self.proposal_bytes.capacity // _FIRST_PROPOSAL_DIVISOR)
         slot = self.proposal_bytes.acquire(principal, amount)
+        self.state_transfers.pacer.record_write(size)
         if membership_event is None:
             self._enqueued_commands += commands
         outcomes: asyncio.Future[Sequence[Outcome]] = self._loop.create_future()

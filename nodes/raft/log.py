@@ -394,7 +394,7 @@ class LogRetention:
 
     If the log were kept without a limit, it would fill the disk. If it were not kept for followers, constant writes
     would make each checkpoint outdated before it arrives, and the follower would never catch up. So `hold_bytes` limits
-    the log: three quarters are for checkpoints in transfer, and all of it is for followers that catch up.
+    the log: three quarters are for checkpoints in transfer, and all of it is for followers that catch up or are down.
     """
 
     def __init__(self, options: ConsensusOptions) -> None:
@@ -423,8 +423,24 @@ class LogRetention:
         if (index := self._sent.get(peer)) is not None:
             self._installed[peer] = index
 
+    def list_resume_indexes(self, first_index: int, match_indexes: Mapping[int, int]) -> list[int]:
+        """Return the last index of each member that may still catch up from this leader's log, even if it is down.
+
+        A leader has the index 0 for a member that has not answered it yet. Such a member may need any entry.
+        """
+        return [
+            match_index
+            for peer, match_index in match_indexes.items()
+            if (match_index == 0 or match_index >= first_index - 1) and self._sent.get(peer) not in self._checkpoints
+        ]
+
     def compute_compaction_limits(
-        self, *, durable_index: int, first_index: int, match_indexes: Mapping[int, int]
+        self,
+        *,
+        durable_index: int,
+        first_index: int,
+        match_indexes: Mapping[int, int],
+        resume_indexes: Sequence[int] = (),
     ) -> Sequence[tuple[int, int]]:
         """Return pairs: an index up to which entries may be dropped, and how many bytes of log must then remain.
 
@@ -432,7 +448,10 @@ class LogRetention:
             durable_index: the last index that is durable in the store of this node.
             first_index: the index of the first entry in the log.
             match_indexes: the last index of each follower that is heard from.
+            resume_indexes: the indexes after which other nodes may need the log when they return.
         """
+        if self._options.is_space_low():
+            resume_indexes = ()
         self._installed = {
             peer: index
             for peer, index in self._installed.items()
@@ -443,6 +462,7 @@ class LogRetention:
         catch_up_index = min(
             [
                 durable_index,
+                *resume_indexes,
                 *self._installed.values(),
                 *(match_index for match_index in match_indexes.values() if match_index >= first_index - 1),
             ]

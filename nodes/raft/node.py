@@ -41,6 +41,8 @@ class PeerMessages(NamedTuple):
     sender: int
     messages: list[bytes]
     size: int
+    # The first entry in the sender's log. 0: unknown.
+    first_log_index: int = 0
 
 
 class WaitingReader(NamedTuple):
@@ -169,6 +171,8 @@ class RaftNode:
         self._size_check_threshold = options.compact_bytes
         # The tick of the last message from each node.
         self._last_contact_ticks: dict[int, int] = {}
+        # The first entry in the log of each node, according to its last message.
+        self._first_log_indexes: dict[int, int] = {}
         # The status of the core for other threads. It is replaced as a whole.
         self.status: Status = core.status()
 
@@ -183,6 +187,7 @@ class RaftNode:
                     self._waiting_bytes += len(event.data)
                 case PeerMessages():
                     self._last_contact_ticks[event.sender] = self._ticks
+                    self._first_log_indexes[event.sender] = event.first_log_index
                     self._step_peer_messages(event.sender, event.messages)
                 case WaitingReader():
                     barriers.append(self._barriers.begin_round(event.reader, self._ticks))
@@ -489,7 +494,9 @@ class RaftNode:
 
     def _check_log_size(self) -> None:
         self._size_check_threshold = max(self._size_check_threshold, self.log.size + self._options.segment_bytes)
-        if self.log.size > self._options.compact_bytes and not self._sync_requested:
+        is_due = self.log.size > self._options.compact_bytes and not self._sync_requested
+        # A log may be retained for days. The store is synced only if that allows a compaction.
+        if is_due and self._find_compaction_index(self._committed):
             self._sync_requested = True
             self._applier.request_sync(lambda index: self._post(lambda: self._compact_log(index)))
 
@@ -504,16 +511,27 @@ class RaftNode:
         ):
             self._effects.probe_peers()
 
+    def _find_compaction_index(self, durable_index: int) -> int:
+        """Return the index up to which the log can be dropped if the store is durable up to `durable_index`, or 0."""
+        status = self.core.status()
+        match_indexes = {node: match for node, match, _, _ in status.progress}
+        if status.role == NODE_ROLE_LEADER:
+            resume_indexes = self._retention.list_resume_indexes(status.first_index, match_indexes)
+        else:
+            # Only the leader knows what the members need. A follower keeps the same entries, because it may lead next.
+            resume_indexes = [self._first_log_indexes.get(status.leader, 0) - 1]
+        limits = self._retention.compute_compaction_limits(
+            durable_index=durable_index,
+            first_index=status.first_index,
+            match_indexes={node: match for node, match in match_indexes.items() if self._is_peer_active(node)},
+            resume_indexes=resume_indexes,
+        )
+        return max(self.log.find_compaction_index(max_index, keep_bytes) for max_index, keep_bytes in limits)
+
     def _compact_log(self, durable_index: int) -> None:
         self._sync_requested = False
         self._report_applied_index()
-        status = self.core.status()
-        match_indexes = {node: match for node, match, _, _ in status.progress if self._is_peer_active(node)}
-        durable_index = min(durable_index, status.applied)
-        limits = self._retention.compute_compaction_limits(
-            durable_index=durable_index, first_index=status.first_index, match_indexes=match_indexes
-        )
-        index = max(self.log.find_compaction_index(max_index, keep_bytes) for max_index, keep_bytes in limits)
+        index = self._find_compaction_index(min(durable_index, self.core.status().applied))
         term = self.core.term_at(index) if index else None
         if term is not None:
             self.log.compact(LogPosition(index, term))

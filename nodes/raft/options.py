@@ -59,8 +59,10 @@ class ConsensusOptions:
     # Above `compact_bytes` the log is compacted. At least `keep_bytes` remain for slow followers.
     compact_bytes: int = 64 * MEBIBYTE
     keep_bytes: int = 16 * MEBIBYTE
-    # Up to this size, the log keeps all entries that live followers still need.
+    # Up to this size, the log keeps all entries that another node still needs, even if that node is down.
     hold_bytes: int = HOLD_BYTES
+    # Whether the disk is nearly full. The log is then not kept for nodes that are down.
+    is_space_low: Callable[[], bool] = lambda: False
 
     # Bytes per second for all checkpoint transfers together. 0: no limit.
     checkpoint_rate: int = DEFAULT_CHECKPOINT_RATE

@@ -71,9 +71,11 @@ class Peers:
         options: ConsensusOptions,
         on_unreachable: Callable[[int], None],
         on_refused: Callable[[int], None],
+        get_first_log_index: Callable[[], int] = lambda: 0,
     ) -> None:
         self._node_id = node_id
         self._members = dict(members)
+        self._get_first_log_index = get_first_log_index
         # How this node introduces itself to the others.
         self.hello = PeerHello(
             cluster_id=cluster_id,
@@ -255,6 +257,7 @@ class Peers:
             disk_state=self.disk_state,
             on_unreachable=self._on_unreachable,
             on_refused=self._on_refused,
+            get_first_log_index=self._get_first_log_index,
         )
         self._links[node] = link
         link.start()
@@ -365,7 +368,7 @@ class PeerService:
                 messages = list(batch.messages)
                 size = sum(map(len, messages))
                 self._received_bytes += size
-                self._thread.inbox.put(PeerMessages(sender, messages, size))
+                self._thread.inbox.put(PeerMessages(sender, messages, size, batch.first_log_index))
                 # Poll, because the limit is rarely reached: a notification from the Raft thread would cost more.
                 while self._received_bytes - self._thread.peer_bytes_dequeued > max_bytes:  # noqa: ASYNC110
                     await asyncio.sleep(_BACKPRESSURE_POLL_S)
@@ -442,8 +445,10 @@ class PeerLink:
         disk_state: DiskState,
         on_unreachable: Callable[[int], None],
         on_refused: Callable[[int], None],
+        get_first_log_index: Callable[[], int] = lambda: 0,
     ) -> None:
         self._hello = hello
+        self._get_first_log_index = get_first_log_index
         self.peer_id = peer_id
         self.address = address
         # The address that the peer reports. After each failure the link switches between the two addresses.
@@ -532,4 +537,9 @@ class PeerLink:
             messages.append(self._queue.popleft())
             size += len(messages[-1])
         self._queued_bytes -= size
-        return RaftBatch(messages=messages, clock_ms=int(self._clock() * 1000), **self.disk_state._asdict())
+        return RaftBatch(
+            messages=messages,
+            clock_ms=int(self._clock() * 1000),
+            first_log_index=self._get_first_log_index(),
+            **self.disk_state._asdict(),
+        )

@@ -1,14 +1,18 @@
-"""Finds the rate of writes at which a state transfer ends, or why it does not end. Pure.
+"""Throttles writes by at most half so that a state transfer ends, or finds out why it does not end. Pure.
 
 This is the auto-converge of QEMU's live migration. An unbounded log would instead fill the leader's memory and disk.
 
 A round is the transfer of one checkpoint. It ends early if the log no longer reaches back to this checkpoint. The next
 round sends what is still missing, and the tables that the store has rewritten meanwhile. If these tables are nearly as
 much as the round has sent, the leader halves the write rate. So the next round lasts twice as long, for the same
-amount of writes. The lowest rate leaves time to send everything in one round, which is the last one.
+amount of writes. The leader never throttles further, because the application matters more than one replica. If half
+of the rate is still too much, the leader stops throttling, and reports how large the log would have to be.
+
+The application's demand may rise during a transfer. So the limit is lifted at regular intervals, to measure the
+unthrottled rate again.
 
 A faulty follower must not slow the cluster. So a follower earns the time in which writes are slowed: each byte that it
-receives adds to its credit. And the leader gives up after the last round. nodes/serving/pacing.py delays the writes.
+receives adds to its credit. nodes/serving/pacing.py delays the writes.
 """
 
 from __future__ import annotations
@@ -29,8 +33,12 @@ from quiesce.v1.node_pb2 import StateTransferStatus
 _MIN_GAIN = 0.25
 # A follower that receives less than this part of the rate uses up its credit.
 _MIN_SPEED = 0.125
-# The last round begins at the latest after a slowed transfer has sent the store this many times.
+# Throttling ends after the store was sent this many times, or after this many rounds in a row without progress.
 _MAX_SLOWED_STORES = 4
+_MAX_STALLED_ROUNDS = 10
+# Writes are not throttled during the first seconds of each period.
+_SAMPLE_S = 2.0
+_SAMPLE_PERIOD_S = 10.0
 # A follower that has got this many stores with slowed writes, within the period, cannot keep up with the cluster.
 _MAX_SLOWED_DELIVERIES, _DELIVERY_PERIOD_S = 3, 86_400.0
 # Fewer failed attempts in a row are no obstacle.
@@ -51,7 +59,9 @@ class _Transfer:
     store_bytes: int = 0
     missing_bytes: int = 0
     sent_bytes: int = 0
-    is_last_round: bool = False
+    # The least that was missing after a slowed round, and the number of rounds since then.
+    min_missing_bytes: float = math.inf
+    stalled_rounds: int = 0
     # Whether the previous round has succeeded.
     has_gained: bool = True
     # Bytes of writes per second, and the bytes that were sent since there is such a limit.
@@ -70,6 +80,32 @@ class _Transfer:
         return self.write_limit if now_s < self.credit_ends_at_s and not self.fault else math.inf
 
 
+class _WriteRateSampler:
+    """Measures the unthrottled rate of writes at the start of each period."""
+
+    def __init__(self) -> None:
+        self._period = 0.0
+        self._written_bytes = 0
+
+    def is_sampling(self, now_s: float) -> bool:
+        """Return whether a measurement is running, so that writes must not be throttled."""
+        return now_s % _SAMPLE_PERIOD_S < _SAMPLE_S
+
+    def record_write(self, size_bytes: int, now_s: float) -> None:
+        """Count a write, if a measurement is running."""
+        period = now_s // _SAMPLE_PERIOD_S
+        if period != self._period:
+            self._period = period
+            self._written_bytes = 0
+        if self.is_sampling(now_s):
+            self._written_bytes += size_bytes
+
+    @property
+    def rate(self) -> float:
+        """The bytes per second in the latest measurement."""
+        return self._written_bytes / _SAMPLE_S
+
+
 class StateTransferPacer:
     """Follows the state transfers of a leader. Used on the event loop.
 
@@ -86,8 +122,14 @@ class StateTransferPacer:
         self._transfers: dict[int, _Transfer] = {}
         # When each follower has got its latest stores with slowed writes.
         self._slowed_deliveries: dict[int, list[float]] = {}
+        self._sampler = _WriteRateSampler()
 
     # --- events
+
+    def record_write(self, size_bytes: int) -> None:
+        """Record that the leader has accepted a proposal."""
+        if self._transfers:
+            self._sampler.record_write(size_bytes, self._options.monotonic())
 
     def begin_attempt(self, peer: int, checkpoint_id: str, *, store_bytes: int, missing_bytes: int) -> None:
         """Record that a follower has accepted the offer of a checkpoint, and lacks `missing_bytes` of it."""
@@ -155,7 +197,9 @@ class StateTransferPacer:
             return math.inf
         self._forget_ended_transfers()
         now_s = self._options.monotonic()
-        return min((transfer.get_effective_limit(now_s) for transfer in self._transfers.values()), default=math.inf)
+        if self._sampler.is_sampling(now_s):
+            return math.inf
+        return min((self._compute_limit(transfer, now_s) for transfer in self._transfers.values()), default=math.inf)
 
     def list_transfers(self) -> list[StateTransferStatus]:
         """Return the running transfers."""
@@ -164,7 +208,7 @@ class StateTransferPacer:
         return [
             StateTransferStatus(
                 node_id=peer,
-                write_limit=0 if math.isinf(limit := transfer.get_effective_limit(now_s)) else math.ceil(limit),
+                write_limit=0 if math.isinf(limit := self._compute_limit(transfer, now_s)) else math.ceil(limit),
                 obstacle=self._describe_obstacle(transfer, now_s),
             )
             for peer, transfer in self._transfers.items()
@@ -172,6 +216,9 @@ class StateTransferPacer:
             if now_s < transfer.credit_ends_at_s
             or (transfer.catch_up_index == math.inf and now_s - transfer.last_active_at_s < 2 * self._max_credit_s)
         ]
+
+    def _compute_limit(self, transfer: _Transfer, now_s: float) -> float:
+        return max(transfer.get_effective_limit(now_s), self._sampler.rate / 2)
 
     def _describe_obstacle(self, transfer: _Transfer, now_s: float) -> str:
         if transfer.failures >= _MAX_FAILURES:
@@ -183,28 +230,38 @@ class StateTransferPacer:
     def _end_round(self, peer: int, transfer: _Transfer, missing_bytes: int, now_s: float) -> None:
         """Set the write limit for the next round, at whose start `missing_bytes` are missing."""
         transfer.has_gained = transfer.missing_bytes - missing_bytes > transfer.sent_bytes * _MIN_GAIN
-        if transfer.is_last_round:
-            _give_up(peer, transfer, "it has not caught up at the lowest rate of writes")
-        if transfer.fault:
+        if transfer.fault or now_s >= transfer.credit_ends_at_s:
             return
-        log_bytes = self._options.checkpoint_hold_bytes
-        # At this rate, the log lasts until the slowest follower with credit has received and installed everything.
-        lowest_limit = log_bytes / (missing_bytes / self._min_speed + self._max_credit_s)
-        if transfer.slowed_bytes >= _MAX_SLOWED_STORES * transfer.store_bytes:
-            limit = lowest_limit
-        elif not transfer.has_gained and now_s < transfer.credit_ends_at_s:
-            # The log has grown by `log_bytes` in the round, unless the round has ended for another reason.
-            write_rate = log_bytes / max(now_s - transfer.round_started_at_s, self._options.tick_ms / 1000)
-            limit = max(min(transfer.write_limit, write_rate) / 2, lowest_limit)
+        if transfer.write_limit < math.inf:
+            self._check_slowed_progress(peer, transfer, missing_bytes)
+        elif not transfer.has_gained:
+            round_s = max(now_s - transfer.round_started_at_s, self._options.tick_ms / 1000)
+            # The log has grown by this much in the round, unless the round has ended for another reason.
+            write_rate = self._options.checkpoint_hold_bytes / round_s
+            # If another transfer has slowed this round, the rate must not be halved a second time.
+            shared_limit = min(other.get_effective_limit(now_s) for other in self._transfers.values())
+            transfer.write_limit = write_rate / 2 if math.isinf(shared_limit) else shared_limit
+            _log.warning(
+                "writes are slowed until a state transfer ends: raise checkpoint_rate or log_retention",
+                to=peer,
+                bytes_per_s=round(transfer.write_limit),
+                missing=missing_bytes,
+            )
+
+    def _check_slowed_progress(self, peer: int, transfer: _Transfer, missing_bytes: int) -> None:
+        """Stop throttling for a transfer that does not approach its end although the writes are slowed."""
+        if missing_bytes < transfer.min_missing_bytes:
+            transfer.min_missing_bytes = missing_bytes
+            transfer.stalled_rounds = 0
         else:
-            return
-        transfer.write_limit, transfer.is_last_round = limit, limit == lowest_limit
-        _log.warning(
-            "writes are slowed until a state transfer ends: raise checkpoint_rate or log_retention",
-            to=peer,
-            bytes_per_s=round(limit),
-            missing=missing_bytes,
-        )
+            transfer.stalled_rounds += 1
+        has_sent_too_much = transfer.slowed_bytes >= _MAX_SLOWED_STORES * transfer.store_bytes
+        if has_sent_too_much or transfer.stalled_rounds >= _MAX_STALLED_ROUNDS:
+            # With a log that is this many times larger, a single round would send the whole store.
+            factor = transfer.store_bytes // max(transfer.sent_bytes, self._options.checkpoint_chunk_bytes) + 1
+            needed_size = format_size(max(factor, 2) * self._options.hold_bytes)
+            fault = "the writes outpace it even at half of their rate"
+            _give_up(peer, transfer, f"{fault}, so it needs fewer writes, or a `log_retention` of up to {needed_size}")
 
     def _touch_transfer(self, peer: int) -> tuple[_Transfer, float]:
         """Mark the transfer of a follower as active, or begin one. Return it, and the time."""
@@ -228,4 +285,4 @@ def _give_up(peer: int, transfer: _Transfer, fault: str) -> None:
     """End the write limit of a transfer for good. Its rounds continue."""
     if not transfer.fault:
         transfer.fault = fault
-        _log.warning("a state transfer may never end: check the disk and the network of the node", to=peer, cause=fault)
+        _log.warning("a state transfer may never end: see docs/guide/membership.md", to=peer, cause=fault)

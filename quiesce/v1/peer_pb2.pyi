@@ -132,6 +132,7 @@ class RaftBatch(_message.Message):
     DROPPED_DATABASES_FIELD_NUMBER: _builtins.int
     RESERVE_EXHAUSTED_FIELD_NUMBER: _builtins.int
     CHANGE_LOG_LIMIT_FIELD_NUMBER: _builtins.int
+    FIRST_LOG_INDEX_FIELD_NUMBER: _builtins.int
     clock_ms: _builtins.int
     """The sender's clock in Unix milliseconds. Log time follows the clocks of a majority. 0: not reported."""
     disk_full: _builtins.bool
@@ -144,6 +145,8 @@ class RaftBatch(_message.Message):
     """The sender has used up its reserve, so it has no space even for sessions and backups."""
     change_log_limit: _builtins.int
     """The size that the change log may have on the sender's disk, in bytes. 0: not reported."""
+    first_log_index: _builtins.int
+    """The first entry in the sender's log. Followers keep the entries that their leader keeps."""
     @_builtins.property
     def messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Encoded eraftpb.Message of raft-rs."""
@@ -158,10 +161,11 @@ class RaftBatch(_message.Message):
         dropped_databases: _builtins.int = ...,
         reserve_exhausted: _builtins.bool = ...,
         change_log_limit: _builtins.int = ...,
+        first_log_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_log_limit", b"change_log_limit", "clock_ms", b"clock_ms", "disk_full", b"disk_full", "dropped_databases", b"dropped_databases", "messages", b"messages", "refuses_writes", b"refuses_writes", "reserve_exhausted", b"reserve_exhausted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_log_limit", b"change_log_limit", "clock_ms", b"clock_ms", "disk_full", b"disk_full", "dropped_databases", b"dropped_databases", "first_log_index", b"first_log_index", "messages", b"messages", "refuses_writes", b"refuses_writes", "reserve_exhausted", b"reserve_exhausted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -90,7 +90,9 @@ class NodeEffects:
                 _nothing,
             )
         elif group:
-            node.post(PeerMessages(sender, group, sum(map(len, group))))
+            peer = world.nodes[sender]
+            first_log_index = peer.replica.status.first_index if peer.up else 0
+            node.post(PeerMessages(sender, group, sum(map(len, group)), first_log_index))
 
     def send_checkpoint(self, to: int, index: int, message: bytes) -> None:
         self._node.checkpoints.start_transfer(to, index, message)

@@ -66,6 +66,7 @@ class SimulatedNode:
             orphan_grace_s=10 * plan.tick_us / 1e6,
             disk=self.disk,
             accepts_append=lambda _: not self.low,
+            is_space_low=lambda: self.low,
             new_salt=lambda: self.rng.getrandbits(32),
         )
         self.known_members = members

@@ -30,7 +30,7 @@ from scripts.harness.waiting import async_until
 from tests.support.errors import raises_error
 from tests.support.nodes.raft_group import CLUSTER_ID, RaftGroup, command, send
 
-SMALL = {"segment_bytes": 4096, "compact_bytes": 16384, "keep_bytes": 4096}
+SMALL = {"segment_bytes": 4096, "compact_bytes": 16384, "keep_bytes": 4096, "is_space_low": lambda: True}
 
 
 async def test_proposal_is_applied_and_readable_on_every_node(tmp_path):

@@ -22,7 +22,7 @@ from tests.support.nodes.raft_group import (
     send,
 )
 
-SMALL = {"segment_bytes": 4096, "compact_bytes": 16384, "keep_bytes": 4096}
+SMALL = {"segment_bytes": 4096, "compact_bytes": 16384, "keep_bytes": 4096, "is_space_low": lambda: True}
 
 
 def add(node: int, address: str = "127.0.0.1:9") -> MembershipChange:

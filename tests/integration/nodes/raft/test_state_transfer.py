@@ -31,6 +31,8 @@ OPTIONS = {
     "compact_bytes": 16 * KIB,
     "keep_bytes": 4 * KIB,
     "hold_bytes": 8 << 20,
+    # No log is kept for a node that is down, so it needs a state transfer.
+    "is_space_low": lambda: True,
     "checkpoint_chunk_bytes": 10 * KIB,
     "checkpoint_rate": 1 << 20,
 }
@@ -203,17 +205,18 @@ class RewritingStateMachine(TableStateMachine):
         return made
 
 
-async def test_transfer_ends_although_writes_are_faster(tmp_path, logged):
+async def test_transfer_that_writes_outpace_says_so_and_ends_after_them(tmp_path):
     options = {**OPTIONS, "hold_bytes": 192 * KIB, "memory_bytes": 1024 * KIB, "checkpoint_chunk_bytes": 50 * KIB}
     async with RaftGroup(tmp_path, state=RewritingStateMachine, late=[LATE], **options) as group:
         leader = group.nodes[await fill_and_compact_leader(group)]
         # Four writes fill the log. So they are faster than the transfer even if each fsync takes 0.3 s.
         async with write_continuously(group, 0.01, 48 * KIB) as sizes:
             node = await group.start(LATE)
-            await async_until(lambda: node.state.applied[0] or len(logged.of("checkpoint superseded")) > 30, 120)
-            assert node.state.applied[0]
-            await async_until(lambda: not leader.consensus.state_transfers.pacer.list_transfers(), 120)
-            assert leader.consensus.get_write_limit() == math.inf
+            list_transfers = leader.consensus.state_transfers.pacer.list_transfers
+            await async_until(
+                lambda: node.state.applied[0] or any("outpace" in transfer.obstacle for transfer in list_transfers()),
+                120,
+            )
             assert max(sizes) < options["memory_bytes"]
         await group.wait_until_settled()
         assert node.state.values == leader.state.values
@@ -270,7 +273,33 @@ async def test_released_checkpoint_is_replaced_and_follower_keeps_its_files(tmp_
         assert logged.of("checkpoint offered")[-1]["files"] >= 9
 
 
-async def test_log_stays_small_while_follower_is_down(tmp_path):
+async def test_absent_node_catches_up_from_the_log_of_a_restarted_new_leader(tmp_path, logged):
+    async with RaftGroup(tmp_path, **{**OPTIONS, "is_space_low": lambda: False}) as group:
+
+        async def write_more_than_a_compaction_keeps() -> None:
+            for number in range(30):
+                await group.write(f"k{number}", padding=2 * KIB)
+
+        await group.wait_until_settled()
+        leader = await group.leader()
+        absent, successor = (node for node in group.nodes if node != leader.id)
+        await group.stop(absent)
+        await async_until(lambda: not leader.consensus.get_status().peers[absent].active)
+        await write_more_than_a_compaction_keeps()
+        await group.stop(successor)
+        await group.start(successor)
+        await write_more_than_a_compaction_keeps()
+        await (await group.leader()).consensus.transfer_leadership(successor, timeout_s=20)
+        await write_more_than_a_compaction_keeps()
+        await group.start(absent)
+        await group.wait_until_settled()
+        assert not logged.of("checkpoint made")
+        # Now that no node needs the log, both nodes drop it.
+        holders = (leader, group.nodes[successor])
+        await async_until(lambda: all(node.consensus.get_status().log_bytes < 32 * KIB for node in holders))
+
+
+async def test_nearly_full_disk_keeps_no_log_for_follower_that_is_down(tmp_path):
     async with RaftGroup(tmp_path, late=[LATE], **OPTIONS) as group:
         leader = await group.leader()
         sizes = []

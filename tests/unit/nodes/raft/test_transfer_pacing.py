@@ -1,11 +1,10 @@
 """A model of a store that rewrites its tables during a state transfer.
 
-The pacer must make each transfer to a healthy follower end. No other follower may slow the writes for ever.
+Each transfer must end or name its obstacle. No follower may slow the writes by more than half, or for ever.
 """
 
 import itertools
 import math
-import random
 
 import pytest
 
@@ -32,7 +31,7 @@ class TransferModel:
 
     @property
     def limit(self) -> float:
-        return self.pacer.get_write_limit()
+        return min((transfer.write_limit or math.inf for transfer in self.pacer.list_transfers()), default=math.inf)
 
     @property
     def obstacle(self) -> str:
@@ -73,28 +72,49 @@ class TransferModel:
 def make_paced_model() -> TransferModel:
     model = TransferModel()
     model.run(3)
-    assert model.limit == pytest.approx(RATE / 4)
+    assert model.limit == pytest.approx(RATE / 2)
     return model
 
 
-def test_every_transfer_ends_and_lifts_its_limit():
+def test_every_transfer_ends_or_names_its_obstacle_and_leaves_half_of_the_writes():
     for size, write_rate, amplification in itertools.product((28, 32, 35), (0.01, 0.5, 8), (1, 10, 30, 1e9)):
         model = TransferModel(1 << size, write_rate * RATE, amplification)
-        assert model.run(5_000), (size, write_rate, amplification)
-        assert not model.obstacle
+        if not model.run(5_000):
+            assert write_rate * amplification / 2 > 1
+            assert "even at half of their rate" in model.obstacle
+            assert model.limit == math.inf
+            model.write_rate = 1_000
+            assert model.run(1)
         model.install(catches_up=True)
         assert (model.limit, model.pacer.list_transfers()) == (math.inf, [])
-        assert model.lowest_limit >= RATE / amplification / 8
-        assert model.now_s < 8 * model.store_bytes / RATE
+        assert model.lowest_limit >= 0.499 * write_rate * RATE
+        assert model.slowed_bytes <= 5 * model.store_bytes
 
 
-@pytest.mark.parametrize("speed", [RATE, RATE / 8])
-def test_transfer_ends_within_six_stores_whatever_the_compactions_do(speed: float):
-    for seed in range(20):
-        model, choose = TransferModel(1 << 32), random.Random(seed).choice
-        assert any(model.run(1, speed, choose([0, *[1] * seed, 0.9])) for _ in range(1_000)), seed
-        assert model.slowed_bytes <= 6 * model.store_bytes
-        assert model.lowest_limit >= model.options.checkpoint_hold_bytes / (8 * model.store_bytes / RATE + 30)
+def test_throttling_ends_a_transfer_that_needs_half_of_the_rate():
+    model = TransferModel(300 * MEBIBYTE)
+    assert model.run(2)
+    assert model.lowest_limit == RATE / 2
+
+
+def test_limit_follows_rising_demand():
+    model = make_paced_model()
+    demand = 20 * RATE
+    written = []
+    for _ in range(40):
+        written.append(int(min(demand, model.pacer.get_write_limit())))
+        model.pacer.record_write(written[-1])
+        model.pacer.record_sent(PEER, RATE)
+        model.now_s += 1
+    assert min(written[10:]) == demand / 2
+
+
+def test_second_transfer_does_not_halve_the_rate_again():
+    model = make_paced_model()
+    for checkpoint_id in "ab":
+        model.pacer.begin_attempt(PEER + 1, checkpoint_id, store_bytes=1 << 35, missing_bytes=1 << 35)
+        model.run(1)
+    assert [transfer.write_limit for transfer in model.pacer.list_transfers()] == [RATE / 2] * 2
 
 
 def test_transfer_that_gains_slows_no_write():
@@ -108,9 +128,10 @@ def test_slow_follower_loses_its_limit_until_it_is_fast_again():
     model = TransferModel()
     assert not model.run(100, speed=RATE / 20)
     assert model.limit == math.inf
-    assert model.lowest_limit >= RATE / 8
+    assert model.lowest_limit >= RATE / 2
     assert "less than 4.0 MiB per second" in model.obstacle
-    assert model.run(20)
+    model.run(2)
+    assert model.limit == pytest.approx(RATE / 2)
 
 
 def test_limit_ends_within_a_round_if_follower_is_silent_or_trickles():
@@ -140,26 +161,11 @@ def test_limit_ends_if_follower_loses_its_files():
     assert "loses files" in model.obstacle
 
 
-def test_leader_gives_up_after_the_round_at_the_lowest_rate():
-    model = make_paced_model()
-    for _ in range(20):
-        model.rounds += 1
-        model.begin_attempt()
-        model.pacer.record_sent(PEER, RATE)
-        model.now_s += 1
-        model.lowest_limit = min(model.lowest_limit, model.limit)
-    assert model.lowest_limit == model.options.checkpoint_hold_bytes / (8 * model.store_bytes / RATE + 30)
-    assert model.limit == math.inf
-    assert "lowest rate" in model.obstacle
-    model.pacer.clear()
-    assert model.run(20)
-
-
 def test_limit_lasts_until_follower_has_caught_up_or_has_no_credit():
     for catches_up in (False, True):
         model = make_paced_model()
         model.install(catches_up=False)
-        assert model.limit == pytest.approx(RATE / 4)
+        assert model.limit == pytest.approx(RATE / 2)
         model.match_index += catches_up
         model.now_s += 1 if catches_up else 30
         assert (model.limit, model.pacer.list_transfers()) == (math.inf, [])
@@ -167,7 +173,7 @@ def test_limit_lasts_until_follower_has_caught_up_or_has_no_credit():
 
 @pytest.mark.parametrize("catches_up", [False, True])
 def test_follower_that_needs_the_store_again_and_again_stops_slowing_writes(catches_up: bool):
-    model, installations = TransferModel(1 << 30), 0
+    model, installations = TransferModel(300 * MEBIBYTE), 0
     while model.run(30):
         model.install(catches_up=catches_up)
         installations += 1
