@@ -1,6 +1,7 @@
 """A node daemon from start to stop: it acquires its resources, creates and connects its parts, and stops them in order.
 
-`run_daemon` determines whose data directory this is. `RunningNode` is a node that has data.
+`run_daemon` determines whose data directory this is. `RunningNode` is a node that has data. `_serve_and_repair`
+alternates between it and a `RepairingNode` if the store is damaged.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ import signal
 import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -27,7 +30,7 @@ from nodes.api.records import RecordsService
 from nodes.api.users import UsersService, UserTokens
 from nodes.api.views import READ_THREADS, ReadScheduler, ViewProvider
 from nodes.config import NodeConfig
-from nodes.data_directory import DataDirectory, NodeIdentity, read_bootstrap_record, read_identity
+from nodes.data_directory import DataDirectory, NodeIdentity, read_bootstrap_record, read_identity, require_identity
 from nodes.disk.ballast import Ballast, free_space_for_start, wait_for_free_space
 from nodes.disk.compactor import Compactor
 from nodes.disk.free_space import FreeSpaceMonitor
@@ -47,7 +50,11 @@ from nodes.raft import Consensus, ConsensusOptions
 from nodes.raft.disk import mark_rollback_and_exit
 from nodes.raft.options import HOLD_BYTES
 from nodes.raft.transport import PeerServer, check_own_certificate
+from nodes.repair.history import RepairHistory, StoreDamage, mark_store_damaged, read_store_damage
+from nodes.repair.monitor import ReplicaMonitor
+from nodes.repair.repairing_node import RepairingNode
 from nodes.restore_mode import needs_restore, serve_until_restored
+from nodes.scrub.progress import DAMAGED_FILE
 from nodes.scrub.scheduler import Scrubber
 from nodes.serving.calls import CLIENT_SERVICES, NODE, RECORDS, ClientCalls
 from nodes.serving.control import ServingControl
@@ -55,12 +62,12 @@ from nodes.serving.gate import GateState, ServingGate
 from nodes.serving.leadership import NodeLeadership
 from nodes.serving.proposals import LogClock, Proposer
 from nodes.state import ReplicatedState
-from nodes.store.engine import FULL_WORKSPACE_BYTES
+from nodes.store.engine import FULL_WORKSPACE_BYTES, close_on_error
 from nodes.store.store import StoreFileSystem
 from nodes.worker.runner import CheckpointWorkers
 from quiesce import reasons
 from quiesce.addresses import format_members, to_client_address, to_internal_address
-from quiesce.errors import QuiesceError
+from quiesce.errors import DamagedStore, QuiesceError
 from quiesce.limits import CHANGE_LOG_BYTES
 from quiesce.text import clock_ms
 from quiesce.v1 import (
@@ -135,6 +142,8 @@ async def run_daemon(config: NodeConfig) -> None:
             data.unlock()
     finally:
         await peer_server.stop()
+        if server.is_stopped:
+            schedule_forced_exit()
 
 
 def _open_client_server(config: NodeConfig) -> RpcServer:
@@ -175,7 +184,72 @@ async def _identify_and_run_node(
         if identity is None:
             return
         server = _open_client_server(config)
-    await RunningNode(config, identity, data, server, peer_server).run(monitor, stop)
+    await _serve_and_repair(config, data, server, peer_server, monitor, stop)
+
+
+async def _serve_and_repair(
+    config: NodeConfig,
+    data: DataDirectory,
+    server: RpcServer,
+    peer_server: PeerServer,
+    monitor: NodeMonitor,
+    stop: asyncio.Event,
+) -> None:
+    """Serve until `stop` is set. Whenever the store is damaged, get a new one from the other nodes, and serve again.
+
+    Raises:
+        DamagedStore: the store is damaged, and the node must not repair it.
+        The other errors of `RunningNode.run` and `RepairingNode.run`.
+    """
+    while True:
+        identity = require_identity(data.path)
+        if (damage := read_store_damage(data)) is not None:
+            await _create_repairing_node(config, identity, data, damage).run(server, peer_server, stop)
+        else:
+            try:
+                await RunningNode(config, identity, data, server, peer_server).run(monitor, stop)
+            except* DamagedStore as errors:
+                mark_store_damaged(data, _describe_damage(errors))
+        if stop.is_set():
+            return
+        if server.is_stopped:
+            server = _open_client_server(config)
+            await peer_server.start()
+
+
+def _create_repairing_node(
+    config: NodeConfig, identity: NodeIdentity, data: DataDirectory, damage: StoreDamage
+) -> RepairingNode:
+    watermark = Watermark(lambda: read_free_bytes(data.path), _get_reserve_bytes(config))
+    return RepairingNode(
+        identity,
+        data,
+        damage,
+        RepairHistory(data, is_enabled=config.self_repair),
+        address=config.members.get(identity.node_id, config.advertise),
+        options=_build_consensus_options(config, data, watermark),
+        watermark=watermark,
+    )
+
+
+def _describe_damage(error: DamagedStore | ExceptionGroup[DamagedStore]) -> StoreDamage:
+    while isinstance(error, ExceptionGroup):
+        error = error.exceptions[0]
+    return StoreDamage(DAMAGED_FILE, f"{error.fields['detail']} (in {error.fields['path']})")
+
+
+def _build_consensus_options(config: NodeConfig, data: DataDirectory, watermark: Watermark) -> ConsensusOptions:
+    return ConsensusOptions(
+        tick_ms=config.tick,
+        heartbeat_ticks=config.heartbeat_ticks,
+        election_ticks=config.election_ticks,
+        accepts_append=watermark.admit_append,
+        is_space_low=watermark.is_space_low,
+        get_reserve_bytes=watermark.get_state_transfer_threshold,
+        checkpoint_rate=config.checkpoint_rate,
+        level=LEVEL,
+        on_fatal=partial(mark_rollback_and_exit, data.path),
+    ).resize_log(config.log_retention or HOLD_BYTES * _compute_workspace_bytes(config) // FULL_WORKSPACE_BYTES)
 
 
 async def _wait_for_disk_reserve(config: NodeConfig, data: DataDirectory, stop: asyncio.Event) -> bool:
@@ -256,7 +330,7 @@ class RunningNode:
         # The first reason why this node cannot continue: its removal, or damage.
         self._failure: asyncio.Future[QuiesceError] = asyncio.get_running_loop().create_future()
         self._address_reconciler = AddressReconciler(identity, config.members, data.path, self._state)
-        self._consensus = self._create_consensus(workspace_bytes)
+        self._consensus = self._create_consensus()
         self._leadership = NodeLeadership(self._consensus, self._state)
         self._calls = ClientCalls(
             node_id=identity.node_id,
@@ -286,9 +360,8 @@ class RunningNode:
         )
         self._create_disk_upkeep()
         self._node_service = self._create_node_service()
-        self._register_services()
 
-    def _create_consensus(self, workspace_bytes: int) -> Consensus:
+    def _create_consensus(self) -> Consensus:
         config, identity = self._config, self._identity
         return Consensus(
             node_id=identity.node_id,
@@ -299,16 +372,7 @@ class RunningNode:
             directory=self._data.raft,
             state=self._state,
             on_removed=self._on_removed,
-            options=ConsensusOptions(
-                tick_ms=config.tick,
-                heartbeat_ticks=config.heartbeat_ticks,
-                election_ticks=config.election_ticks,
-                accepts_append=self._watermark.admit_append,
-                get_reserve_bytes=self._watermark.get_state_transfer_threshold,
-                checkpoint_rate=config.checkpoint_rate,
-                level=LEVEL,
-                on_fatal=partial(mark_rollback_and_exit, self._data.path),
-            ).resize_log(config.log_retention or HOLD_BYTES * workspace_bytes // FULL_WORKSPACE_BYTES),
+            options=replace(_build_consensus_options(config, self._data, self._watermark), on_fatal=self._on_fatal),
         )
 
     def _create_workers(self) -> None:
@@ -320,8 +384,16 @@ class RunningNode:
             self._state,
             watermark,
             period_ms=self._config.scrub_period,
-            list_addresses=self._list_client_addresses,
             has_clients=self._has_clients,
+        )
+        self._replica_monitor = ReplicaMonitor(
+            data=data,
+            consensus=self._consensus,
+            state=self._state,
+            scrubber=self._scrubber,
+            history=RepairHistory(data, is_enabled=self._config.self_repair),
+            list_addresses=self._list_client_addresses,
+            begin_repair=self._set_store_aside,
         )
         self._workers = CheckpointWorkers(
             node_id=identity.node_id,
@@ -395,6 +467,7 @@ class RunningNode:
             watermark=self._watermark,
             compactor=self._compactor,
             get_scrub_status=self._scrubber.get_status,
+            get_repair_status=self._replica_monitor.get_status,
         )
 
     def _register_services(self) -> None:
@@ -447,13 +520,16 @@ class RunningNode:
         """Serve until `stop` is set.
 
         Raises:
-            DamagedLog, DamagedStore, DiskFailed: the disk is damaged or reports errors, at the start or during a read.
-                Later errors of the log or of writes end the process.
+            DamagedLog, DamagedStore, DiskFailed: the disk is damaged or reports errors, at the start or later.
+                A failed write to the disk ends the process instead.
             PeersUnreachable: there was no leader within the configured time.
             NodeRemoved: the node was removed from its cluster.
         """
         await self._set_health(False)
-        await self._consensus.start()
+        with close_on_error(self._state.close):
+            await self._consensus.start()
+        # Until now the server is unused, so a repair can take it over.
+        self._register_services()
         self._peer_server.set_handlers(self._consensus.peer_handlers)
         await self._server.start([*CLIENT_SERVICES, "quiesce.v1.Users", "quiesce.v1.Audit", _CHANGES, NODE])
         await self._server.set_serving("", True)
@@ -470,7 +546,7 @@ class RunningNode:
                 await self._run_background_tasks(stop)
         finally:
             monitor.node = None
-            await self._shut_down()
+            await self._shut_down(is_requested=stop.is_set())
 
     def is_ready(self) -> bool:
         """Return whether the node serves clients, and has the vote that it asks for."""
@@ -501,6 +577,7 @@ class RunningNode:
             self._trimmer.run(),
             self._workers.run(),
             self._scrubber.run(),
+            self._replica_monitor.run(),
             self._address_reconciler.run(self._consensus, self._proposals),
             self._node_service.members.raise_level_when_supported(),
             self._index_builder.run(),
@@ -548,33 +625,64 @@ class RunningNode:
         if not self._failure.done():
             self._failure.set_result(failure)
 
+    def _on_fatal(self, error: BaseException) -> None:
+        """End the process, unless only the store is damaged. The thread that has failed calls this."""
+        if isinstance(error, DamagedStore):
+            self._failure.get_loop().call_soon_threadsafe(self._on_damage, error)
+        else:
+            mark_rollback_and_exit(self._data.path, error)
+
     def _on_damage(self, error: QuiesceError) -> None:
-        """Stop this node cleanly. Its other data could be damaged as well, and the other nodes have all of it."""
+        """Stop serving. The other data of this node could be damaged as well, and the other nodes have all of it."""
+        if isinstance(error, DamagedStore):
+            self._set_store_aside(_describe_damage(error))
+        else:
+            _log.error("the disk has failed during a read", error=str(error))
+            self._stop_with_error(error)
+
+    def _set_store_aside(self, damage: StoreDamage) -> None:
+        if self._failure.done():
+            return
+        # Record the damage first. However this process ends, the next one must know of it.
+        try:
+            mark_store_damaged(self._data, damage)
+        except QuiesceError as error:
+            self._stop_with_error(error)
+        else:
+            self._stop_with_error(DamagedStore(path=self._data.store, detail=damage.detail))
+
+    def _stop_with_error(self, error: QuiesceError) -> None:
         if not self._failure.done():
-            _log.error("damaged data found during a read", error=str(error))
             self._serving_control.stop_serving()
             self._failure.set_result(error)
 
     async def _raise_on_failure(self) -> None:
         raise await self._failure
 
-    async def _shut_down(self) -> None:
+    async def _shut_down(self, *, is_requested: bool) -> None:
+        """Stop all parts. Unless a signal has requested this, the process may continue with a repair."""
         _log.info("stopping")
-        notify_systemd("STOPPING=1")
+        if is_requested:
+            notify_systemd("STOPPING=1")
         self._serving_control.stop_serving()
         await self._set_health(False)
         await self._workers.stop()
         await self._leadership.step_down(self._config.stop_grace, leaving=True)
-        if not await self._intake.wait_until_idle(self._config.stop_grace):
+        # After damage, the apply may have ended, so that waiting calls would never finish.
+        grace_s = _CANCEL_GRACE_S if self._data.damage_marker.exists() else self._config.stop_grace
+        if not await self._intake.wait_until_idle(grace_s):
             _log.warning("cancelling calls that are still running", running=self._intake.calls.used)
             self._calls.cancel_reads()
         await self._server.stop(_CANCEL_GRACE_S)
         await self._peer_server.stop()
+        # The last segment has the term and the vote. This is the last chance to rewrite it from memory.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._config.stop_grace):
+                await self._consensus.scrub_log(only_last_segment=True)
         await self._consensus.stop()
         self._read_executor.shutdown()
         self._state.close()
         _log.info("stopped")
-        schedule_forced_exit()
 
     async def _set_health(self, serving: bool) -> None:
         for service in CLIENT_SERVICES:

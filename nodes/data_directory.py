@@ -49,6 +49,9 @@ _NODE_FILES = (
     "ballast",
     "scrub",
     "index-build",
+    "damaged",
+    "damaged-store",
+    "repair.json",
     "log_position",
     "log_position.part",
     BOOTSTRAP_FILE,
@@ -80,6 +83,9 @@ class DataDirectory:
         self.incoming_checkpoints = self.raft / "incoming"
         self.ballast = path / "ballast"
         self.index_build = path / "index-build"
+        self.damage_marker = path / "damaged"
+        self.damaged_store = path / "damaged-store"
+        self.repairs = path / "repair.json"
         self.scrub = path / "scrub"
         # Its parent has all files of the running step of the scrub.
         self.scrub_checkpoint = self.scrub / "step" / "checkpoint"

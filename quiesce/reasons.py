@@ -867,6 +867,14 @@ def staging_shares_authority(*, node_id: object, cluster: object) -> None:
     """
 
 
+@_row(OutOfService)
+def node_repairing(*, node_id: object, cause: object, step: object) -> None:
+    """Node {node_id} is repairing its store, because {cause}. At the moment, {step}.
+
+    Ask another node. See docs/runbooks/node-damaged.md.
+    """
+
+
 @_row(OutOfService, scope=Scope.COMMAND)
 def awaiting_restore(*, node_id: object) -> None:
     """Node {node_id} is waiting for a snapshot to be restored. It cannot answer this request.

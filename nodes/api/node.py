@@ -65,6 +65,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
     watermark: Watermark
     compactor: Compactor
     get_scrub_status: Callable[[], node_pb2.ScrubStatus]
+    get_repair_status: Callable[[], node_pb2.RepairStatus] = node_pb2.RepairStatus
 
     async def GetStatus(self, _request: node_pb2.GetStatusRequest, context: Context) -> node_pb2.NodeStatus:
         """Return the node's status."""
@@ -117,6 +118,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
             change_log=build_change_log_status(self.state.store.state.change_log),
             replication=self.state.store.state.replication,
             scrub=self.get_scrub_status(),
+            repair=self.get_repair_status(),
             state_transfers=self.consensus.state_transfers.pacer.list_transfers() if self.consensus.is_leader else [],
         )
 

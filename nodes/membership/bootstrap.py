@@ -165,7 +165,7 @@ async def agree_on_cluster_id(
     )
     status_service = BootstrapNodeService(identity, to_client_address(config.advertise), __version__)
     node_pb2_grpc.add_NodeServicer_to_server(status_service, server.grpc)
-    await start_rejecting_server(server, NoLeader())
+    await start_rejecting_server(server, NoLeader)
     _log.info("listening, and waiting for all initial members", members=format_members(identity.members))
     poll_task = asyncio.ensure_future(_poll_initial_members(identity, bootstrap, config.require_leader_within))
     stop_task = asyncio.ensure_future(stop.wait())

@@ -18,14 +18,14 @@ from contextlib import suppress
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
-from typing import cast
+from typing import TypeVar, cast
 
 import structlog
 
 from nodes.raft.applier import Applier, Outcomes, StateMachine
 from nodes.raft.checkpoint_receiver import CheckpointReceiver
 from nodes.raft.checkpoint_sender import CheckpointSender
-from nodes.raft.membership import RemovalWatcher, parse_membership_change
+from nodes.raft.membership import RemovalWatcher, parse_membership_change, read_logged_membership
 from nodes.raft.node import ConsensusStatus, Proposal, RaftEffects, RaftEvent, RaftNode, RaftThread, WaitingReader
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.peers import Peers, PeerService
@@ -47,6 +47,7 @@ from quiesce.v1.peer_pb2 import Command, LogEntry, Membership, Outcome
 from quiesce_core.server.shares import PRINCIPAL, SOLE_USER, CallerClass, Pool, Principal, Slot
 
 _log = structlog.get_logger(__name__)
+Result = TypeVar("Result")
 _PROPOSAL_ID_MODULUS = 1 << 64
 _RETRY_MS = 100
 # An entry that is too large for a message would block every follower forever.
@@ -125,6 +126,7 @@ class Consensus:
             options=self._options,
             on_unreachable=self._on_unreachable,
             on_refused=lambda peer: self._removal_watcher.record_refusal(peer),  # noqa: PLW0108 - it is created below
+            get_first_log_index=lambda: self._node.status.first_index,
         )
         self._removal_watcher = RemovalWatcher(
             get_other_voters=lambda: self.peers.voters - {node_id},
@@ -144,19 +146,21 @@ class Consensus:
             on_delivered=lambda peer: self._post(lambda: self._node.on_checkpoint_delivered(peer)),
             on_sent=lambda peer, installed: self._post(lambda: self._node.on_checkpoint_sent(peer, installed)),
         )
+        self.state_receiver = CheckpointReceiver(
+            node_id=node_id,
+            directory=directory / "incoming",
+            leader=lambda: self._node.status.leader,
+            install=self._install_checkpoint,
+            options=self._options,
+        )
         self._service = PeerService(
             node_id=node_id,
             cluster_id=cluster_id,
             cluster_name=cluster_name or cluster_id,
             peers=self.peers,
             thread=self._thread,
-            checkpoints=CheckpointReceiver(
-                node_id=node_id,
-                directory=directory / "incoming",
-                leader=lambda: self._node.status.leader,
-                install=self._install_checkpoint,
-                options=self._options,
-            ),
+            checkpoints=self.state_receiver,
+            on_replica_report=lambda peer, report: self._post(lambda: self._node.on_replica_report(peer, report)),
             options=self._options,
             get_acknowledged_position=lambda node: self._node.get_acknowledged_position(node),  # noqa: PLW0108 - created by `start`
         )
@@ -181,10 +185,11 @@ class Consensus:
         self._applier.start()
         self._thread.start(self._node)
         self._started = True
-        if (membership := self._state.membership) is not None:
+        membership = self._state.membership if self._options.has_store else read_logged_membership(self._node.log)
+        if membership is not None:
             self._update_membership(membership)
         self.peers.start()
-        self._service.checkpoints.start()
+        self.state_receiver.start()
         self._running = True
 
     def _recover_node(self) -> None:
@@ -232,7 +237,7 @@ class Consensus:
         if not self._running:
             return
         self._running = False
-        await self._service.checkpoints.stop()
+        await self.state_receiver.stop()
         await self.state_transfers.stop()
         await self._removal_watcher.stop()
         await self.peers.stop()
@@ -309,6 +314,7 @@ class Consensus:
             # The largest write must also fit beside a user who holds a whole share.
             amount = min(amount, self.proposal_bytes.capacity // _FIRST_PROPOSAL_DIVISOR)
         slot = self.proposal_bytes.acquire(principal, amount)
+        self.state_transfers.pacer.record_write(size)
         if membership_event is None:
             self._enqueued_commands += commands
         outcomes: asyncio.Future[Sequence[Outcome]] = self._loop.create_future()
@@ -510,13 +516,29 @@ class Consensus:
         if status.role != NODE_ROLE_LEADER:
             self.state_transfers.cancel_transfers()
 
+    # --- damage in the log
+
+    async def scrub_log(self, *, only_last_segment: bool = False) -> None:
+        """Read the files of the log from the disk. If one is damaged, rewrite the log from memory."""
+        segments = await self._run_on_raft_thread(self._node.log.list_segments)
+        for segment in segments[-1:] if only_last_segment else segments:
+            if not await asyncio.to_thread(segment.is_intact, self._options.disk):
+                durable_index = await self.await_progress()
+                await self._run_on_raft_thread(partial(self._node.repair_log, segment.path, durable_index))
+
+    def take_log_repair(self) -> bool:
+        """Return whether the log was rewritten since the last call, at the start or by `scrub_log`."""
+        was_repaired = self._node.log.was_repaired
+        self._node.log.was_repaired = False
+        return was_repaired
+
     # --- status
 
-    async def await_progress(self) -> None:
-        """Return when the Raft thread and the applier have processed what is waiting, and the state is durable."""
-        done = asyncio.Event()
-        self._post(lambda: self._applier.request_sync(lambda _: self._call_on_loop(done.set)))
-        await done.wait()
+    async def await_progress(self) -> int:
+        """Wait until the Raft thread and the applier have processed what is waiting. Return the durable index."""
+        index: asyncio.Future[int] = self._loop.create_future()
+        self._post(lambda: self._applier.request_sync(partial(self._call_on_loop, _resolve_future, index)))
+        return await index
 
     def get_status(self) -> ConsensusStatus:
         """Return the node's status. The numbers are up to one tick old."""
@@ -533,6 +555,11 @@ class Consensus:
         """Schedule a call on the event loop, unless the loop is closed. Any thread may call it."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(callback, *args)
+
+    async def _run_on_raft_thread(self, function: Callable[[], Result]) -> Result:
+        result: asyncio.Future[Result] = self._loop.create_future()
+        self._post(lambda: self._call_on_loop(_resolve_future, result, function()))
+        return await result
 
     def _on_membership_applied(self, index: int, membership: Membership | None, outcomes: Outcomes) -> None:
         """Pass on the membership that the applier reports.
@@ -563,19 +590,19 @@ class Consensus:
     async def _install_checkpoint(self, directory: Path, message: bytes, index: int) -> bool:
         """Install a received checkpoint. Return whether the node took it."""
         result: asyncio.Future[bool] = self._loop.create_future()
-
-        def set_result(installed: bool) -> None:
-            if not result.done():
-                result.set_result(installed)
-
-        self._post(
-            lambda: self._node.install_checkpoint(directory, message, index, partial(self._call_on_loop, set_result))
-        )
+        on_done = partial(self._call_on_loop, _resolve_future, result)
+        self._post(lambda: self._node.install_checkpoint(directory, message, index, on_done))
         return await result
 
     def _discard_checkpoint(self, directory: Path) -> None:
         """Remove the remaining files of a received checkpoint."""
         self._loop.run_in_executor(None, partial(shutil.rmtree, directory, ignore_errors=True))
+
+
+def _resolve_future(future: asyncio.Future[Result], result: Result) -> None:
+    """Set the result, unless the caller has stopped waiting."""
+    if not future.done():
+        future.set_result(result)
 
 
 def encode_protobuf_field(field_number: int, data: bytes) -> bytes:

@@ -1,6 +1,7 @@
 """Starts a Raft node from its disk: reads the log, aligns it with the store, and creates the Raft core.
 
-`parse_segment` distinguishes a write that a crash cut short from damage. Only the first is repaired.
+A torn tail is cut off. Damaged entries are dropped if they are committed, and intact records follow them. Any other
+damage stops the node. See docs/decisions/0190-a-node-repairs-its-store.md.
 """
 
 from __future__ import annotations
@@ -11,7 +12,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple
 
 import structlog
 from msgspec.structs import replace
@@ -21,26 +21,20 @@ from nodes.raft.disk import Disk
 from nodes.raft.log import (
     APPEND_RECORD,
     INITIAL_INDEX,
-    RECORD_HEADER_BYTES,
-    RECORD_MAGIC,
-    SECTOR_BYTES,
-    SEGMENT_HEADER_BYTES,
     STATE_RECORD,
     DurableLog,
     HardState,
     LogPosition,
     LogState,
-    RecordHeader,
     SegmentFile,
-    SegmentHeader,
     StoredEntry,
     decode_append,
-    decode_record_header,
-    has_header_bit_flip,
     invalidate_entries_from,
+    mark_tail_lost,
 )
-from nodes.raft.membership import RaftConfiguration, to_raft_configuration
+from nodes.raft.membership import RaftConfiguration, read_logged_membership, record_membership, to_raft_configuration
 from nodes.raft.options import SEGMENT_BYTES, ConsensusOptions, SaltGenerator, generate_salt
+from nodes.raft.segment_parser import LogRecord, ParsedSegment, SegmentCorruption, parse_segment, salvage_segment
 from quiesce import reasons
 from quiesce.errors import DamagedStore, QuiesceError
 from quiesce_core._native import RaftCore
@@ -53,7 +47,7 @@ def recover_raft_state(
 ) -> tuple[RaftCore, DurableLog, int]:
     """Recover the log in `directory`, and create a core that continues from its end. Blocking.
 
-    The third value is the index of the last entry that the store has applied.
+    The third value is the index of the last entry that the store has applied. Without a store, it is the log's base.
 
     Raises:
         DamagedLog: the log is damaged, or belongs to another store.
@@ -64,16 +58,32 @@ def recover_raft_state(
     options.disk.remove_tree(directory / "outgoing")
     with _disable_gc():
         recovered = recover_log(
-            directory, disk=options.disk, segment_bytes=options.segment_bytes, new_salt=options.new_salt
+            directory,
+            applied=LogPosition(*state.applied),
+            disk=options.disk,
+            segment_bytes=options.segment_bytes,
+            new_salt=options.new_salt,
         )
-    applied = align_log_with_store(recovered, state.applied, str(directory.parent))
-    log, last_position = recovered.log, recovered.last_position
+    log = recovered.log
+    if recovered.cut_bytes:
+        _log.warning(
+            "the incomplete end of the Raft log was cut off. Unless the machine has lost power, check its disk",
+            file=str(log.active_path),
+            bytes=recovered.cut_bytes,
+        )
+    try:
+        if state.applied[0] > recovered.last_position.index > 0:
+            # Either a crash has interrupted a state transfer, or the log was shortened between two records.
+            mark_tail_lost(directory, options.disk)
+        applied = log.state.base.index
+        if options.has_store:
+            applied = align_log_with_store(recovered, state.applied, str(directory.parent))
+        configured = _find_configuration(recovered, state, has_store=options.has_store)
+    except QuiesceError:
+        log.close()
+        raise
     log_state = log.state
-    # The configuration in the log dates from the start of the cluster, or from the last installed checkpoint. So the
-    # membership in the store is preferred.
-    configured = RaftConfiguration(list(log_state.voters), list(log_state.learners))
-    if (membership := state.membership) is not None:
-        configured = to_raft_configuration(membership)
+    last_position = recovered.last_position
     core = RaftCore(
         node_id=node_id,
         applied=applied,
@@ -88,6 +98,11 @@ def recover_raft_state(
         max_inflight_msgs=options.inflight_messages,
         priority=priority,
     )
+    if recovered.damage is not None and options.has_store:
+        _log.error("the Raft log is damaged in entries that are no longer needed", **recovered.damage.fields)
+        rewrite_log(core, log, state.sync_applied_entries(), options)
+    if state.membership is not None:
+        record_membership(log, state.membership, log.state.hard_state)
     _log.info(
         "log recovered",
         applied=applied,
@@ -96,6 +111,40 @@ def recover_raft_state(
         term=last_position.term,
     )
     return core, log, applied
+
+
+def _find_configuration(recovered: RecoveredLog, state: StateMachine, *, has_store: bool) -> RaftConfiguration:
+    """Return the voters and learners. Raises DamagedLog if neither the store nor the log has them any more."""
+    membership = state.membership if has_store else read_logged_membership(recovered.log)
+    if membership is not None:
+        return to_raft_configuration(membership)
+    # These date from the start of the cluster, or from the last installed checkpoint.
+    log_state = recovered.log.state
+    if recovered.damage is not None and not log_state.voters:
+        raise recovered.damage
+    return RaftConfiguration(list(log_state.voters), list(log_state.learners))
+
+
+def rewrite_log(core: RaftCore, log: DurableLog, durable_index: int, options: ConsensusOptions) -> None:
+    """Replace the files of a damaged log with the entries in memory. The core must have nothing left to write.
+
+    Of the entries up to `durable_index`, which the store has durably applied, only `keep_bytes` are kept.
+
+    Raises:
+        DiskFailed: a disk operation failed.
+    """
+    status = core.status()
+    tail = core.encode_tail(min(durable_index, status.applied), options.keep_bytes)
+    entries = [StoredEntry(*entry) for entry in tail]
+    base_index = status.last_index - len(entries)
+    base = LogPosition(base_index, core.term_at(base_index) or 0)
+    directory = log.active_path.parent
+    options.disk.make_directory(directory)
+    options.disk.sync_directory(directory.parent)
+    log.reset(replace(log.state, base=base, hard_state=HardState(status.term, status.vote, status.commit)), entries)
+    core.compact(base_index)
+    log.was_repaired = True
+    _log.warning("the Raft log was rewritten", first=base_index + 1, last=status.last_index)
 
 
 @contextmanager
@@ -114,6 +163,10 @@ class RecoveredLog:
 
     log: DurableLog
     entries: list[StoredEntry]
+    # The damage that was skipped. It is still in the files.
+    damage: QuiesceError | None = None
+    # The size of the torn tail that was cut off.
+    cut_bytes: int = 0
 
     @property
     def last_position(self) -> LogPosition:
@@ -132,14 +185,18 @@ class RecoveredLog:
 def recover_log(
     directory: Path,
     *,
+    applied: LogPosition | None = None,
     disk: Disk | None = None,
     segment_bytes: int = SEGMENT_BYTES,
     new_salt: SaltGenerator = generate_salt,
 ) -> RecoveredLog:
     """Read the log in `directory`, and cut off a torn tail.
 
+    With `applied`, the position of the store, damage is skipped if only committed entries are lost. The log then begins
+    after the damage. Without it, all damage is an error.
+
     Raises:
-        DamagedLog: the log is damaged elsewhere than at the end of the last segment.
+        DamagedLog: the log has damage that cannot be skipped. No segment was changed.
         DiskFailed: a disk operation failed.
     """
     disk = disk or Disk()
@@ -148,18 +205,19 @@ def recover_log(
     paths = disk.list(directory, ".log")
     if not paths:
         raise build_damaged_log_error(directory, 0, "there is no log")
-    replay = _LogReplay()
+    replay = _LogReplay(applied)
     files: list[SegmentFile] = []
     for path in paths:
         data = disk.read(path)
-        segment = _parse_segment_file(path, data, is_last=path is paths[-1])
-        replay.replay_segment(path, segment)
-        if segment.length < len(data):
-            disk.truncate(path, segment.length)
+        length = replay.replay_file(path, data, is_last=path is paths[-1])
         if replay.replaced_from is not None:
             invalidate_entries_from(replay.replaced_from, files)
-        files.append(SegmentFile(segment.header.number, path, segment.length, replay.segment_last_index))
-    state = replay.validate_final_state(paths[-1], files[-1].size)
+        crc = zlib.crc32(memoryview(data)[:length])
+        files.append(SegmentFile(replay.segment_number, path, length, replay.segment_last_index, crc))
+    state = replay.validate_final_state(path, length)
+    if length < len(data):
+        mark_tail_lost(directory, disk)
+        disk.truncate(path, length)
     log = DurableLog(
         directory,
         state=state,
@@ -172,8 +230,9 @@ def recover_log(
     )
     # If the previous process was killed, its last record or the name of its last segment may be only in the page cache.
     log.sync()
-    log.remove_compacted_segments()
-    return RecoveredLog(log, replay.entries)
+    if replay.damage is None:
+        log.remove_compacted_segments()
+    return RecoveredLog(log, replay.entries, replay.damage, cut_bytes=len(data) - length)
 
 
 def align_log_with_store(recovered: RecoveredLog, applied: tuple[int, int], store_path: str) -> int:
@@ -213,21 +272,20 @@ def build_damaged_log_error(path: Path, offset: int, detail: str) -> QuiesceErro
     return reasons.damaged_log(file=path, byte=offset, detail=detail)
 
 
-def _parse_segment_file(path: Path, data: bytes, *, is_last: bool) -> ParsedSegment:
-    try:
-        return parse_segment(data, is_last=is_last)
-    except SegmentCorruption as damage:
-        raise build_damaged_log_error(path, damage.offset, damage.detail) from damage
-
-
 _EMPTY_HARD_STATE = HardState(0, 0, 0)
+_EMPTY_STATE = LogState(_EMPTY_HARD_STATE, LogPosition(0, 0), ())
 
 
 @dataclass(slots=True)
 class _LogReplay:
     """The result of the records that were read so far."""
 
-    state: LogState | None = None
+    # The position of the store. None: no damage may be skipped.
+    applied: LogPosition | None
+    # The last damage that was skipped, and whether the last entries of the log may be in it.
+    damage: QuiesceError | None = None
+    is_end_unknown: bool = False
+    state: LogState = _EMPTY_STATE
     # The hard state of the last record. It is not kept in `state`: a log has a million records, and replacing `state`
     # for each of them would take most of the time.
     hard_state: HardState = _EMPTY_HARD_STATE
@@ -239,19 +297,50 @@ class _LogReplay:
     # The lowest index of an entry in the last segment. Entries of older segments from this index on were replaced.
     replaced_from: int | None = None
 
-    def replay_segment(self, path: Path, segment: ParsedSegment) -> None:
+    def replay_file(self, path: Path, data: bytes, *, is_last: bool) -> int:
+        """Replay a segment, and return its length without a torn tail. Raises DamagedLog."""
+        self.segment_last_index = 0
+        self.replaced_from = None
+        try:
+            segment = parse_segment(data, is_last=is_last)
+            _check_segment_start(path, segment)
+        except SegmentCorruption as corruption:
+            damage = build_damaged_log_error(path, corruption.offset, corruption.detail)
+            return self._replay_damaged_file(path, data, damage, is_last=is_last)
         header = segment.header
         if self.segment_number and (header.number, header.first_sequence) != (self.segment_number + 1, self.sequence):
-            raise build_damaged_log_error(
-                path, 0, f"segment {self.segment_number + 1} from record {self.sequence} on was expected"
-            )
-        if int(path.stem) != header.number:
-            raise build_damaged_log_error(path, 0, f"the file holds segment {header.number}")
-        self.segment_number, self.salt = header.number, header.salt
-        self.sequence = header.first_sequence
-        self.segment_last_index, self.replaced_from = 0, None
-        if not segment.records or segment.records[0].type != STATE_RECORD:
-            raise build_damaged_log_error(path, segment.length, "the segment does not start with the state of the log")
+            detail = f"segment {self.segment_number + 1} from record {self.sequence} on was expected"
+            self._skip_damage(self.damage or build_damaged_log_error(path, 0, detail))
+        self._replay_records(path, segment)
+        return segment.length
+
+    def _replay_damaged_file(self, path: Path, data: bytes, damage: QuiesceError, *, is_last: bool) -> int:
+        if not path.stem.isdigit():
+            raise damage
+        try:
+            runs = salvage_segment(data, int(path.stem), is_last=is_last)
+        except SegmentCorruption as corruption:
+            raise damage from corruption
+        for run in runs:
+            self._skip_damage(damage)
+            self._replay_records(path, run)
+        if is_last:
+            return runs[-1].length
+        self._skip_damage(damage)
+        return len(data)
+
+    def _skip_damage(self, damage: QuiesceError) -> None:
+        """Forget all entries so far, because the damaged records may have replaced them."""
+        if self.applied is None:
+            raise damage
+        self.damage = damage
+        self.is_end_unknown = True
+        self.entries.clear()
+
+    def _replay_records(self, path: Path, segment: ParsedSegment) -> None:
+        self.segment_number = segment.header.number
+        self.salt = segment.header.salt
+        self.sequence = segment.header.first_sequence
         for record in segment.records:
             try:
                 self._replay_record(record)
@@ -264,12 +353,12 @@ class _LogReplay:
             self.state = LogState.decode(record.payload)
             if self.state.discard:
                 self.entries.clear()
+                self.is_end_unknown = False
                 self.segment_last_index, self.replaced_from = 0, 1
                 self.state = replace(self.state, discard=False)
             self.hard_state = self.state.hard_state
             self._drop_entries_through(self.state.base.index)
         elif record.type == APPEND_RECORD:
-            assert self.state is not None  # noqa: S101 - a segment starts with one
             self.hard_state, entries = decode_append(record.payload)
             self._append_entries(entries)
         else:
@@ -283,6 +372,7 @@ class _LogReplay:
             if entry.index != expected_index:
                 raise ValueError(f"entry {entry.index} does not follow entry {expected_index - 1}")
         self.segment_last_index = last_index
+        self.is_end_unknown = False
         self.replaced_from = min(first_index, self.replaced_from or first_index)
         if self.entries:
             log_end_index = self.entries[-1].index
@@ -300,13 +390,18 @@ class _LogReplay:
             del self.entries[: base_index - self.entries[0].index + 1]
 
     def validate_final_state(self, path: Path, offset: int) -> LogState:
-        assert self.state is not None  # noqa: S101 - there is at least one segment
+        if self.damage is not None and self.is_end_unknown:
+            raise self.damage
         state = replace(self.state, hard_state=self.hard_state)
         self._drop_entries_through(state.base.index)
         if self.entries and self.entries[0].index != state.base.index + 1:
-            raise build_damaged_log_error(
-                path, offset, f"entries {state.base.index + 1} to {self.entries[0].index - 1} are missing"
-            )
+            detail = f"entries {state.base.index + 1} to {self.entries[0].index - 1} are missing"
+            self.damage = self.damage or build_damaged_log_error(path, offset, detail)
+            if (base := self._find_base_after_damage()) is None:
+                raise self.damage
+            hard_state = self.hard_state._replace(commit=max(self.hard_state.commit, base.index))
+            state = replace(state, base=base, hard_state=hard_state)
+            self._drop_entries_through(base.index)
         last_index = self.entries[-1].index if self.entries else state.base.index
         if not state.base.index <= state.hard_state.commit <= last_index:
             raise build_damaged_log_error(
@@ -314,129 +409,21 @@ class _LogReplay:
             )
         return state
 
-
-class LogRecord(NamedTuple):
-    """A record that was read."""
-
-    offset: int
-    type: int
-    payload: bytes
-
-
-class ParsedSegment(NamedTuple):
-    """The valid content of a segment. If the tail is torn, `length` is less than the file size."""
-
-    header: SegmentHeader
-    records: list[LogRecord]
-    length: int
+    def _find_base_after_damage(self) -> LogPosition | None:
+        """Return a committed position that the intact entries follow, or None if uncommitted entries may be lost."""
+        if self.applied is None:
+            return None
+        first = self.entries[0]
+        commit = self.hard_state.commit
+        # After an interrupted state transfer, the log may contradict the store. Each of these facts excludes that.
+        continues_store = commit >= self.applied.index or first.term == self.applied.term
+        if first.index == self.applied.index + 1 and continues_store:
+            return self.applied
+        return LogPosition(first.index, first.term) if first.index <= max(commit, self.applied.index) else None
 
 
-class SegmentCorruption(Exception):
-    """The log is damaged at byte `offset`. The caller, which knows the file, converts this to DamagedLog."""
-
-    def __init__(self, offset: int, detail: str) -> None:
-        super().__init__(detail)
-        self.offset = offset
-        self.detail = detail
-
-
-def parse_segment(data: bytes, *, is_last: bool) -> ParsedSegment:
-    """Return the records of a segment file.
-
-    Every record is synced before the next one is written. So a crash can tear only the last record of the last segment:
-    the file ends early, or sectors that never reached the disk read as zeros. Anything else is damage.
-
-    Raises:
-        SegmentCorruption: a byte is wrong and a crash cannot explain it.
-    """
-    try:
-        header = SegmentHeader.decode(data)
-    except ValueError as error:
-        raise SegmentCorruption(0, str(error)) from error
-    records: list[LogRecord] = []
-    offset = SEGMENT_HEADER_BYTES
-    while offset < len(data):
-        sequence = header.first_sequence + len(records)
-        record_header = decode_record_header(data, offset, header.salt)
-        if record_header is not None and record_header.sequence != sequence:
-            raise SegmentCorruption(offset, f"record {sequence} was expected and {record_header.sequence} found")
-        end = offset + RECORD_HEADER_BYTES + (record_header.length if record_header else 0)
-        payload = data[offset + RECORD_HEADER_BYTES : end]
-        if record_header is None or end > len(data) or zlib.crc32(payload, header.salt) != record_header.payload_crc:
-            if not is_last:
-                raise SegmentCorruption(offset, "the record is not valid, and others were written after it")
-            _check_torn_write(data, offset, header.salt, record_header)
-            break
-        records.append(LogRecord(offset, record_header.type, payload))
-        offset = end
-    return ParsedSegment(header, records, offset)
-
-
-def _check_torn_write(data: bytes, offset: int, salt: int, header: RecordHeader | None) -> None:
-    """Raise Damage unless the bytes at `offset` can be the remains of a write that a crash cut short."""
-    if header is None and len(data) - offset < RECORD_HEADER_BYTES:
-        return
-    end = None if header is None else offset + RECORD_HEADER_BYTES + header.length
-    if end is not None and end > len(data):
-        return
-    if end is not None and end < len(data):
-        raise SegmentCorruption(offset, "the record's checksum is wrong, and more follows it")
-    # Check for a flipped bit first: a damaged record may contain zeros, and the check for zero sectors would accept it.
-    payload = data[offset + RECORD_HEADER_BYTES :]
-    if (
-        has_header_bit_flip(data, offset, salt)
-        if header is None
-        else has_single_bit_flip(payload, header.payload_crc, salt)
-    ):
-        raise SegmentCorruption(offset, "one bit of the record is wrong")
-    next_offset = data.find(RECORD_MAGIC, offset + 1)
-    while next_offset >= 0:
-        if decode_record_header(data, next_offset, salt) is not None:
-            raise SegmentCorruption(offset, f"the record is not valid, and another follows it at byte {next_offset}")
-        next_offset = data.find(RECORD_MAGIC, next_offset + 1)
-    if not _has_zero_sector(data, offset):
-        raise SegmentCorruption(offset, "the record's checksum is wrong")
-
-
-def _has_zero_sector(data: bytes, offset: int) -> bool:
-    while offset < len(data):
-        end = min((offset // SECTOR_BYTES + 1) * SECTOR_BYTES, len(data))
-        if not any(data[offset:end]):
-            return True
-        offset = end
-    return False
-
-
-# Longer payloads are not checked, because they may match by chance. At this size the probability is 1 in 2,000.
-MAX_BIT_FLIP_CHECK_BYTES = 256 << 10
-
-
-def has_single_bit_flip(data: bytes, crc: int, salt: int) -> bool:
-    """Return whether the CRC would be right if a single bit of `data`, or of the CRC, were flipped."""
-    difference = zlib.crc32(data, salt) ^ crc
-    if difference.bit_count() == 1:
-        return True
-    if len(data) > MAX_BIT_FLIP_CHECK_BYTES:
-        return False
-    # A CRC is linear: the difference is the CRC of the flipped bit alone, carried through all later bytes. So step back
-    # byte by byte until the difference is a value that a single bit produces.
-    for _ in range(len(data)):
-        if difference in _SINGLE_BIT_CRCS:
-            return True
-        index, value = _BY_HIGH_BYTE[difference >> 24]
-        difference = (difference ^ value) << 8 & 0xFFFFFFFF | index
-    return False
-
-
-def _build_crc_table() -> tuple[int, ...]:
-    table = []
-    for value in range(256):
-        for _ in range(8):
-            value = value >> 1 ^ (0xEDB88320 if value & 1 else 0)  # noqa: PLW2901
-        table.append(value)
-    return tuple(table)
-
-
-_CRC_TABLE = _build_crc_table()
-_BY_HIGH_BYTE = {value >> 24: (index, value) for index, value in enumerate(_CRC_TABLE)}
-_SINGLE_BIT_CRCS = frozenset(_CRC_TABLE[1 << bit] for bit in range(8))
+def _check_segment_start(path: Path, segment: ParsedSegment) -> None:
+    if int(path.stem) != segment.header.number:
+        raise SegmentCorruption(0, f"the file holds segment {segment.header.number}")
+    if not segment.records or segment.records[0].type != STATE_RECORD:
+        raise SegmentCorruption(segment.length, "the segment does not start with the state of the log")

@@ -32,6 +32,10 @@ class ReplicaReports:
         """Return whether a majority of the voters agrees on other checksums than those of a node."""
         return bool(self._find_agreeing_majority(self._list_differing_voters(node_id), 0))
 
+    def is_in_doubt(self, node_id: int) -> bool:
+        """Return whether a node reports a fault of its own, or is outvoted."""
+        return self.reports[node_id].health not in _HEALTHY or self.is_outvoted(node_id)
+
     def list_tied_voters(self, node_id: int) -> list[int]:
         """Return the voters that differ from a node, unless a majority decides who is right."""
         if self.agrees_with_majority(node_id) or self.is_outvoted(node_id):

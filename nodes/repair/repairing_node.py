@@ -22,7 +22,6 @@ from quiesce import reasons
 from quiesce.errors import DamagedStore, QuiesceError
 from quiesce.text import format_size
 from quiesce.v1.peer_pb2 import ReplicaReport
-from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.daemon.process import report_ready_to_systemd
 from quiesce_core.server.server import RpcServer
 
@@ -188,7 +187,6 @@ class RepairingNode:
 
     def _finish_repair(self, store_index: int) -> None:
         """Record the repair, and allow the store to be opened. Runs on the applier's thread."""
-        hit_failpoint("repair.installed")
         self._history.add(self._damage.cause, store_index=store_index)
         self._disk.remove(self._data.damage_marker)
         self._disk.sync_directory(self._data.path)

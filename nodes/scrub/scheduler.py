@@ -6,6 +6,7 @@ A step holds a checkpoint. It gives way to a backup, and is given up if the disk
 from __future__ import annotations
 
 import asyncio
+import enum
 import os
 from collections.abc import Callable
 
@@ -14,19 +15,24 @@ from msgspec.structs import replace
 
 from nodes.data_directory import DataDirectory, NodeIdentity
 from nodes.disk.watermark import Watermark
-from nodes.scrub.progress import NORMAL_RATE, RATE_DURING_BACKUP, ScrubProgress, ScrubReport, ScrubTask
+from nodes.scrub.progress import (
+    DAMAGED_FILE,
+    NORMAL_RATE,
+    RATE_DURING_BACKUP,
+    ScrubPosition,
+    ScrubProgress,
+    ScrubReport,
+    ScrubTask,
+)
 from nodes.state import ReplicatedState
 from nodes.state.divergence import list_diverged_members
-from nodes.state.membership import list_voter_ids
 from nodes.worker.orders import WorkerOrder
 from nodes.worker.process import WorkerProgram, run_worker
 from quiesce import reasons
-from quiesce.errors import QuiesceError
+from quiesce.errors import DamagedStore, QuiesceError
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.node_pb2 import ScrubStatus
-from quiesce.v1.verify_pb2 import RecordVerificationRequest
 from quiesce_core.base.durable_files import remove_tree, write_durably
-from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json_as
 
 # The start of a worker costs a few tenths of a second. A restart of the node loses one step.
@@ -39,7 +45,16 @@ SCRUB = WorkerProgram("scrub worker", "nodes.scrub.worker:scrub_checkpoint", Scr
 
 
 class _StepGivenUp(Exception):
-    """The disk needs the space of the step's checkpoint, or the store was replaced."""
+    """The disk needs the space of the step's checkpoint, the store was replaced, or a verification begins."""
+
+
+class _Verification(enum.Enum):
+    """The state of the extra pass that a fault of any replica demands."""
+
+    UNWANTED = enum.auto()
+    WANTED = enum.auto()
+    RUNNING = enum.auto()
+    FINISHED = enum.auto()
 
 
 class Scrubber:
@@ -47,7 +62,6 @@ class Scrubber:
 
     Args:
         period_ms: the time within which damage is found.
-        list_addresses: returns the addresses of the members, for clients.
         has_clients: returns whether the worker must pause for clients.
     """
 
@@ -59,7 +73,6 @@ class Scrubber:
         watermark: Watermark,
         *,
         period_ms: int,
-        list_addresses: Callable[[], list[str]],
         has_clients: Callable[[], bool],
     ) -> None:
         self._identity = identity
@@ -67,17 +80,18 @@ class Scrubber:
         self._state = state
         self._watermark = watermark
         self._period_ms = period_ms
-        self._list_addresses = list_addresses
         self._has_clients = has_clients
         self._retry_pause_s = min(period_ms / 20_000, MAX_RETRY_PAUSE_S)
         self._progress_path = data.scrub / "progress"
         self._saved_progress = self._load_progress()
         self._progress = self._saved_progress or self._build_first_progress()
+        self._verification = _Verification.UNWANTED
         # Why no step runs now, and why the last one has no result.
         self._obstacle = self._failure = ""
 
     def get_status(self) -> ScrubStatus:
         """Return the state of the scrub."""
+        self._forget_replaced_store()
         progress = self._progress
         return ScrubStatus(
             period_ms=self._period_ms,
@@ -88,28 +102,41 @@ class Scrubber:
             obstacle=self._obstacle or self._failure,
         )
 
+    def set_verification_wanted(self, is_wanted: bool) -> None:
+        """Begin a whole pass at once, without a rate limit. There is one such pass until `is_wanted` is False again."""
+        if not is_wanted:
+            self._verification = _Verification.UNWANTED
+        elif self._verification is _Verification.UNWANTED:
+            self._verification = _Verification.WANTED
+
+    def is_verified(self) -> bool:
+        """Return whether the pass that `set_verification_wanted` has begun has ended without damage."""
+        return not self.get_status().damage and self._verification is _Verification.FINISHED
+
     async def run(self) -> None:
         """Scrub until cancelled. A failure only delays the scrub, which then becomes overdue."""
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._leave_service_while_damaged())
-            while True:
-                try:
-                    if not await self._advance_pass():
-                        await asyncio.sleep(POLL_S)
-                except QuiesceError as error:
-                    # The message may have paths and output of the worker, which the status must not show.
-                    self._obstacle, self._failure = (
-                        "",
-                        f"a step has failed with {error.reason}; see the log of the node",
-                    )
-                    _log.warning("scrub step failed", error=error.message())
-                    await asyncio.sleep(self._retry_pause_s)
+        while True:
+            try:
+                if not await self._advance_pass():
+                    await asyncio.sleep(POLL_S)
+            except QuiesceError as error:
+                self._obstacle = ""
+                # The message may have paths and output of the worker, which the status must not show.
+                self._failure = f"a step has failed with {error.reason}; see the log of the node"
+                _log.warning("scrub step failed", error=error.message())
+                await asyncio.sleep(self._retry_pause_s)
+
+    def _forget_replaced_store(self) -> None:
+        if self._progress.store_id != self._get_store_id():
+            self._progress = ScrubProgress(self._get_store_id(), clock_ms())
+            self._verification = _Verification.UNWANTED
 
     async def _advance_pass(self) -> bool:
         """Run the next step, if it is due and may run. Return whether it has run."""
+        self._forget_replaced_store()
         now_ms = clock_ms()
-        if self._progress.store_id != self._get_store_id():
-            self._progress = ScrubProgress(self._get_store_id(), now_ms)
+        if self._verification is _Verification.WANTED:
+            self._begin_verification(now_ms)
         self._progress = self._progress.limit_to(now_ms)
         is_due = self._progress.is_due(now_ms, self._period_ms)
         if is_due and not self._progress.started_ms:
@@ -121,7 +148,7 @@ class Scrubber:
             await asyncio.to_thread(self._save_progress, self._progress)
         if not is_due:
             self._obstacle = ""
-        elif self._lacks_space():
+        elif self.lacks_space():
             self._obstacle = "the disk has too little free space for a checkpoint"
         elif self._yields_to_backup():
             self._obstacle = "it waits for the end of a backup or a drain"
@@ -130,21 +157,40 @@ class Scrubber:
             return True
         return False
 
+    def _begin_verification(self, now_ms: int) -> None:
+        if self._progress.damage:
+            self._verification = _Verification.FINISHED
+            return
+        self._verification = _Verification.RUNNING
+        self._progress = replace(self._progress, started_ms=now_ms, position=ScrubPosition())
+        _log.info("scrub started, because a replica is faulty or differs")
+
     async def _run_step(self) -> None:
-        await asyncio.to_thread(self._prepare_step)
-        self._obstacle = ""
+        store_id = self._progress.store_id
         task = ScrubTask(self._data.scrub_checkpoint, self._progress.position, STEP_S)
-        node_id, silence_s = self._identity.node_id, max(self._period_ms, DAY_MS) / 1000
         try:
+            await asyncio.to_thread(self._prepare_step)
+            self._obstacle = ""
             report = await run_worker(
-                SCRUB, task, node_id=node_id, choose_order=self._choose_order, silence_s=silence_s
+                SCRUB,
+                task,
+                node_id=self._identity.node_id,
+                choose_order=lambda: self._choose_order(store_id),
+                silence_s=max(self._period_ms, DAY_MS) / 1000,
             )
         except _StepGivenUp:
             return
+        except DamagedStore as error:
+            _log.error("the scrub cannot take a checkpoint", error=error.message())
+            report = ScrubReport(None, DAMAGED_FILE)
+        if store_id != self._get_store_id():
+            return
+        if report.position is None and self._verification is _Verification.RUNNING:
+            self._verification = _Verification.FINISHED
         self._failure = ""
         self._progress = self._progress.apply_report(report, clock_ms())
         if report.damage:
-            _log.error("scrub found damage", damage=report.damage, remedy="see docs/how-backups-work.md")
+            _log.error("scrub found damage", damage=report.damage, remedy="see docs/runbooks/node-damaged.md")
         elif report.position is None:
             _log.info("scrub found no damage")
 
@@ -158,7 +204,7 @@ class Scrubber:
     def _get_store_id(self) -> str:
         return f"{self._identity.cluster_id}/{self._state.store.engine.directory.name}"
 
-    def _lacks_space(self) -> bool:
+    def lacks_space(self) -> bool:
         """Return whether the old tables that a checkpoint keeps could soon stop the writes of clients."""
         watermark = self._watermark
         return watermark.free < watermark.write_threshold + watermark.reserve // 2
@@ -166,19 +212,22 @@ class Scrubber:
     def _yields_to_backup(self) -> bool:
         # During a backup, one replica reads, and the others serve all clients. So none has time to spare.
         has_lease = self._state.store.state.lease is not None
-        return has_lease and not self._progress.is_urgent(clock_ms(), self._period_ms)
+        return has_lease and not self._is_urgent()
 
-    def _choose_order(self) -> WorkerOrder:
-        if self._lacks_space():
+    def _is_urgent(self) -> bool:
+        return self._verification is _Verification.RUNNING or self._progress.is_urgent(clock_ms(), self._period_ms)
+
+    def _choose_order(self, store_id: str) -> WorkerOrder:
+        if self.lacks_space():
             self._failure = "a step was given up, because the disk had too little free space"
             raise _StepGivenUp
-        if self._progress.store_id != self._get_store_id():
+        if store_id != self._get_store_id() or self._verification is _Verification.WANTED:
             raise _StepGivenUp
         return WorkerOrder(self._choose_rate(), self._has_clients())
 
     def _choose_rate(self) -> int:
         """Return the bytes per second that the worker may read; 0: no limit."""
-        if self._progress.is_urgent(clock_ms(), self._period_ms):
+        if self._is_urgent():
             return 0
         return RATE_DURING_BACKUP if self._yields_to_backup() else NORMAL_RATE
 
@@ -206,22 +255,3 @@ class Scrubber:
             raise reasons.build_disk_error("creating", self._data.scrub, error) from error
         write_durably(self._progress_path, seal_json(progress))
         self._saved_progress = progress
-
-    async def _leave_service_while_damaged(self) -> None:
-        """Have this node recorded as diverged. It then serves no reads, and does not lead: a leader sends its store."""
-        while True:
-            await asyncio.sleep(POLL_S)
-            if self._progress.damage and self._can_leave_service():
-                request = RecordVerificationRequest(diverged_nodes=[self._identity.node_id], only_first=True)
-                try:
-                    async with DaemonClient(self._list_addresses()) as client:
-                        await client.admin.record_verification(request)
-                except QuiesceError as error:
-                    _log.warning("this damaged node still serves", error=error.message())
-                await asyncio.sleep(self._retry_pause_s)
-
-    def _can_leave_service(self) -> bool:
-        state = self._state.store.state
-        voters = list_voter_ids(state.membership) if state.membership is not None else ()
-        is_spare_voter = self._identity.node_id in voters and len(voters) > 1
-        return is_spare_voter and not list_diverged_members(state)

@@ -66,6 +66,8 @@ class ReplicatedState:
         self.may_verify: Callable[[], bool] = lambda: True
         # The digests at the latest comparisons, by log index. It is replaced as a whole, so any thread may read it.
         self.digests: Mapping[int, bytes] = {}
+        # The log index of the last checkpoint that was installed since the start.
+        self.installed_index = 0
         self.store = Store(directory / "store", files)
         self.checkpoints = Checkpoints(directory / "checkpoints", files)
         # Held while entries are applied, so that a checkpoint for another node is taken between two calls.
@@ -181,6 +183,7 @@ class ReplicatedState:
             self._working = WorkingState(self.store)
             self._log_position = None
             self.digests = {}
+            self.installed_index = self.applied[0]
         self._notify_lease_change()
         self.checkpoints.remove_all_except(self._get_lease_epoch())
 

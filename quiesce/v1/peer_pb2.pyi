@@ -132,6 +132,7 @@ class RaftBatch(_message.Message):
     DROPPED_DATABASES_FIELD_NUMBER: _builtins.int
     RESERVE_EXHAUSTED_FIELD_NUMBER: _builtins.int
     CHANGE_LOG_LIMIT_FIELD_NUMBER: _builtins.int
+    FIRST_LOG_INDEX_FIELD_NUMBER: _builtins.int
     REPLICA_FIELD_NUMBER: _builtins.int
     clock_ms: _builtins.int
     """The sender's clock in Unix milliseconds. Log time follows the clocks of a majority. 0: not reported."""
@@ -145,6 +146,8 @@ class RaftBatch(_message.Message):
     """The sender has used up its reserve, so it has no space even for sessions and backups."""
     change_log_limit: _builtins.int
     """The size that the change log may have on the sender's disk, in bytes. 0: not reported."""
+    first_log_index: _builtins.int
+    """The first entry in the sender's log. Followers keep the entries that their leader keeps."""
     @_builtins.property
     def messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Encoded eraftpb.Message of raft-rs."""
@@ -163,11 +166,12 @@ class RaftBatch(_message.Message):
         dropped_databases: _builtins.int = ...,
         reserve_exhausted: _builtins.bool = ...,
         change_log_limit: _builtins.int = ...,
+        first_log_index: _builtins.int = ...,
         replica: Global___ReplicaReport | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["replica", b"replica"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_log_limit", b"change_log_limit", "clock_ms", b"clock_ms", "disk_full", b"disk_full", "dropped_databases", b"dropped_databases", "messages", b"messages", "refuses_writes", b"refuses_writes", "replica", b"replica", "reserve_exhausted", b"reserve_exhausted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_log_limit", b"change_log_limit", "clock_ms", b"clock_ms", "disk_full", b"disk_full", "dropped_databases", b"dropped_databases", "first_log_index", b"first_log_index", "messages", b"messages", "refuses_writes", b"refuses_writes", "replica", b"replica", "reserve_exhausted", b"reserve_exhausted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -190,11 +194,9 @@ class ReplicaReport(_message.Message):
         """No fault of this store is known."""
         HEALTH_VERIFIED: ReplicaReport._Health.ValueType  # 2
         """The node has read its whole store since it learned of a fault in the cluster, and has found no damage."""
-        HEALTH_DIVERGED: ReplicaReport._Health.ValueType  # 3
-        """The store differs from the majority."""
-        HEALTH_DAMAGED: ReplicaReport._Health.ValueType  # 4
-        """The scrub has found damage in the store."""
-        HEALTH_REPAIRING: ReplicaReport._Health.ValueType  # 5
+        HEALTH_FAULTY: ReplicaReport._Health.ValueType  # 3
+        """The store differs from the majority, or the scrub has found damage in it."""
+        HEALTH_REPAIRING: ReplicaReport._Health.ValueType  # 4
         """The node has set its store aside, and waits for a new one."""
 
     class Health(_Health, metaclass=_HealthEnumTypeWrapper): ...
@@ -203,11 +205,9 @@ class ReplicaReport(_message.Message):
     """No fault of this store is known."""
     HEALTH_VERIFIED: ReplicaReport.Health.ValueType  # 2
     """The node has read its whole store since it learned of a fault in the cluster, and has found no damage."""
-    HEALTH_DIVERGED: ReplicaReport.Health.ValueType  # 3
-    """The store differs from the majority."""
-    HEALTH_DAMAGED: ReplicaReport.Health.ValueType  # 4
-    """The scrub has found damage in the store."""
-    HEALTH_REPAIRING: ReplicaReport.Health.ValueType  # 5
+    HEALTH_FAULTY: ReplicaReport.Health.ValueType  # 3
+    """The store differs from the majority, or the scrub has found damage in it."""
+    HEALTH_REPAIRING: ReplicaReport.Health.ValueType  # 4
     """The node has set its store aside, and waits for a new one."""
 
     @_typing.final
@@ -234,6 +234,7 @@ class ReplicaReport(_message.Message):
     DIGESTS_FIELD_NUMBER: _builtins.int
     MIN_INDEX_FIELD_NUMBER: _builtins.int
     REPAIR_SOURCES_FIELD_NUMBER: _builtins.int
+    VOTERS_FIELD_NUMBER: _builtins.int
     health: Global___ReplicaReport.Health.ValueType
     min_index: _builtins.int
     """The node asks for a comparison at this index or later. During a repair, the new store must not be older either."""
@@ -245,6 +246,10 @@ class ReplicaReport(_message.Message):
     def repair_sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """During a repair: the nodes from which the sender accepts a store. The leader sends its store if it is among them."""
 
+    @_builtins.property
+    def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The voters in the sender's membership. Empty during a repair."""
+
     def __init__(
         self,
         *,
@@ -252,10 +257,11 @@ class ReplicaReport(_message.Message):
         digests: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
         min_index: _builtins.int = ...,
         repair_sources: _abc.Iterable[_builtins.int] | None = ...,
+        voters: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digests", b"digests", "health", b"health", "min_index", b"min_index", "repair_sources", b"repair_sources"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digests", b"digests", "health", b"health", "min_index", b"min_index", "repair_sources", b"repair_sources", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -84,6 +84,8 @@ class RpcServer:
         calls = self.admission.create_pool("calls", OPEN_CALLS)
         self.intake = self.create_intake(calls, translate_error=translate_error)
         self.grpc = self.intake.as_server
+        # A gRPC server cannot be started a second time.
+        self.is_stopped = False
         self._port: int | None = None
         self._reauthorize_task: asyncio.Task[None] | None = None
         self._health = HealthServicer()
@@ -142,6 +144,7 @@ class RpcServer:
             self._reauthorize_task.cancel()
         await self._health.enter_graceful_shutdown()
         await self._server.stop(grace_s)
+        self.is_stopped = True
 
 
 def reserve_connection_limit() -> int:

@@ -30,7 +30,7 @@ MUTANTS = (
         breaks="records after a torn record cannot be read",
         kill=_SIMULATION,
         where="nodes.raft.startup:recover_log",
-        changes={"disk.truncate(path, segment.length)": "pass"},
+        changes={"disk.truncate(path, length)": "pass"},
     ),
     Mutant(
         "recovery-trusts-the-page-cache",
@@ -89,9 +89,9 @@ self._applier.install_checkpoint(directory, lambda: self._post(finish_installati
         kill=_SIMULATION,
         where="nodes.store.store:Store.replace_with_checkpoint",
         changes={
-            "files.move(directory, new_directory)": """
+            "_move_checkpoint(directory, new_directory, files)": """
 files.write_durably(self.directory / CURRENT_FILE, encode_current_file(new_directory.name))
-files.move(directory, new_directory)
+_move_checkpoint(directory, new_directory, files)
 """
         },
     ),

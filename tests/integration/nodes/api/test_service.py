@@ -336,7 +336,7 @@ async def test_node_awaiting_restore(tmp_path):
     port = server.listen()
     service = RestoringService(parse_node_config({"node_id": 2, "data": tmp_path}), load, authorizer=None)
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
-    await start_rejecting_server(server, reasons.awaiting_restore(node_id=2))
+    await start_rejecting_server(server, lambda: reasons.awaiting_restore(node_id=2))
     async with open_channel(f"127.0.0.1:{port}") as channel:
         node, records = node_pb2_grpc.NodeStub(channel), record_pb2_grpc.RecordsStub(channel)
         assert (await node.GetStatus(node_pb2.GetStatusRequest())).serving == node_pb2.SERVING_STATE_AWAITING_RESTORE
