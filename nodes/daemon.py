@@ -13,7 +13,6 @@ import signal
 import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -675,10 +674,7 @@ class RunningNode:
             self._calls.cancel_reads()
         await self._server.stop(_CANCEL_GRACE_S)
         await self._peer_server.stop()
-        # The last segment has the term and the vote. This is the last chance to rewrite it from memory.
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self._config.stop_grace):
-                await self._consensus.scrub_log(only_last_segment=True)
+        await self._replica_monitor.check_log_before_stop(self._config.stop_grace)
         await self._consensus.stop()
         self._read_executor.shutdown()
         self._state.close()

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from quiesce.errors import QuiesceError
+from quiesce import reasons
+from quiesce.errors import QuiesceError, is_error
 from quiesce.v1.node_pb2 import Member, NodeStatus
 from quiesce_tools.json_forms import format_enum
 
@@ -29,6 +30,8 @@ def build_node_reports(statuses: Sequence[tuple[Member, NodeStatus | QuiesceErro
     commit_index = max((status.commit_index for _, status in statuses if isinstance(status, NodeStatus)), default=0)
 
     def build_report(member: Member, status: NodeStatus | QuiesceError) -> NodeReport:
+        if isinstance(status, QuiesceError) and is_error(status, reasons.node_repairing):
+            return NodeReport(member.node_id, member.address, serving="repairing", error=status.message())
         if isinstance(status, QuiesceError):
             return NodeReport(member.node_id, member.address, error=status.message())
         role = "learner" if member.learner else format_enum(status, "role")

@@ -52,10 +52,15 @@ class ConditionKind(StrEnum):
     # An operator has drained the node, a backup has drained it for 6 hours, or it has been catching up for a minute.
     # Severity: warning. Subject: node. See docs/guide/membership.md#maintenance.
     NODE_NOT_SERVING = "node-not-serving", Topic.MEMBERS
-    # The node has other records than the majority. Severity: error. Subject: node. See docs/runbooks/node-lost.md.
+    # The node has other records than the majority, or the replicas differ without a majority. Severity: error.
+    # Subject: node. See docs/runbooks/node-damaged.md.
     NODE_DIVERGED = "node-diverged", Topic.MEMBERS
-    # The scrub has found damage in the node's store. Severity: error. Subject: node. See docs/runbooks/node-lost.md.
+    # The node's store is damaged, and its repair has not finished. Severity: error. Subject: node. See
+    # docs/runbooks/node-damaged.md.
     NODE_DAMAGED = "node-damaged", Topic.MEMBERS
+    # The node has repaired its store or its Raft log in the last 24 hours. Severity: warning. Subject: node. See
+    # docs/runbooks/node-damaged.md.
+    NODE_REPAIRED = "node-repaired", Topic.MEMBERS
     # The leader slows writes until this node has the store. Severity: warning; error if it does not end. Subject: node.
     # See docs/guide/membership.md#slow-state-transfers.
     STATE_TRANSFER_SLOW = "state-transfer-slow", Topic.MEMBERS

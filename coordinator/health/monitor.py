@@ -215,7 +215,7 @@ class HealthMonitor(ConditionsServicer):
             awaits_restore=node_state.awaits_restore,
             clocks=node_state.clocks,
             replication=node_state.replication if error is None else self.state.replication,
-            diverged_nodes=find_diverged_nodes(facts.get("backups", self.state.backups)),
+            diverged_nodes=find_diverged_nodes(facts.get("backups", self.state.backups), node_state.statuses.values()),
             coordinators=self.registry.list_coordinators(),
             leadership_error=self._find_leadership_error(),
             read_error=read_error,

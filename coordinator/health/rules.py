@@ -9,6 +9,7 @@ from coordinator.health.conditions import Condition, Severity
 from coordinator.health.conditions import ConditionKind as Kind
 from coordinator.health.standby_rules import check_demotion, check_standby
 from coordinator.health.state import OBSERVER, ClockOffset, HealthState, compute_clock_skews, get_cluster_levels
+from coordinator.health.store_rules import check_stores, list_diverged_nodes
 from coordinator.health.upkeep_rules import check_upkeep
 from coordinator.health.window_rules import check_inventories, check_windows, format_run_command
 from coordinator.jobs.restore_texts import format_finish_command
@@ -114,12 +115,14 @@ def _build_wrong_cluster_condition(error: WrongCluster) -> Condition:
 def _check_members(state: HealthState) -> Iterator[Condition]:
     if state.cluster_error is not None:
         return
-    diverged = {*state.diverged_nodes, *(node for status in state.statuses.values() for node in status.diverged_nodes)}
+    diverged = list_diverged_nodes(state)
     leaders = [status for node, status in state.statuses.items() if status.leader_id == node]
     leader = max(leaders, key=lambda status: status.term, default=NodeStatus())
     silent_members = {member.node_id: member for member in leader.members if not member.active}
     for member, status in state.nodes:
         node = member.node_id
+        if isinstance(status, QuiesceError) and is_error(status, reasons.node_repairing):
+            continue
         if isinstance(status, QuiesceError) and is_error(status, reasons.awaiting_restore):
             yield _build_unfinished_restore_condition(state, node)
         elif isinstance(status, QuiesceError):
@@ -136,12 +139,6 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
         elif node not in diverged and state.has_leader:
             yield from _check_serving(status)
             yield from _check_state_transfer(leader, node)
-        # A damaged node has a condition of its own, with the same remedy.
-        if node in diverged and not (isinstance(status, NodeStatus) and status.scrub.damage):
-            yield Condition(
-                Kind.NODE_DIVERGED, str(node), _ERROR, f"Node {node} has other records than the majority.",
-                "Replace it: docs/runbooks/node-lost.md",
-            )  # fmt: skip
 
 
 def _build_unfinished_restore_condition(state: HealthState, node: int) -> Condition:
@@ -186,26 +183,6 @@ def _check_state_transfer(leader: NodeStatus, node: int) -> Iterator[Condition]:
                 Kind.STATE_TRANSFER_SLOW, str(node), _WARNING, f"Writes are slowed until node {node} has the store.",
                 "Wait, and keep the leader. Or raise `checkpoint_rate` or `log_retention`: docs/guide/membership.md",
                 detail=f"The leader accepts {format_size(transfer.write_limit)} of writes per second",
-            )  # fmt: skip
-
-
-def _check_scrubs(state: HealthState) -> Iterator[Condition]:
-    for node, status in state.statuses.items():
-        scrub = status.scrub
-        if scrub.damage:
-            service = (
-                "It serves no reads" if node in status.diverged_nodes else "It still serves, and may answer wrongly"
-            )
-            yield Condition(
-                Kind.NODE_DAMAGED, str(node), _ERROR, f"The store of node {node} is damaged.",
-                "Replace it: docs/runbooks/node-lost.md", detail=f"The scrub has found that {scrub.damage}. {service}",
-            )  # fmt: skip
-        elif 0 < scrub.deadline_ms < status.clock_ms:
-            period = format_duration(scrub.period_ms / 1000)
-            yield Condition(
-                Kind.SCRUB_OVERDUE, str(node), _WARNING, f"Node {node} has not checked its store within {period}.",
-                "Remove the obstacle. Without one, wait, or raise `scrub_period`: docs/how-backups-work.md",
-                detail=scrub.obstacle and f"Obstacle: {scrub.obstacle}",
             )  # fmt: skip
 
 
@@ -646,7 +623,7 @@ _RULES = (
     check_demotion,
     *_BACKUP_RULES,
     _check_members,
-    _check_scrubs,
+    check_stores,
     _check_disks,
     _check_repositories,
     check_inventories,

@@ -83,6 +83,8 @@ def check_data_directory(
             raise FileUnusable(file=data.path, detail="it is not the data directory of a node")
         read_bootstrap_record(data.path)
         check_not_rolled_back(data.path)
+    if data.damage_marker.exists():
+        findings.add_note(f"{data.damage_marker}: the node has found damage, and does not open its store again")
     try:
         data.read_log_position()
     except MalformedObject as error:

@@ -193,7 +193,7 @@ def read_survivor(directory: Path) -> Survivor:
                 members = {node.node_id: node.address for node in reader.membership.nodes}
     else:
         store = None
-    recovered = recover_log(data.raft, disk=ReadOnlyDisk())
+    recovered = recover_log(data.raft, applied=LogPosition(*stored_position), disk=ReadOnlyDisk())
     try:
         applied = align_log_with_store(recovered, stored_position, str(data.store))
         hard_state = recovered.log.state.hard_state
@@ -209,7 +209,7 @@ def read_survivor(directory: Path) -> Survivor:
         applied=applied,
         term=max(hard_state.term, recovered.last_position.term),
         entries=entries,
-        diverged=diverged,
+        diverged=diverged or data.damage_marker.exists(),
     )
 
 

@@ -26,7 +26,9 @@ class ReplicaReports:
 
     def agrees_with_majority(self, node_id: int) -> bool:
         """Return whether a majority of the voters has the checksums of a node. The node itself counts."""
-        return self._is_majority([voter for voter in self.voters if self._compare(node_id, voter)])
+        # A voter that has been down since before the latest comparison cannot decide it.
+        index = max((self._find_common_index(node_id, voter) for voter in self.voters if voter != node_id), default=0)
+        return self._is_majority([voter for voter in self.voters if self._compare(node_id, voter, index)])
 
     def is_outvoted(self, node_id: int) -> bool:
         """Return whether a majority of the voters agrees on other checksums than those of a node."""
@@ -50,19 +52,23 @@ class ReplicaReports:
         """Return why `find_repair_sources` finds none."""
         healthy_voters = self._list_voters(*_HEALTHY)
         if not self._is_majority(healthy_voters):
-            return f"it knows of only {len(healthy_voters)} healthy stores among {len(self.voters)} voters"
+            return f"only {len(healthy_voters)} of the {len(self.voters)} voters reported a healthy store"
         if not self._find_agreeing_majority(healthy_voters, 0):
             return "no majority of the voters has reported equal checksums yet"
         return "the other nodes are still verifying their stores"
 
     def _compare(self, node_id: int, other_id: int, min_index: int = 0) -> bool | None:
         """Return whether two replicas were equal at their latest common comparison. None: they have none."""
-        if node_id not in self.reports or other_id not in self.reports:
+        index = self._find_common_index(node_id, other_id)
+        if not index or index < min_index:
             return None
-        digests = self.reports[node_id].digests
-        other_digests = self.reports[other_id].digests
-        index = max((index for index in digests if index in other_digests and index >= min_index), default=None)
-        return None if index is None else digests[index] == other_digests[index]
+        return self.reports[node_id].digests[index] == self.reports[other_id].digests[index]
+
+    def _find_common_index(self, node_id: int, other_id: int) -> int:
+        """Return the index of the latest comparison for which two replicas have reported a digest, or 0."""
+        if node_id not in self.reports or other_id not in self.reports:
+            return 0
+        return max(set(self.reports[node_id].digests).intersection(self.reports[other_id].digests), default=0)
 
     def _find_agreeing_majority(self, candidates: Collection[int], min_index: int) -> list[int]:
         """Return a majority among `candidates` in which each pair is equal, or an empty list."""

@@ -59,9 +59,9 @@ class RepairHistory:
         """Return how often the store was replaced in the last 24 hours."""
         return sum(repair.store_index > 0 for repair in self.list_recent())
 
-    def get_store_index(self) -> int:
-        """Return the log index of the store that the last repair has installed, or 0."""
-        return max((repair.store_index for repair in self._repairs), default=0)
+    def get_last_store_repair(self) -> Repair:
+        """Return the last repair that has replaced the store. If there was none, its numbers are 0."""
+        return next((repair for repair in reversed(self._repairs) if repair.store_index), Repair(0, ""))
 
     def explain_refusal(self, node_id: int, voters: Collection[int]) -> str:
         """Return why a node must not repair its store, or an empty string. Waiting for other nodes would not help."""

@@ -6,8 +6,10 @@ Each node sends its report to all others, and judges only itself. The leader's o
 from __future__ import annotations
 
 import asyncio
+import shutil
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import structlog
@@ -23,7 +25,6 @@ from quiesce.errors import QuiesceError
 from quiesce.v1.node_pb2 import RepairStatus
 from quiesce.v1.peer_pb2 import Command, CompareReplicas, ReplicaReport
 from quiesce.v1.verify_pb2 import RecordVerificationRequest
-from quiesce_core.base.durable_files import remove_tree
 from quiesce_core.server.daemon_client import DaemonClient
 
 COMPARISON_INTERVAL_S = 60.0
@@ -69,6 +70,7 @@ class ReplicaMonitor:
             compared_index=max(self.state.digests, default=0),
             tied_nodes=self._collect_reports().list_tied_voters(self.state.node_id),
             obstacle=self._obstacle,
+            store_replaced_ms=self.history.get_last_store_repair().finished_ms,
         )
 
     async def run(self) -> None:
@@ -101,7 +103,7 @@ class ReplicaMonitor:
             return damage
         if self._collect_reports().is_outvoted(node_id):
             return _OUTVOTED
-        if self.state.store.state.diverged.found_at.get(node_id, 0) > self.history.get_store_index():
+        if self.state.store.state.diverged.found_at.get(node_id, 0) > self.history.get_last_store_repair().store_index:
             return _NAMED
         return ""
 
@@ -185,15 +187,25 @@ class ReplicaMonitor:
         """Scrub the Raft log, and delete the store that a repair has set aside when it is no longer needed."""
         interval_s = min(self.scrubber.get_status().period_ms / 2000, _MAX_LOG_SCRUB_INTERVAL_S)
         while True:
-            try:
-                if self.consensus.take_log_repair():
-                    await asyncio.to_thread(self.history.add, _LOG_DAMAGED)
-                if self._is_old_store_expendable():
-                    await asyncio.to_thread(remove_tree, self.data.damaged_store)
-            except QuiesceError as error:
-                _log.warning("the files of earlier repairs were not updated", error=error.message())
+            await self._record_log_repair()
+            if self._is_old_store_expendable():
+                await asyncio.to_thread(shutil.rmtree, self.data.damaged_store, ignore_errors=True)
             await asyncio.sleep(interval_s)
             await self.consensus.scrub_log()
+
+    async def check_log_before_stop(self, timeout_s: float) -> None:
+        """Scrub the segment that has the term and the vote. This is the last chance to rewrite it from memory."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self.consensus.scrub_log(only_last_segment=True)
+                await self._record_log_repair()
+
+    async def _record_log_repair(self) -> None:
+        try:
+            if self.consensus.take_log_repair():
+                await asyncio.to_thread(self.history.add, _LOG_DAMAGED)
+        except QuiesceError as error:
+            _log.warning("the repair of the Raft log was not recorded", error=error.message())
 
     def _is_old_store_expendable(self) -> bool:
         if self._fault or not self._collect_reports().agrees_with_majority(self.state.node_id):

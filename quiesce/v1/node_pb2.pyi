@@ -319,10 +319,13 @@ class RepairStatus(_message.Message):
     COMPARED_INDEX_FIELD_NUMBER: _builtins.int
     TIED_NODES_FIELD_NUMBER: _builtins.int
     OBSTACLE_FIELD_NUMBER: _builtins.int
+    STORE_REPLACED_MS_FIELD_NUMBER: _builtins.int
     compared_index: _builtins.int
     """The log index of the last comparison since the node started. 0: none."""
     obstacle: _builtins.str
     """Not empty: the store is damaged or has diverged, and this is why its repair has not begun."""
+    store_replaced_ms: _builtins.int
+    """When a repair last replaced the store, in Unix milliseconds. 0: never."""
     @_builtins.property
     def repairs(self) -> _containers.RepeatedCompositeFieldContainer[Global___RepairStatus.Repair]:
         """The repairs of the store and of the Raft log in the last 24 hours, oldest first."""
@@ -338,10 +341,11 @@ class RepairStatus(_message.Message):
         compared_index: _builtins.int = ...,
         tied_nodes: _abc.Iterable[_builtins.int] | None = ...,
         obstacle: _builtins.str = ...,
+        store_replaced_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compared_index", b"compared_index", "obstacle", b"obstacle", "repairs", b"repairs", "tied_nodes", b"tied_nodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compared_index", b"compared_index", "obstacle", b"obstacle", "repairs", b"repairs", "store_replaced_ms", b"store_replaced_ms", "tied_nodes", b"tied_nodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

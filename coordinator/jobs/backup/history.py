@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from coordinator.jobs.backup.replicas import ReplicaCriteria
 from quiesce.v1.backup_pb2 import CreateBackupRequest, PreviewBackupRequest
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.node_pb2 import NodeStatus
 
 FAILURE_PENALTY_MS = 24 * 3_600_000
 
@@ -40,11 +41,12 @@ def find_recently_failed_nodes(jobs: Sequence[Job], now_ms: int) -> frozenset[in
     return frozenset(failed)
 
 
-def find_diverged_nodes(jobs: Sequence[Job]) -> frozenset[int]:
-    """Return the nodes that differed when a backup last compared them."""
+def find_diverged_nodes(jobs: Sequence[Job], statuses: Collection[NodeStatus] = ()) -> frozenset[int]:
+    """Return the nodes that differed when a backup last compared them, unless their status shows a later repair."""
     diverged: set[int] = set()
     decided_nodes: set[int] = set()
     for job in jobs:
+        decided_nodes.update(status.node_id for status in statuses if status.repair.store_replaced_ms > job.started_ms)
         diverged.update(set(job.backup.diverged_nodes) - decided_nodes)
         decided_nodes.update(job.backup.diverged_nodes, job.backup.confirmed_nodes)
     return frozenset(diverged)

@@ -87,12 +87,14 @@ def _iter_notes(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) ->
         state = "serves, and has a checkpoint for" if lease.keep_serving else "is drained for"
         yield f"Node {lease.node_id} {state} {lease.owner}: {lease.reason}"
     for member, status in statuses:
-        if isinstance(status, QuiesceError):
+        if isinstance(status, QuiesceError) and is_error(status, reasons.node_repairing):
+            yield status.message()
+        elif isinstance(status, QuiesceError):
             yield f"Node {member.node_id} at {member.address} does not answer: {status}"
         elif status.scrub.damage:
-            yield f"Node {member.node_id} is damaged. Replace it: docs/runbooks/node-lost.md"
+            yield f"Node {member.node_id} is damaged. See docs/runbooks/node-damaged.md"
         elif member.node_id in status.diverged_nodes:
-            yield f"Node {member.node_id} has diverged. Replace it: docs/runbooks/node-lost.md"
+            yield f"Node {member.node_id} has diverged. See docs/runbooks/node-damaged.md"
         elif status.disk.full:
             free, reserved = format_size(status.disk.free_bytes), format_size(status.disk.reserve_bytes)
             yield f"Node {member.node_id} has a full disk: {free} free, {reserved} reserved."

@@ -106,7 +106,8 @@ def test_older_view_is_named_until_it_ends(node: Node) -> None:
         node.replica.apply_ok(DROP_DATABASE)
         assert node.has_junk()
         [holder] = node.compactor.find_holding_reads().values()
-        assert (holder.name, holder.bytes // MEBIBYTE) == ("10.0.0.5:4711", 3)
+        # The table of 3 MiB ends with a write stamp, outside the dropped range. So the estimate counts half of it.
+        assert (holder.name, holder.bytes // MEBIBYTE) == ("10.0.0.5:4711", 1)
         assert sum(map(len, scan_cluster(view, "junk", 20))) == 30
     assert not node.has_junk()
     assert not node.compactor.find_holding_reads()

@@ -143,6 +143,7 @@ async def test_transfer_resumes_after_receiver_restart_and_disconnect(tmp_path, 
             await async_until(lambda: count_complete_tables(group, LATE) >= 8)
             await node.server.stop()
             await node.server.start()
+            node.server.set_handlers(node.consensus.peer_handlers)
             await async_until(lambda: logged.of("checkpoint sent"))
         await group.wait_until_settled()
         assert node.state.tables() == group.nodes[leader].state.tables()

@@ -177,7 +177,6 @@ class ScrubbedNode:
             self.replica.state,
             self.watermark,
             period_ms=PERIOD_MS,
-            list_addresses=list,
             has_clients=lambda: True,
         )
 

@@ -1,0 +1,204 @@
+"""P24: when a node repairs itself, and when it must not. `tests/robustness/damage` generates the kinds of damage."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from coordinator.health.conditions import ConditionKind
+from nodes.data_directory import DataDirectory
+from nodes.store import keys
+from nodes.store.engine import META, RECORDS, Batch, Engine
+from quiesce import RID, Client, reasons
+from quiesce.errors import QuiesceError
+from quiesce.records import create, update
+from quiesce.v1.health_pb2 import HealthReport
+from quiesce_core._native import checksum_changes
+from quiesce_core.snapshot.checksums import add_to_checksum
+from scripts.harness.archiving import wait_for_report
+from scripts.harness.cluster import Cluster
+from scripts.harness.waiting import until
+from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, make_database, person
+from tests.support.e2e.replicas import flip_silently
+from tests.support.nodes.damages import alter_store, flip_bit
+
+pytestmark = [pytest.mark.timeout(600), pytest.mark.promise("P24", fault="the files of a node are damaged")]
+_PEOPLE = 2_000
+_FIRST_PERSON = RID(6, 0)
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    with Cluster(tmp_path) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def client(cluster: Cluster) -> Iterator[Client]:
+    with cluster.client(timeout_s=60) as client:
+        assert make_database(client, _PEOPLE)[0] == _FIRST_PERSON
+        wait_until_applied(cluster, client)
+        yield client
+
+
+def wait_until_applied(cluster: Cluster, client: Client) -> None:
+    index = max(client.admin.status(node).applied_index for node in cluster.nodes)
+    until(lambda: all(client.admin.status(node).applied_index >= index for node in cluster.nodes), 60, "applied")
+
+
+def wait_for_repair(cluster: Cluster, client: Client, node: int) -> None:
+    until(lambda: (status := cluster.status(node, client)) and status.repair.repairs, 200, f"node {node} is repaired")
+    cluster.wait_until_serving()
+
+
+def wait_for_step(cluster: Cluster, client: Client, node: int, step: str) -> None:
+    def is_at_step() -> bool:
+        try:
+            client.admin.status(cluster.members[node], timeout_s=2)
+        except QuiesceError as error:
+            return error.kind is reasons.node_repairing and step in error.fields["step"]
+        return False
+
+    until(is_at_step, 200, step)
+
+
+def list_subjects(report: HealthReport, kind: ConditionKind) -> list[str]:
+    return [condition.subject for condition in report.conditions if condition.kind == kind]
+
+
+def delete_tables(cluster: Cluster, node: int) -> None:
+    cluster.nodes[node].stop()
+    for table in cluster.data(node).glob("store/*/*.sst"):
+        table.unlink()
+
+
+def diverge(cluster: Cluster, node: int, database_id: int) -> None:
+    """Change a record together with its rolling checksum, as a bug in the apply would. No scrub can find that."""
+
+    def change_record(engine: Engine, batch: Batch) -> None:
+        key = keys.RECORD.pack(database_id, _FIRST_PERSON.cluster, _FIRST_PERSON.position)
+        old_value = engine.get(RECORDS, key) or b""
+        records: dict[bytes, bytes | None] = {key: old_value.replace(b"erson ", b"ersom ")}
+        [(_, change)] = checksum_changes(records, {key: old_value}, b"")
+        checksum_key = keys.checksum_key(database_id, _FIRST_PERSON.cluster)
+        checksum = add_to_checksum(engine.get(META, checksum_key) or b"", change)
+        engine.add_changes(batch, {RECORDS: records, META: {checksum_key: checksum}})
+
+    cluster.nodes[node].stop()
+    alter_store(cluster.data(node), change_record)
+
+
+def test_tie_repairs_nothing_until_the_third_replica_decides(cluster: Cluster, client: Client) -> None:
+    expected = contents(client)
+    diverge(cluster, 3, client.database(DATABASE).id)
+    cluster.nodes[2].stop()
+    cluster.nodes[3].start()
+    wait_for_report(cluster, lambda report: list_subjects(report, ConditionKind.NODE_DIVERGED) == ["1", "3"], "a tie")
+    until(lambda: all(client.admin.status(node).scrub.completed_ms for node in (1, 3)), 200, "both are verified")
+    assert not any(DataDirectory(cluster.data(node)).damage_marker.exists() for node in (1, 3))
+
+    cluster.nodes[2].start()
+    wait_for_repair(cluster, client, 3)
+    assert [len(client.admin.status(node).repair.repairs) for node in (1, 2, 3)] == [0, 0, 1]
+    assert all(contents(client) == expected for _ in range(6))
+    assert list(DataDirectory(cluster.data(3)).damaged_store.glob("*/*.sst")), "the old store is kept"
+
+
+def test_node_without_a_store_keeps_the_quorum_and_remembers_its_damage(cluster: Cluster, client: Client) -> None:
+    cluster.nodes[2].stop()
+    cluster.nodes[3].stop()
+    store = DataDirectory(cluster.data(3)).store
+    intact_store = shutil.copytree(store, cluster.directory / "intact-store")
+    delete_tables(cluster, 3)
+    cluster.nodes[3].start()
+    writers = hammer(client, count=1)
+    advanced(writers)
+    wait_for_report(cluster, lambda report: list_subjects(report, ConditionKind.NODE_DAMAGED) == ["3"], "the repair")
+
+    # Node 1 now needs the vote of node 3. The files of node 3 look intact again, but it must not trust them.
+    cluster.nodes[1].kill()
+    cluster.nodes[3].kill()
+    shutil.rmtree(store)
+    shutil.move(intact_store, store)
+    cluster.nodes[1].start()
+    cluster.nodes[3].start()
+    advanced(writers)
+    wait_for_step(cluster, client, 3, "only 1 of the 3 voters")
+
+    cluster.nodes[2].start()
+    wait_for_repair(cluster, client, 3)
+    writers[0].end()
+    client.admin.transfer_leadership(3)
+    check_all(writers, contents(client))
+
+
+def test_hidden_damage_of_a_peer_is_not_copied(cluster: Cluster, client: Client) -> None:
+    flip_silently(cluster, 1, client.database(DATABASE).id, _FIRST_PERSON)
+    cluster.wait_until_serving()
+    client.admin.transfer_leadership(1)
+    delete_tables(cluster, 3)
+    cluster.nodes[3].start()
+    until(lambda: client.admin.status(1).diverged_nodes == [1], 120, "node 1 finds its damage")
+    wait_for_step(cluster, client, 3, "only 1 of the 3 voters")
+    assert b"Qerson" not in contents(client)[_FIRST_PERSON][1]
+
+
+def test_leader_that_finds_damage_in_the_apply_repairs_itself(cluster: Cluster, client: Client) -> None:
+    cluster.nodes[1].stop()
+    records_table = max(cluster.data(1).glob("store/*/*.sst"), key=lambda table: table.read_bytes().count(b"erson "))
+    flip_bit(records_table, 800)
+    cluster.nodes[1].start()
+    cluster.wait_until_serving()
+    client.admin.transfer_leadership(1)
+    [(_, version)] = client.write(DATABASE, [update(_FIRST_PERSON, {"@class": "Person", **person(0, seen=1)})])
+    wait_for_repair(cluster, client, 1)
+    assert version == contents(client)[_FIRST_PERSON][0] == 2
+
+
+def test_damage_in_applied_log_entries_of_all_nodes_costs_nothing(cluster: Cluster, client: Client) -> None:
+    client.write(DATABASE, [create(person(_PEOPLE), class_name="Person")])
+    wait_until_applied(cluster, client)
+    [segment_1], [segment_2], [segment_3] = (cluster.data(node).glob("raft/*.log") for node in (1, 2, 3))
+    # A running node still has its log in memory.
+    segment_3.unlink()
+    for daemon in cluster.nodes.values():
+        daemon.stop()
+    flip_bit(segment_1, 4 * segment_1.stat().st_size)
+    segment_2.write_bytes(bytes(4096) + segment_2.read_bytes()[4096:])
+    for daemon in cluster.nodes.values():
+        daemon.start()
+    for node in cluster.nodes:
+        wait_for_repair(cluster, client, node)
+        assert not client.admin.status(node).repair.store_replaced_ms
+    assert len(contents(client)) == _PEOPLE + 1
+
+
+def test_cut_log_does_not_elect_a_leader_that_lacks_an_acknowledged_write(cluster: Cluster, client: Client) -> None:
+    cluster.nodes[2].stop()
+    store = DataDirectory(cluster.data(2)).store
+    older_store = shutil.copytree(store, cluster.directory / "older-store")
+    cluster.nodes[2].start()
+    cluster.wait_until_serving()
+    client.admin.transfer_leadership(1)
+    cluster.nodes[3].kill()
+    [(rid, _)] = client.write(DATABASE, [create(person(_PEOPLE, note="acknowledged"), class_name="Person")])
+    cluster.nodes[1].kill()
+    cluster.nodes[2].kill()
+    # As after a power cut, the store lacks the write too.
+    shutil.rmtree(store)
+    shutil.move(older_store, store)
+    [segment] = cluster.data(2).glob("raft/*.log")
+    segment.write_bytes(segment.read_bytes().partition(b"acknowledged")[0])
+
+    campaigns = [cluster.nodes[node].log.read_text().count("candidate") for node in (2, 3)]
+    for node in (2, 3):
+        cluster.nodes[node].start()
+    for node, earlier_count in zip((2, 3), campaigns, strict=True):
+        log = cluster.nodes[node].log
+        until(lambda: log.read_text().count("candidate") > earlier_count, 20, "a failed pre-vote")  # noqa: B023
+    cluster.nodes[1].start()
+    assert rid in contents(client)
+    assert "end of the Raft log was cut off" in cluster.nodes[2].log.read_text()
