@@ -43,6 +43,8 @@ def test_runs_reach_every_coverage_target(counts):
         "disk errors",
         "checkpoints",
         "installs",
+        "repairs",
+        "logs rewritten",
         "trims",
         "above the budget",
         "throttled",

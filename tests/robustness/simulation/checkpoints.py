@@ -12,9 +12,9 @@ from tests.robustness.simulation.engine import StoreImage
 from tests.robustness.simulation.violation import require
 
 if TYPE_CHECKING:
+    from nodes.raft.applier import StateMachine
     from tests.robustness.simulation.files import SimulatedFileSystem
     from tests.robustness.simulation.node import SimulatedNode
-    from tests.robustness.simulation.observed import ObservedState
 
 # Times in ticks: until an unused checkpoint is removed, until a transfer fails, before a retry, and for the transfer.
 _UNUSED_AFTER = 200
@@ -28,7 +28,7 @@ _LEFT_BEHIND = 0.2
 class SimulatedStateTransfer:
     """Does the work of CheckpointSender and CheckpointReceiver, but sends whole files instead of chunks."""
 
-    def __init__(self, node: SimulatedNode, state: ObservedState, files: SimulatedFileSystem) -> None:
+    def __init__(self, node: SimulatedNode, state: StateMachine, files: SimulatedFileSystem) -> None:
         self._node = node
         self._state = state
         self._files = files

@@ -225,8 +225,8 @@ class NodeEffects:
 
 
 def ask(node: SimulatedNode, call: Callable[[NodeEffects], None], answer: Callable[[QuiesceError], None]) -> None:
-    """Call a node. If the node is down, the answer is Unavailable, as for a refused connection."""
-    if node.up:
+    """Call a node. If the node is down or has no store, the answer is Unavailable, as for a refused connection."""
+    if node.up and node.has_store:
         call(node.effects)
     else:
         answer(Unavailable(addresses=node.id, seconds=0, detail="down"))

@@ -39,6 +39,8 @@ class FaultInjector:
             (faults.priority_us, self._priority),
             (faults.blackout_us, self._blackout),
             (faults.full_disk_us, self._full_disk),
+            (faults.damaged_store_us, lambda: self._world.repairs.damage_store(self._node())),
+            (faults.damaged_log_us, lambda: self._world.repairs.damage_log(self._node())),
         ):
             if every:
                 self._again(every, fault)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from nodes.raft.log import INITIAL_INDEX, INITIAL_TERM
 from nodes.state.membership import list_voter_ids
-from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
+from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER
 from tests.robustness.simulation import messages
 from tests.robustness.simulation.messages import RaftMessage
 from tests.robustness.simulation.violation import require
@@ -45,6 +45,7 @@ class Invariants:
     def check(self, node: SimulatedNode, status: Status) -> None:
         """Check everything that a step of a node can change."""
         self.check_disk(node)
+        require(node.has_store or status.role == NODE_ROLE_FOLLOWER, f"node {node.id} campaigns without a store")
         if status.role == NODE_ROLE_LEADER:
             self._check_leader(node, status)
         if status.commit > self._reported.get(node.id, 0):
@@ -128,7 +129,7 @@ class Invariants:
             require(known in (None, commit_term), f"node {node.id} has committed another entry {hard.commit} on disk")
         base = durable.base[0]
         require(
-            base <= INITIAL_INDEX or durable.store_applied()[0] >= base,
+            base <= INITIAL_INDEX or not node.has_store or durable.store_applied()[0] >= base,
             f"node {node.id} forgot its log up to {base}, and its store may go back to {durable.store_applied()[0]}",
         )
         self._check_majority(f"after the disk of node {node.id} changed")

@@ -5,15 +5,19 @@ from __future__ import annotations
 import itertools
 import random
 from collections.abc import Callable
-from dataclasses import fields
+from dataclasses import fields, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from nodes.raft.applier import Applier
+from nodes.data_directory import DataDirectory
+from nodes.raft.applier import Applier, StateMachine
 from nodes.raft.log import initialise_log
+from nodes.raft.membership import read_logged_membership
 from nodes.raft.node import RaftEffects, RaftEvent, RaftNode
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.startup import recover_raft_state
+from nodes.repair.repairing_node import MissingStore
 from nodes.serving.proposals import LogClock
 from nodes.state import ReplicatedState
 from quiesce.errors import DiskFailed
@@ -64,6 +68,7 @@ class SimulatedNode:
             keep_bytes=plan.keep_bytes,
             hold_bytes=plan.hold_bytes,
             orphan_grace_s=10 * plan.tick_us / 1e6,
+            vote_delay_s=100 * plan.tick_us / 1e6,
             disk=self.disk,
             accepts_append=lambda _: not self.low,
             is_space_low=lambda: self.low,
@@ -75,6 +80,8 @@ class SimulatedNode:
         self.up = False
         # The node was removed from the cluster, and has ended permanently.
         self.gone = False
+        # False from the damage of its store to the end of its repair.
+        self.has_store = True
         self.paused_until = 0
         # The disk has too little free space for appends.
         self.low = False
@@ -104,13 +111,20 @@ class SimulatedNode:
 
     def _recover(self) -> None:
         files, rng = SimulatedFileSystem(self.disk), self.rng
-        self.state = ReplicatedState(self.root, self.id, files)
-        observed = ObservedState(self, self.state, self.world.applied)
+        self.options = replace(self.options, has_store=self.has_store)
+        observed: StateMachine
+        if self.has_store:
+            self.state = ReplicatedState(self.root, self.id, files)
+            observed = ObservedState(self, self.state, self.world.applied)
+        else:
+            observed = MissingStore(DataDirectory(self.root), files, partial(self.world.repairs.finish_repair, self))
         self.peers = SimulatedPeers(self, self.known_members)
-        if (membership := self.state.membership) is not None:
+        core, log, applied = recover_raft_state(self.id, self.root / "raft", observed, self.options, priority=0)
+        self.commit_at_start = core.status().commit
+        membership = observed.membership if self.has_store else read_logged_membership(log)
+        if membership is not None:
             # If this node was removed, it waits again until the others know about the removal.
             self.peers.update_membership(membership)
-        core, log, applied = recover_raft_state(self.id, self.root / "raft", observed, self.options, priority=0)
         self.world.invariants.check_recovered(self, core)
         self.applier = Applier(
             observed,

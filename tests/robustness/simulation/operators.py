@@ -80,7 +80,7 @@ class Operators:
         kind = self._rng.choice(("add", "promote", "promote", "remove"))
         if kind == "promote" and learners:
             return MembershipChange(promote=self._rng.choice(learners))
-        if kind == "remove" and len(members) > 1:
+        if kind == "remove" and len(members) > 1 and self._world.repairs.victim is None:
             return MembershipChange(remove=self._rng.choice(members))
         if len(members) < _MAX_MEMBERS and self._next_id <= _MAX_IDS:
             if self._next_id in members:

@@ -34,6 +34,8 @@ class FaultRates:
     priority_us: int = 0
     blackout_us: int = 0
     full_disk_us: int = 0
+    damaged_store_us: int = 0
+    damaged_log_us: int = 0
 
     def __str__(self) -> str:
         found = [(one.name, getattr(self, one.name)) for one in fields(self)]
@@ -164,4 +166,6 @@ def _faults(rng: random.Random, tick: int) -> FaultRates:
         priority_us=every(100),
         blackout_us=every(200),
         full_disk_us=every(100),
+        damaged_store_us=every(40),
+        damaged_log_us=every(60),
     )

@@ -25,6 +25,7 @@ from tests.robustness.simulation.node import SimulatedNode
 from tests.robustness.simulation.operators import Operators
 from tests.robustness.simulation.plan import Plan, generate_plan
 from tests.robustness.simulation.reference import ReferenceState
+from tests.robustness.simulation.repairs import Repairs
 from tests.robustness.simulation.scheduler import Scheduler
 from tests.robustness.simulation.trace import EventLog
 from tests.robustness.simulation.violation import Violation, require
@@ -66,6 +67,7 @@ class Simulator:
             self.nodes[node] = SimulatedNode(node, self, self.initial_members, is_initial=True)
         self.invariants.nodes = self.nodes
         self.faults = FaultInjector(self)
+        self.repairs = Repairs(self)
         self.workload = Workload(self)
         self.trace("*", f"plan: {self.plan}; bounds: {bounds or 'as they are'}")
 
@@ -150,7 +152,7 @@ class Simulator:
         return found
 
     def _equal(self) -> bool:
-        if not all(node.up for node in self._alive()) or set(self.members) != set(self.ids):
+        if not all(node.up and node.has_store for node in self._alive()) or set(self.members) != set(self.ids):
             return False
         progress = self._progress()
         places = {one[3:] for one in progress}

@@ -23,7 +23,8 @@ from tests.support.nodes.entries import Replica, command, tick
 # The commands of the first level. Never add one: newer commands need a level in nodes/levels.py.
 FIRST_COMMANDS = {
     "open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "acquire_lease",
-    "renew_lease", "release_lease", "checkpoint", "advance_clock", "compare_replicas", "change_membership", "adopt_membership",
+    "renew_lease", "release_lease", "checkpoint", "advance_clock",
+    "compare_replicas", "change_membership", "adopt_membership",
     "change_addresses", "build_index", "change_account", "hold_level", "append_audit_entries", "record_verification",
     "set_key_owners", "publish_recovered", "set_change_log", "record_archived", "trim_changes",
     "apply_changes", "change_role",

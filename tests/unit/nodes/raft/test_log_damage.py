@@ -1,0 +1,112 @@
+"""Damage in committed entries is skipped, and a node whose log was cut does not help to lose a write."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+
+from nodes.offline.check_files import ReadOnlyDisk
+from nodes.raft.log import HardState, LogPosition, initialise_log
+from nodes.raft.startup import recover_log
+from quiesce import reasons
+from quiesce.errors import QuiesceError
+from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
+from quiesce_core._native import RaftCore
+from tests.support.nodes.durable_logs import entry, recover, write
+from tests.support.nodes.raft_messages import VOTERS, create_core, exchange_messages
+
+pytestmark = pytest.mark.promise("P24")
+_APPLIED = LogPosition(30, 2)
+_HARD_STATE = HardState(term=3, vote=2, commit=30)
+_UNAPPLIED = [entry(index, term=3) for index in (31, 32, 33)]
+
+
+def create_log(directory: Path, segment_bytes: int) -> tuple[Path, int]:
+    """Write a log in which some entries are replaced. Return the file and the byte at which `_UNAPPLIED` begins."""
+    initialise_log(directory, voters=VOTERS)
+    log = recover_log(directory, segment_bytes=segment_bytes).log
+    write(log, 6, 15)
+    log.append(HardState(1, 1, 15), [entry(index) for index in range(16, 40)])
+    write(log, 16, 30, term=2)
+    boundary = log.active_path, log.active_path.stat().st_size
+    for unapplied_entry in _UNAPPLIED:
+        log.append(_HARD_STATE, [unapplied_entry])
+    log.close()
+    return boundary
+
+
+@pytest.mark.parametrize("segment_bytes", [800, 1 << 20])
+def test_any_damage_in_applied_entries_keeps_the_promises(tmp_path: Path, segment_bytes: int) -> None:
+    last_path, last_byte = create_log(tmp_path, segment_bytes)
+    paths = sorted(tmp_path.glob("*.log"))
+    assert last_path == paths[-1]
+    for seed in range(500):
+        rng = random.Random(seed)
+        path = rng.choice(paths)
+        original = path.read_bytes()
+        limit = last_byte if path == last_path else len(original)
+        begin = rng.choice((0, rng.randrange(limit)))
+        end = min(limit, begin + rng.choice((1, 50, 512)))
+        path.write_bytes(original[:begin] + rng.choice((bytes, rng.randbytes))(end - begin) + original[end:])
+        if path != last_path and seed % 4 == 0:
+            path.write_bytes(original[:begin])
+        elif path != last_path and seed % 4 == 1:
+            path.unlink()
+
+        recovered = recover(tmp_path, applied=_APPLIED, disk=ReadOnlyDisk())
+        assert recovered.log.state.hard_state == _HARD_STATE, seed
+        applied_indexes = range(recovered.log.state.base.index + 1, 31)
+        assert recovered.entries == [entry(index, 1 if index < 16 else 2) for index in applied_indexes] + _UNAPPLIED
+        path.write_bytes(original)
+
+
+def test_any_flipped_bit_in_uncommitted_entries_is_refused(tmp_path: Path) -> None:
+    path, first_byte = create_log(tmp_path, 1 << 20)
+    original = path.read_bytes()
+    for offset in range(first_byte, len(original)):
+        damaged = bytearray(original)
+        damaged[offset] ^= 1 << offset % 8
+        path.write_bytes(damaged)
+        with pytest.raises(QuiesceError) as refusal:
+            recover(tmp_path, applied=_APPLIED)
+        assert refusal.value.kind is reasons.damaged_log
+        assert path.read_bytes() == damaged
+
+
+def test_cut_tail_is_remembered_across_restarts(tmp_path: Path) -> None:
+    path, _ = create_log(tmp_path, 1 << 20)
+    assert not recover(tmp_path).log.is_tail_lost()
+    path.write_bytes(path.read_bytes()[:-1])
+    assert recover(tmp_path).cut_bytes
+    assert recover(tmp_path).log.is_tail_lost()
+
+
+def run_elections(cores: dict[int, RaftCore]) -> list[int]:
+    """Let many election timeouts pass, and return the leaders."""
+    for _ in range(500):
+        for core in cores.values():
+            core.tick()
+        exchange_messages(cores)
+    return [node for node, core in cores.items() if core.status().role == NODE_ROLE_LEADER]
+
+
+def test_delayed_vote_waits_for_the_most_complete_log() -> None:
+    cores = {node: create_core(node) for node in VOTERS}
+    cores[1].campaign()
+    exchange_messages({1: cores[1], 2: cores[2]})
+    committed_index = cores[1].status().commit
+    assert not run_elections({1: cores[1]})
+    cores[2] = create_core(2)
+    cores[2].set_vote_delayed(True)
+    assert not run_elections({2: cores[2], 3: cores[3]})
+    assert run_elections(cores) == [1]
+    assert cores[3].term_at(committed_index) == 2
+
+
+def test_cold_start_works_if_every_vote_is_delayed() -> None:
+    cores = {node: create_core(node) for node in VOTERS}
+    for core in cores.values():
+        core.set_vote_delayed(True)
+    assert run_elections(cores)
