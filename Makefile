@@ -123,6 +123,11 @@ nemesis: tools ## Kill, stop, partition and slow down five nodes, and judge what
 deaths: $(TEST_GROUP) ## Send SIGKILL, SIGTERM or SIGSTOP to a daemon at every named point of a backup or recovery; SAMPLE=4, POINTS="part of a name"
 	@$(BIN)/python -m tests.robustness.deaths $(if $(SAMPLE),--sample $(SAMPLE)) $(POINTS)
 
+.PHONY: power-cuts
+power-cuts: $(TEST_GROUP) ## Cut the power of commands and clusters at their fsyncs, on ext4 and XFS; needs root. SAMPLE=1 for the cuts of CI, OPTIONS="-k init"
+	$(call say,power cuts on loop-mounted file systems)
+	@EXHAUSTIVE=$(if $(SAMPLE),,1) $(BIN)/python -m pytest tests/robustness/power_cuts -n 2 $(OPTIONS)
+
 TARGETS ?= documents messages patterns
 FUZZ_SECONDS ?= 300
 FUZZ_COUNTERS := level=3 inline-8bit-counters pc-table trace-compares

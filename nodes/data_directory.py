@@ -21,7 +21,7 @@ from quiesce import reasons
 from quiesce.addresses import parse_members, parse_node_id
 from quiesce.errors import DamagedStore, DiskFailed, FileUnusable, InvalidConfiguration
 from quiesce.v1 import node_pb2
-from quiesce_core.base.durable_files import remove_tree, sync_directory, write_durably
+from quiesce_core.base.durable_files import make_directories, remove_tree, sync_directory, write_durably
 from quiesce_core.base.file_locks import lock_directory
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json, unseal_json_as
 from quiesce_core.snapshot.lineage import Lineage
@@ -100,6 +100,7 @@ class DataDirectory:
         with suppress(DamagedStore, DiskFailed):
             read_identity(self.path)
         try:
+            make_directories(self.path)
             self._lock_descriptor = lock_directory(self.path, _LOCK_FILE)
         except OSError as error:
             raise reasons.build_disk_error("open", self.path, error) from error

@@ -129,23 +129,3 @@ def _build_file_error(file: Path, detail: str) -> FileUnusable:
     from quiesce.errors import FileUnusable
 
     return FileUnusable(file=file, detail=f"{detail}. Correct it or delete the file, or give the addresses as options")
-
-
-def write_contexts(contexts: Contexts) -> None:
-    """Replace the file atomically. Only the user can read it.
-
-    Raises:
-        FileUnusable: the file cannot be written.
-    """
-    file = get_contexts_path()
-    temp_path = file.with_name(f"{file.name}.{os.getpid()}")
-    try:
-        file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        temp_path.touch(mode=0o600)
-        with temp_path.open("wb") as stream:
-            stream.write(msgspec.json.format(msgspec.json.encode(contexts), indent=2) + b"\n")
-            stream.flush()
-            os.fsync(stream.fileno())
-        temp_path.replace(file)
-    except OSError as error:
-        raise _build_file_error(file, error.strerror or str(error)) from None

@@ -11,6 +11,7 @@ import yaml
 
 from quiesce.errors import FileUnusable, InvalidRequest
 from quiesce.records.recovery_target import END
+from quiesce_core.base.durable_files import write_user_file
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, Bucket, parse_repository_address
 from quiesce_core.server.certificates import issue_certificate
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
@@ -100,9 +101,10 @@ def write_release_files(directory: Path, plan: ClusterPlan, source_repository: s
         # Not an id: an operator may install this file again, after newer backups.
         recovery = {"at": END, "repository": source_repository, "sourceCluster": source_cluster}
         values["bootstrap"] = {"recovery": {**recovery, "standby": True} if plan.standby else recovery}
-    (directory / SECRETS_FILE).write_text(yaml.safe_dump_all(secrets, sort_keys=False))
+    secrets_text = yaml.safe_dump_all(secrets, sort_keys=False)
+    write_user_file(directory / SECRETS_FILE, secrets_text.encode(), secret=True, replace=True)
     heading = f"# Cluster {plan.name}, from `quiesce init`. All values: deploy/helm/quiesce/values.yaml\n"
-    (directory / VALUES_FILE).write_text(heading + _format_values(values))
+    write_user_file(directory / VALUES_FILE, (heading + _format_values(values)).encode(), replace=True)
 
 
 def _build_secret(name: str, files: Mapping[str, str]) -> dict[str, object]:

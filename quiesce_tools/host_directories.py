@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
@@ -17,6 +16,7 @@ from quiesce.addresses import (
     to_internal_address,
 )
 from quiesce.errors import InvalidConfiguration
+from quiesce_core.base.durable_files import fsync, write_user_file
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.repository.keys.kit_file import KitAlarms
 from quiesce_core.server.certificates import issue_certificate
@@ -121,7 +121,6 @@ def write_host_directory(directory: Path, plan: ClusterPlan, host: Host) -> None
         OSError, FileUnusable: a file cannot be written.
     """
     host_directory, authority = directory / host.directory_name, directory / CERTIFICATES_DIRECTORY
-    host_directory.mkdir()
     files = {"node.toml": _format_node_config(plan, host)}
     daemon_names = [f"node-{host.node_id}"]
     if host.coordinator_address:
@@ -134,16 +133,18 @@ def write_host_directory(directory: Path, plan: ClusterPlan, host: Host) -> None
     if plan.keys:
         files[KEY_FILE] = "".join(f"{key}\n" for key in plan.keys)
     for name, text in files.items():
-        (host_directory / name).write_text(text)
+        write_user_file(host_directory / name, text.encode(), secret=True)
     host_name, _ = split_address(to_client_address(host.node_address))
     for name in daemon_names:
         # `quiesce certs` expects the issued certificates beside the authority.
         issue_certificate(authority, name, authority / name, days=CERTIFICATE_DAYS, hosts=[host_name])
-        shutil.copytree(authority / name, host_directory / CERTIFICATES_DIRECTORY / name)
-    # The copy may keep these modes, and `quiesce web` runs as another user than the daemons.
-    shutil.copy(authority / AUTHORITY, host_directory / AUTHORITY)
-    (host_directory / AUTHORITY).chmod(0o644)
-    host_directory.chmod(0o755)
+        for path in sorted((authority / name).iterdir()):
+            write_user_file(host_directory / CERTIFICATES_DIRECTORY / name / path.name, path.read_bytes(), secret=True)
+    write_user_file(host_directory / AUTHORITY, (authority / AUTHORITY).read_bytes())
+    # The operator's copy may keep these modes, and `quiesce web` runs as another user than the daemons.
+    for path, mode in ((host_directory / AUTHORITY, 0o644), (host_directory, 0o755)):
+        path.chmod(mode)
+        fsync(path)
 
 
 def _format_node_config(plan: ClusterPlan, host: Host) -> str:

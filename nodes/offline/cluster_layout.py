@@ -18,7 +18,7 @@ from quiesce import reasons
 from quiesce.addresses import join_address, parse_address
 from quiesce.client.connections import split_addresses
 from quiesce.errors import FileUnusable, QuiesceError
-from quiesce_core.base.durable_files import write_durably
+from quiesce_core.base.durable_files import make_directories, write_durably
 from quiesce_core.base.file_locks import lock_directory
 
 CLUSTER_FILE = "cluster.json"
@@ -26,7 +26,7 @@ LOCK_FILE = "up.lock"
 # A restore removes it after it has written the cluster file. Until then, the node directories are incomplete.
 RESTORE_MARKER = "restore.unfinished"
 # Files that may remain if an earlier start died.
-_LEFTOVER_FILES = frozenset((LOCK_FILE, f"{CLUSTER_FILE}.part"))
+_LEFTOVER_FILES = frozenset((LOCK_FILE, f"{CLUSTER_FILE}.part", "lost+found"))
 
 
 class ClusterLayout(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -107,6 +107,7 @@ def lock_cluster_directory(directory: Path) -> Iterator[None]:
         FileUnusable: the directory cannot be created or written.
     """
     try:
+        make_directories(directory)
         descriptor = lock_directory(directory, LOCK_FILE)
     except OSError as error:
         raise FileUnusable(file=directory, detail=error.strerror or error) from None

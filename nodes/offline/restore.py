@@ -51,7 +51,7 @@ from quiesce.v1.database_pb2 import Database
 from quiesce.v1.node_pb2 import RestoreExclusions, RestoreNodeRequest, RestoreProgress, RestoreStep
 from quiesce_core._native import merge_segments
 from quiesce_core.base.cgroups import count_usable_cores
-from quiesce_core.base.durable_files import sync_directory, sync_path
+from quiesce_core.base.durable_files import make_directories, sync_directory, sync_path
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.snapshots.pack_reads import Segment
@@ -181,7 +181,7 @@ def restore_node(
         return replace(NodeIdentity.from_lineage(node_id, lineage, members, members), restored_by=restored_by)
 
     try:
-        data_directory.mkdir(parents=True, exist_ok=True)
+        make_directories(data_directory)
         data.begin_initialization(for_restore=True)
         try:
             # The identity needs many listings, one after another. The download must not wait for them.
@@ -613,7 +613,7 @@ def _copy_first_node(
     for node_id in others:
         downloads.free_space(store_bytes)
         data = DataDirectory(directory / f"node-{node_id}")
-        data.path.mkdir()
+        make_directories(data.path)
         data.begin_initialization()
         copy_directory_durably(first_node_data.store, data.store)
         write_log_and_identity(data, manifest, replace(identity, node_id=node_id))
@@ -666,9 +666,8 @@ def copy_directory_durably(source: Path, target: Path) -> None:
     """Copy a directory and write the copy to the disk. Raises OSError."""
     for directory, _, files in os.walk(source):
         target_directory = target / Path(directory).relative_to(source)
-        target_directory.mkdir()
+        make_directories(target_directory)
         for name in files:
             shutil.copyfile(Path(directory) / name, target_directory / name)
             sync_path(target_directory / name)
         sync_directory(target_directory)
-    sync_directory(target.parent)

@@ -87,7 +87,7 @@ def salvage_node(
     index, term = survivor.last.index + INDEX_STEP, survivor.term + 1
     data = DataDirectory(target)
     try:
-        target.mkdir(parents=True, exist_ok=True)
+        durable_files.make_directories(target)
         data.begin_initialization()
     except OSError as error:
         raise reasons.build_disk_error("salvage", target, error) from error

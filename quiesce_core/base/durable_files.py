@@ -46,6 +46,21 @@ def sync_tree(directory: Path) -> None:
     sync_path(directory)
 
 
+def make_directories(directory: Path, mode: int = 0o777) -> None:
+    """Create a directory and its missing parents durably. Raises OSError.
+
+    The name of a directory is stored in its parent. If a power cut loses that name, it also loses all synced files.
+    """
+    if directory.is_dir():
+        return
+    if not directory.parent.exists():
+        make_directories(directory.parent, mode)
+    directory.mkdir(mode, exist_ok=True)
+    # A user may have the right to write to the parent, but not to open it. PostgreSQL ignores this error, too.
+    with contextlib.suppress(PermissionError):
+        fsync(directory.parent)
+
+
 class AtomicFile:
     """A file that appears under its name only when it is complete and durable. It replaces an existing file.
 
@@ -115,12 +130,18 @@ def write_user_file(path: Path, content: bytes, *, secret: bool = False, replace
         FileUnusable: it cannot be written, or it exists and `replace` is false.
     """
     try:
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_directories(path.parent, 0o700)
         if not replace and path.exists():
             raise FileUnusable(file=path, detail="it already exists")
         AtomicFile(path, f".{path.name}.{os.getpid()}.part", 0o600 if secret else 0o644).publish_bytes(content)
     except OSError as error:
         raise build_write_error(path, error) from error
+
+
+def remove_partial_user_files(directory: Path) -> None:
+    """Remove the temporary files that a crash in `write_user_file` has left. Raises OSError."""
+    for path in directory.glob(".*.part"):
+        path.unlink()
 
 
 class OutputFile(AtomicFile):

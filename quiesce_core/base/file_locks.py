@@ -30,13 +30,12 @@ def lock_file(path: Path, mode: int = 0o644) -> int:
 
 
 def lock_directory(directory: Path, lock_name: str) -> int:
-    """Create a directory if it is missing, and lock the file `lock_name` in it. Return the descriptor.
+    """Lock the file `lock_name` in an existing directory. Return the descriptor.
 
     Raises:
         DirectoryInUse: another process has the lock.
-        OSError: the directory or the file cannot be created.
+        OSError: the file cannot be created.
     """
-    directory.mkdir(parents=True, exist_ok=True)
     try:
         return lock_file(directory / lock_name)
     except BlockingIOError:
@@ -44,7 +43,7 @@ def lock_directory(directory: Path, lock_name: str) -> int:
 
 
 def lock_private_directory(directory: Path, lock_name: str) -> int:
-    """Do the same as `lock_directory` for a directory that only this user may read.
+    """Create a directory for temporary files that only this user may read, and lock it like `lock_directory`.
 
     Raises:
         DirectoryInUse: another process has the lock.

@@ -11,6 +11,7 @@ lists the hosts of its daemon, and the loopback addresses.
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 import shlex
 from collections.abc import Iterable
@@ -27,12 +28,14 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from quiesce.errors import FileUnusable, InvalidRequest
 from quiesce.rpc.tls import DNS_NAME, read_file
-from quiesce_core.base.durable_files import write_user_file
+from quiesce_core.base.durable_files import build_write_error, fsync, write_user_file
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
 from quiesce_core.server.expiry import CertificateExpiry
 from quiesce_core.server.signed_tokens import compute_expiry, get_common_name, get_dns_names, get_ip_addresses
 
 _AUTHORITY_KEY = "ca.key"
+# It exists only until `add_authority` has finished.
+_NEXT_AUTHORITY_KEY = "ca.key.next"
 _AUTHORITY_NAME = "Quiesce certificate authority"
 _AUTHORITY_DAYS = 3_650
 # The clocks of other machines may be late.
@@ -63,30 +66,39 @@ class CertificateInfo:
 def create_authority(directory: Path) -> Path:
     """Create a certificate authority in a directory: `ca.crt` and `ca.key`. Return the path of the certificate.
 
+    If a crash has left only the key, the certificate is created for that key.
+
     Raises:
         FileUnusable: there is one already, or the files cannot be written.
     """
-    key, certificate = _generate_authority()
-    write_user_file(directory / _AUTHORITY_KEY, _encode_private_key(key), secret=True)
-    write_user_file(directory / AUTHORITY, certificate)
+    if os.path.lexists(directory / AUTHORITY):
+        raise FileUnusable(file=directory / AUTHORITY, detail="it already exists")
+    key = _read_or_create_key(directory / _AUTHORITY_KEY)
+    write_user_file(directory / AUTHORITY, _sign_authority(key))
     return directory / AUTHORITY
 
 
 def add_authority(directory: Path) -> Path:
     """Create a second authority, which issues all certificates from now on. Return the path of both certificates.
 
+    The new key replaces the old one last. Until then the old authority still works, and a repeated call continues.
+
     Raises:
         InvalidRequest: there are two already.
         FileUnusable: the first one cannot be read, or the files cannot be written.
     """
-    _, _, other_authorities = _read_authorities(directory)
-    if other_authorities:
+    _, current_authority, other_authorities = _read_authorities(directory)
+    next_key_path = directory / _NEXT_AUTHORITY_KEY
+    if other_authorities and not next_key_path.exists():
         raise InvalidRequest(detail=f"{directory / AUTHORITY} has two authorities already: finish that rotation first")
-    current_pem = read_file(directory / AUTHORITY)
-    key, certificate = _generate_authority()
-    # In this order, because `issue_certificate` selects the certificate that belongs to the key.
-    write_user_file(directory / AUTHORITY, certificate + current_pem, replace=True)
-    write_user_file(directory / _AUTHORITY_KEY, _encode_private_key(key), secret=True, replace=True)
+    new_pem = _sign_authority(_read_or_create_key(next_key_path))
+    current_pem = current_authority.public_bytes(serialization.Encoding.PEM)
+    write_user_file(directory / AUTHORITY, new_pem + current_pem, replace=True)
+    try:
+        next_key_path.replace(directory / _AUTHORITY_KEY)
+        fsync(directory)
+    except OSError as error:
+        raise build_write_error(directory / _AUTHORITY_KEY, error) from error
     return directory / AUTHORITY
 
 
@@ -94,10 +106,13 @@ def remove_old_authority(directory: Path) -> Path:
     """Keep only the authority that issues certificates. Return the path of its certificate.
 
     Raises:
-        InvalidRequest: a daemon still has a certificate of another authority.
+        InvalidRequest: a daemon still has a certificate of another authority, or `add_authority` was interrupted.
         FileUnusable: a file cannot be read or written.
     """
     _, certificate, _ = _read_authorities(directory)
+    if (directory / _NEXT_AUTHORITY_KEY).exists():
+        # The old key still issues certificates, so this would remove the new authority and keep the old one.
+        raise InvalidRequest(detail=f"the rotation was interrupted. Repeat `{format_rotate_command(directory)}`")
     stale_daemons = []
     for path in sorted(directory.glob(f"*/{CERTIFICATE}")):
         try:
@@ -150,9 +165,20 @@ def compute_fingerprints(certificates: bytes) -> list[str]:
     )
 
 
-def _generate_authority() -> tuple[ec.EllipticCurvePrivateKey, bytes]:
-    """Return the key and the certificate of a new authority."""
-    key = ec.generate_private_key(ec.SECP256R1())
+def _read_or_create_key(path: Path) -> ec.EllipticCurvePrivateKey:
+    """Return the key that an interrupted command has stored, or else store a new one. Raises FileUnusable."""
+    if not os.path.lexists(path):
+        write_user_file(path, _encode_private_key(ec.generate_private_key(ec.SECP256R1())), secret=True)
+    # A key with a passphrase raises TypeError.
+    with contextlib.suppress(ValueError, TypeError):
+        key = serialization.load_pem_private_key(read_file(path), None)
+        if isinstance(key, ec.EllipticCurvePrivateKey):
+            return key
+    raise FileUnusable(file=path, detail="it already exists, and is not a key of `quiesce certs`. Move it away")
+
+
+def _sign_authority(key: ec.EllipticCurvePrivateKey) -> bytes:
+    """Return the self-signed certificate of an authority with this key."""
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, _AUTHORITY_NAME)])
     usage = x509.KeyUsage(
         digital_signature=False, key_cert_sign=True, crl_sign=True, content_commitment=False, key_encipherment=False,
@@ -164,7 +190,7 @@ def _generate_authority() -> tuple[ec.EllipticCurvePrivateKey, bytes]:
         .add_extension(usage, critical=True)
         .sign(key, hashes.SHA256())
     )
-    return key, certificate.public_bytes(serialization.Encoding.PEM)
+    return certificate.public_bytes(serialization.Encoding.PEM)
 
 
 def _read_authorities(directory: Path) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate, list[x509.Certificate]]:

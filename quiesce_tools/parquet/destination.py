@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from quiesce import reasons
 from quiesce.errors import FileUnusable, RepositoryFull, RepositoryUnusable
-from quiesce_core.base.durable_files import build_write_error, fsync, write_user_file
+from quiesce_core.base.durable_files import build_write_error, fsync, make_directories, write_user_file
 from quiesce_core.base.paths import Bucket
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class _Directory:
 
     def replace(self, name: str, data: bytes) -> None:
         path = self._root / name
-        path.parent.mkdir(parents=True, exist_ok=True)
+        make_directories(path.parent)
         if name == MANIFEST:
             write_user_file(path, data, replace=True)
             return

@@ -31,7 +31,7 @@ from quiesce_tools.__main__ import main
 from scripts.harness.forked_children import fork_children_with
 from scripts.harness.paths import ROOT
 
-# These act while a process starts or imports modules, so such a process must start in the usual way.
+# These act while a process starts or imports modules, so a process cannot be forked with other values.
 _ACT_AT_START = ("LD_PRELOAD", "QUIESCE_FAILPOINT")
 # With this variable, a forked process and its workers keep their priority. On a busy machine, a worker at idle priority
 # stands still for ten seconds and more, which a test with shorter timeouts would take for a hang.
@@ -115,6 +115,7 @@ class Launcher(LauncherClient):
     def __init__(self) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         super().__init__(ours)
+        self._start_variables = {name: os.environ.get(name) for name in _ACT_AT_START}
         with theirs:
             command = [sys.executable, "-m", "scripts.harness.launcher", str(theirs.fileno())]
             # Linux shares the processors between sessions. In one session, the busy processes of other tests would take
@@ -123,9 +124,14 @@ class Launcher(LauncherClient):
                 command, cwd=ROOT, pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL, start_new_session=True
             )
 
-    @staticmethod
-    def can_start(environment: Mapping[str, str]) -> bool:
-        return sys.platform == "linux" and not any(name in environment for name in _ACT_AT_START)
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
+    def can_start(self, environment: Mapping[str, str]) -> bool:
+        """Return whether a forked process behaves like one that has started with this environment."""
+        is_same = all(environment.get(name) == value for name, value in self._start_variables.items())
+        return sys.platform == "linux" and is_same
 
     def close(self) -> None:
         self._socket.close()

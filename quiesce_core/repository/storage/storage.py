@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from quiesce.errors import DamagedObject, QuiesceError, RepositoryFull, RepositoryUnusable
-from quiesce_core.base.durable_files import AtomicFile, fsync
+from quiesce_core.base.durable_files import AtomicFile, fsync, make_directories
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.snapshot.containers import MAX_SEALED_BYTES
 
@@ -399,7 +399,7 @@ class DirectoryStore:
         if directory in self._synced_directories:
             return
         if directory == self.root:
-            _make_directories_durably(directory)
+            make_directories(directory, 0o700)
         else:
             self._make_directory(directory.parent)
             with contextlib.suppress(FileExistsError):
@@ -504,14 +504,6 @@ class _ObjectFile(AtomicFile):
                 detail = f"{os.strerror(code)} (neither hard links nor renames that do not overwrite)"
                 # For EEXIST, this is a FileExistsError.
                 raise OSError(code, detail) from error
-
-
-def _make_directories_durably(directory: Path) -> None:
-    if directory.is_dir():
-        return
-    _make_directories_durably(directory.parent)
-    directory.mkdir(mode=0o700, exist_ok=True)
-    fsync(directory.parent)
 
 
 def is_object_name(name: str) -> bool:

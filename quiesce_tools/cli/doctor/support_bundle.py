@@ -29,6 +29,7 @@ from quiesce.errors import FileUnusable, QuiesceError
 from quiesce.text import clock_ms, format_rfc3339, format_size
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.policy_pb2 import Policy
+from quiesce_core.base.durable_files import write_user_file
 from quiesce_tools.cli.doctor.command import DoctorReport, config_option, format_findings, run_all_checks
 from quiesce_tools.cli.options import cluster_option, coordinator_option, find_credentials
 from quiesce_tools.cli.output import Output, pass_output
@@ -120,21 +121,14 @@ class SupportBundle:
     def write_archive(self, file: Path) -> None:
         """Write the archive. Only the user can read it. Raises FileUnusable."""
         texts = {**self.texts, "missing.json": _format_json(self.missing)}
-        try:
-            descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-            try:
-                with os.fdopen(descriptor, "wb") as stream, tarfile.open(fileobj=stream, mode="w:gz") as archive:
-                    for name, text in texts.items():
-                        content = text.encode(errors="replace")
-                        entry = tarfile.TarInfo(f"quiesce-support/{name}")
-                        entry.size, entry.mtime, entry.mode = len(content), int(time.time()), 0o600
-                        archive.addfile(entry, io.BytesIO(content))
-            except OSError:
-                # The disk is full. Otherwise the next attempt would find a file.
-                file.unlink()
-                raise
-        except OSError as error:
-            raise FileUnusable(file=file, detail=error.strerror or error) from None
+        stream = io.BytesIO()
+        with tarfile.open(fileobj=stream, mode="w:gz") as archive:
+            for name, text in texts.items():
+                content = text.encode(errors="replace")
+                entry = tarfile.TarInfo(f"quiesce-support/{name}")
+                entry.size, entry.mtime, entry.mode = len(content), int(time.time()), 0o600
+                archive.addfile(entry, io.BytesIO(content))
+        write_user_file(file, stream.getvalue(), secret=True)
 
 
 async def _fetch_policies_and_jobs(

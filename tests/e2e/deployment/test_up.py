@@ -14,9 +14,10 @@ from pathlib import Path
 import pytest
 
 from quiesce import Client, reasons
-from quiesce.contexts import ClusterContext, Contexts, write_contexts
+from quiesce.contexts import ClusterContext, Contexts
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.server.certificates import create_authority
+from quiesce_tools.context_file import write_contexts
 from scripts.harness.cli import quiesce, user_environment
 from scripts.harness.cluster import free_port_range, without_test_certificate
 from scripts.harness.daemon import Daemon

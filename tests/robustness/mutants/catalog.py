@@ -5,6 +5,8 @@ from __future__ import annotations
 from tests.robustness.mutants.mutant import Mutant
 
 _SIMULATION = "tests.robustness.simulation --first 1 --seeds 200 --failures 1"
+_POWER_CUTS = "pytest tests/robustness/power_cuts"
+_SYNC_AUDIT = f"{_POWER_CUTS}/test_commands.py::test_everything_is_synced"
 
 MUTANTS = (
     # Durability: an acknowledged write survives, is applied once, and is seen by later reads.
@@ -122,6 +124,98 @@ self.store.commit(self.pending.drain_to_batch(), state)
         kill="pytest tests/unit/nodes/state/test_sessions.py -k retry_gets_the_first",
         where="nodes.state.sessions:Sessions.find_earlier_outcome",
         changes={"request.sequence in session.outcome_sizes": "False"},
+    ),
+    # Power cuts. The simulation replaces these functions. Only the tests of `_SYNC_AUDIT` run without root.
+    Mutant(
+        "log-is-never-synced",
+        breaks="a power cut loses acknowledged writes",
+        kill=f"{_POWER_CUTS}/test_cluster.py",
+        where="nodes.raft.disk:Disk.sync",
+        changes={"os.fdatasync(descriptor)": "pass"},
+    ),
+    Mutant(
+        "log-truncation-is-never-synced",
+        breaks="a torn tail returns after a power cut",
+        kill=f"{_POWER_CUTS}/test_files.py",
+        where="nodes.raft.disk:Disk.truncate",
+        changes={"call_with_disk_errors('fsync', path, os.fsync, descriptor)": "pass"},
+    ),
+    Mutant(
+        "node-directory-is-never-synced",
+        breaks="a power cut loses a new segment of the log",
+        kill=f"{_POWER_CUTS}/test_files.py",
+        where="quiesce_core.base.durable_files:sync_directory",
+        changes={"sync_path(directory)": "pass"},
+    ),
+    Mutant(
+        "store-wal-is-never-synced",
+        breaks="a power cut loses writes that the compacted log no longer contains",
+        kill=f"{_POWER_CUTS}/test_files.py",
+        where="nodes.store.engine:Engine.sync",
+        changes={"self._db.flush_wal(True)": "self._db.flush_wal(False)"},
+    ),
+    Mutant(
+        "restored-copy-is-never-synced",
+        breaks="a power cut empties the stores of all restored nodes but the first",
+        kill=f"{_SYNC_AUDIT}[restore]",
+        where="nodes.offline.restore:copy_directory_durably",
+        changes={"sync_path(target_directory / name)": "pass"},
+    ),
+    Mutant(
+        "salvaged-copy-is-never-synced",
+        breaks="a power cut empties the copied files of a salvaged store",
+        kill=f"{_SYNC_AUDIT}[salvage]",
+        where="nodes.offline.salvage:clone_store_directory",
+        changes={"durable_files.sync_tree(target)": "pass"},
+    ),
+    Mutant(
+        "new-directory-is-never-synced",
+        breaks="a power cut loses a new repository or data directory with all its files",
+        kill=f"{_SYNC_AUDIT}[copy]",
+        where="quiesce_core.base.durable_files:make_directories",
+        changes={"fsync(directory.parent)": "pass"},
+    ),
+    Mutant(
+        "repository-folder-is-never-synced",
+        breaks="a power cut loses a folder with the packs of a reported snapshot",
+        kill=f"{_SYNC_AUDIT}[copy]",
+        where="quiesce_core.repository.storage.storage:DirectoryStore._make_directory",
+        changes={"fsync(directory.parent)": "pass"},
+    ),
+    Mutant(
+        "deletion-is-never-synced",
+        breaks="a deleted snapshot returns after a power cut, perhaps without its packs",
+        kill=f"{_SYNC_AUDIT}[delete]",
+        where="quiesce_core.repository.storage.storage:DirectoryStore.delete",
+        changes={"os.fsync(descriptor)": "pass"},
+    ),
+    Mutant(
+        "parquet-part-is-never-synced",
+        breaks="after a power cut, an export has its manifest and empty parts",
+        kill=f"{_SYNC_AUDIT}[parquet]",
+        where="quiesce_tools.parquet.destination:_Directory.replace",
+        changes={"fsync(synced)": "pass"},
+    ),
+    Mutant(
+        "file-content-is-never-synced",
+        breaks="a power cut empties contexts, keys and the files of hosts",
+        kill=f"{_POWER_CUTS}/test_commands.py::test_cut_leaves_no_dead_end[ext4-init]",
+        where="quiesce_core.base.durable_files:AtomicFile.publish",
+        changes={"os.fsync(self.file.fileno())": "pass"},
+    ),
+    Mutant(
+        "file-name-is-never-synced",
+        breaks="a power cut loses a new context, key or export",
+        kill=f"{_SYNC_AUDIT}[context]",
+        where="quiesce_core.base.durable_files:AtomicFile.publish",
+        changes={"fsync(self.path.parent)": "pass"},
+    ),
+    Mutant(
+        "half-created-authority-is-refused",
+        breaks="after a power cut in its first start, `quiesce up` never starts again",
+        kill=f"{_POWER_CUTS}/test_up.py",
+        where="quiesce_core.server.certificates:_read_or_create_key",
+        changes={"not os.path.lexists(path)": "True"},
     ),
     # P1: Consistent.
     Mutant(

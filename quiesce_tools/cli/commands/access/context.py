@@ -8,9 +8,10 @@ from typing import Any
 
 import click
 
-from quiesce.contexts import LOCAL, ClusterContext, get_contexts_path, read_contexts, write_contexts
+from quiesce.contexts import LOCAL, ClusterContext, get_contexts_path, read_contexts
 from quiesce_tools.cli.options import DIRECTORY, complete_contexts, fetch_cluster_id, find_credentials
 from quiesce_tools.cli.output import Column, Output, pass_output
+from quiesce_tools.context_file import write_contexts
 
 
 @click.group(name="context", invoke_without_command=True)

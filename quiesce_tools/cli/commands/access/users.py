@@ -9,7 +9,7 @@ import msgspec
 
 from quiesce import reasons
 from quiesce.client import Client
-from quiesce.contexts import ClusterContext, find_context_by_address, read_contexts, write_contexts
+from quiesce.contexts import ClusterContext, find_context_by_address, read_contexts
 from quiesce.errors import NotAuthenticated, suppress_errors
 from quiesce.text import format_time
 from quiesce.v1.access_pb2 import Role, TokenInfo, User
@@ -26,6 +26,7 @@ from quiesce_tools.cli.options import (
     get_selected_context,
 )
 from quiesce_tools.cli.output import Column, Output, pass_output
+from quiesce_tools.context_file import write_contexts
 from quiesce_tools.json_forms import parse_enum_value, to_json
 
 _ROLES = [name.removeprefix("ROLE_").lower() for name, _ in Role.items() if name != "ROLE_UNSPECIFIED"]

@@ -3,7 +3,8 @@
 One command serves both cases, so that an operator repeats known steps after the loss of a site.
 
 Repositories come first, because they fail most often and cannot be removed again. Until the end, a marker file has
-their keys. So the command can be repeated after any error or crash.
+their keys. So the command can be repeated after any error, crash or power cut. The marker is removed only when all
+other files are durable.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ import msgspec
 from coordinator.policies.policies import format_suggested_policy
 from quiesce import reasons
 from quiesce.addresses import parse_cluster_name
-from quiesce.contexts import ClusterContext, read_contexts, write_contexts
+from quiesce.contexts import ClusterContext, read_contexts
 from quiesce.errors import (
     DamagedObject,
     FileUnusable,
@@ -35,7 +36,7 @@ from quiesce.errors import (
     is_error,
 )
 from quiesce.text import DAY_MS, clock_ms, format_protection, format_time
-from quiesce_core.base.durable_files import write_durably
+from quiesce_core.base.durable_files import fsync, make_directories, remove_partial_user_files, write_durably
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_named_repositories, parse_repository_address
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import KeyFile, read_kit
@@ -63,6 +64,7 @@ from quiesce_core.snapshot.manifest import LATEST, Manifest
 from quiesce_tools.cli.alarm_options import heartbeat_option, update_alarms, webhook_option
 from quiesce_tools.cli.options import DIRECTORY, NEW_REPOSITORY
 from quiesce_tools.cli.output import Output, pass_output
+from quiesce_tools.context_file import write_contexts
 from quiesce_tools.helm_release import SECRETS_FILE, VALUES_FILE, check_buckets, read_helm_values, write_release_files
 from quiesce_tools.host_directories import (
     CERTIFICATE_DAYS,
@@ -198,6 +200,7 @@ def init_cluster(
     directory = directory or Path(f"{name}-standby" if standby and not staging else name).absolute()
     # A standby has the name of its primary, whose context must stay.
     context = parse_cluster_name("--directory", directory.name) if standby and hosts else name
+    _refuse_finished_directory(directory)
     if hosts and (standby or own_kit is None or name != own_kit.cluster_name):
         _check_context_replaceable(context, directory)
     _check_addresses(addresses, directory, own_kit)
@@ -243,6 +246,7 @@ def init_cluster(
         if hosts:
             _write_admin_context(context, authority, plan)
         (directory / _UNFINISHED_MARKER).unlink()
+        fsync(directory)
     except OSError as error:
         raise FileUnusable(file=error.filename or directory, detail=error.strerror or error) from error
 
@@ -260,6 +264,21 @@ def init_cluster(
     output.print_result(result_json, _format_next_steps(directory, context, plan, prepared.report, next_command))
     for warning in prepared.warnings:
         output.print_message(f"Warning: {warning}")
+
+
+def _refuse_finished_directory(directory: Path) -> None:
+    """Raise FileUnusable if an earlier run has finished here. After a power cut, the operator may not know that."""
+    try:
+        names = {path.name for path in directory.iterdir()}
+    except OSError:
+        # `_begin_directory` creates the directory, or reports the error.
+        return
+    if {DEFAULT_KIT_FILE, CERTIFICATES_DIRECTORY} <= names and _UNFINISHED_MARKER not in names:
+        raise FileUnusable(
+            file=directory,
+            detail="it is not empty, because `quiesce init` has already finished there. Install these files as "
+            "docs/guide/production.md describes, or choose a new directory with --directory",
+        )
 
 
 def _check_context_replaceable(name: str, directory: Path) -> None:
@@ -305,9 +324,10 @@ def _begin_directory(directory: Path, hosts: Sequence[Host]) -> list[str]:
         host_directories += [file.parent for file in directory.glob("*/node.toml")]
         for path in (directory / CERTIFICATES_DIRECTORY, *host_directories):
             shutil.rmtree(path, ignore_errors=True)
+        remove_partial_user_files(directory)
     else:
-        directory.mkdir(parents=True, exist_ok=True)
-        if any(path.name != f"{_UNFINISHED_MARKER}.part" for path in directory.iterdir()):
+        make_directories(directory)
+        if any(path.name not in (f"{_UNFINISHED_MARKER}.part", "lost+found") for path in directory.iterdir()):
             raise FileUnusable(file=directory, detail="it is not empty. Choose a new directory with --directory")
         write_durably(marker, f"{generate_key()}\n{generate_key()}\n".encode())
     return marker.read_text().split()
@@ -506,7 +526,10 @@ def _sign_admin_token(authority: Path) -> str:
     with tempfile.TemporaryDirectory(dir=authority) as temp_name:
         directory = Path(temp_name)
         issue_certificate(authority, _FIRST_ADMIN, directory, days=CERTIFICATE_DAYS)
-        return sign_token(directory / CERTIFICATE, directory / KEY, CERTIFICATE_DAYS * DAY_MS // 1000)
+        token = sign_token(directory / CERTIFICATE, directory / KEY, CERTIFICATE_DAYS * DAY_MS // 1000)
+    # Otherwise a power cut could bring the deleted key back.
+    fsync(authority)
+    return token
 
 
 def _format_next_command(plan: ClusterPlan, prepared: PreparedRepositories) -> str:

@@ -26,7 +26,7 @@ from nodes.offline.cluster_layout import ClusterLayout, build_layout, lock_clust
 from quiesce import reasons
 from quiesce.addresses import join_address, split_address, to_client_address, to_internal_address
 from quiesce.client import AsyncClient, AsyncCoordinator
-from quiesce.contexts import LOCAL, ClusterContext, find_context_by_address, read_contexts, write_contexts
+from quiesce.contexts import LOCAL, ClusterContext, find_context_by_address, read_contexts
 from quiesce.errors import InvalidConfiguration, QuiesceError
 from quiesce.text import format_amount
 from quiesce.v1.access_pb2 import ROLE_ADMIN, User
@@ -41,6 +41,7 @@ from quiesce_tools.cli.formatting import get_os_user_name
 from quiesce_tools.cli.options import DIRECTORY, FIRST_PORT, NEW_REPOSITORY, count_option, resolve_addresses
 from quiesce_tools.cli.output import Output
 from quiesce_tools.cli.supervisor import COORDINATOR, Supervisor
+from quiesce_tools.context_file import write_contexts
 
 _CERTIFICATES_DIRECTORY, _ADMIN_USER = "certs", "admin"
 # They are renewed at each start.

@@ -25,6 +25,7 @@ from quiesce.client.blocking import run_coroutine
 from quiesce.errors import DeadlineExceeded, FileUnusable, InvalidRequest, QuiesceError, Unavailable
 from quiesce.text import format_amount
 from quiesce.v1.orientdb_pb2 import ImportResponse, ImportSettings
+from quiesce_core.base.durable_files import build_write_error, fsync
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_core.orientdb import (
     ImportOptions,
@@ -63,6 +64,17 @@ class SkippedRecordsFile:
             self._file = stack.enter_context(path.open("wb"))
         except OSError as error:
             raise FileUnusable(file=path, detail=error.strerror or error) from error
+        stack.callback(self._sync)
+
+    def _sync(self) -> None:
+        try:
+            self._file.flush()
+            # The user may have named a pipe or a terminal.
+            if self._path.is_file():
+                fsync(self._path)
+                fsync(self._path.resolve().parent)
+        except OSError as error:
+            raise build_write_error(self._path, error) from error
 
     def write_record(self, skipped_record: dict[str, Any]) -> None:
         """Write one line."""

@@ -70,6 +70,25 @@ async def test_changed_certificate_files_are_used_only_if_they_match(
     await connections.close()
 
 
+def test_authority_without_certificate_is_completed_and_keeps_its_key(certificates: Path) -> None:
+    key = (certificates / "ca.key").read_bytes()
+    (certificates / "ca.crt").unlink()
+    create_authority(certificates)
+    issue_certificate(certificates, "node-3", certificates / "node-3", days=1)
+    assert (certificates / "ca.key").read_bytes() == key
+
+
+def test_interrupted_rotation_cannot_be_finished_with_the_old_key(certificates: Path) -> None:
+    old_key = (certificates / "ca.key").read_bytes()
+    add_authority(certificates)
+    (certificates / "ca.key").rename(certificates / "ca.key.next")
+    (certificates / "ca.key").write_bytes(old_key)
+    with pytest.raises(InvalidRequest, match="interrupted"):
+        remove_old_authority(certificates)
+    add_authority(certificates)
+    assert (certificates / "ca.key").read_bytes() != old_key
+
+
 def test_the_old_authority_stays_until_all_certificates_are_replaced(certificates: Path) -> None:
     add_authority(certificates)
     with pytest.raises(InvalidRequest, match="finish that rotation first"):

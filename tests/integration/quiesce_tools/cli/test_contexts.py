@@ -10,7 +10,7 @@ import click
 import pytest
 
 from quiesce import reasons
-from quiesce.contexts import ClusterContext, Contexts, get_contexts_path, write_contexts
+from quiesce.contexts import ClusterContext, Contexts, get_contexts_path
 from quiesce.errors import FileUnusable, Unavailable
 from quiesce_core.server.certificates import create_authority
 from quiesce_tools.cli import main, options
@@ -18,6 +18,7 @@ from quiesce_tools.cli.clients import connect_cluster
 from quiesce_tools.cli.commands.access import context
 from quiesce_tools.cli.commands.data import databases
 from quiesce_tools.cli.options import cluster_option, coordinator_option, find_credentials
+from quiesce_tools.context_file import write_contexts
 from tests.support.tools.output import install_probe_command
 
 PROD = ["--cluster", "p:1,p:2", "--coordinator", "p:3", "--insecure"]

@@ -122,7 +122,8 @@ def test_failed_init_can_be_repeated() -> None:
 
 def test_init_can_be_repeated_after_a_half_written_host_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(Path, "write_text", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+        full_disk = Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
+        patch.setattr("quiesce_tools.host_directories.issue_certificate", full_disk)
         assert run(INIT) == FileUnusable.exit_code
     assert Path("shop/db1").is_dir()
     assert run(INIT) == 0

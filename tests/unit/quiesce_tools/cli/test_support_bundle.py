@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.contexts import ClusterContext, Contexts, write_contexts
+from quiesce.contexts import ClusterContext, Contexts
 from quiesce.errors import FileUnusable, NoAnswer
 from quiesce_tools.cli.doctor import support_bundle
 from quiesce_tools.cli.doctor.support_bundle import SupportBundle, collect_known_secrets, redact_secrets
+from quiesce_tools.context_file import write_contexts
 
 KEY = "-----BEGIN PRIVATE KEY-----\nMIGHAgEAMB\nhunter2\n-----END PRIVATE KEY-----"
 
@@ -81,7 +82,7 @@ def test_full_disk_leaves_no_partial_bundle(tmp_path: Path, monkeypatch: pytest.
     def fail(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(tarfile.TarFile, "addfile", fail)
+    monkeypatch.setattr("os.fsync", fail)
     with pytest.raises(FileUnusable, match="No space left"):
         SupportBundle().write_archive(tmp_path / "all.tar.gz")
     assert list(tmp_path.iterdir()) == []
