@@ -24,6 +24,7 @@ jobs:
           - coverage
           - mutants
           - deaths
+          - power-cuts
           - upgrade
           - simulate SEEDS=10000
           - histories
@@ -46,10 +47,16 @@ jobs:
           python: "3.11"
       - if: matrix.target == 'kubernetes'
         run: sudo apt-get install --yes mmdebstrap debian-archive-keyring
+      - name: Prepare for power cuts, which need root
+        if: matrix.target == 'power-cuts' || matrix.target == 'mutants'
+        run: |
+          sudo apt-get install --yes xfsprogs
+          make tools
+          echo "AS_ROOT=1" >> "$GITHUB_ENV"
       # With `shell: bash`, a pipeline fails if any of its commands does.
       - shell: bash
         timeout-minutes: 170
-        run: make ${{ matrix.target }} 2>&1 | tee /tmp/nightly.log
+        run: ${AS_ROOT:+sudo --preserve-env} make ${{ matrix.target }} 2>&1 | tee /tmp/nightly.log
       - name: Collect the logs, also those of the daemons
         if: always()
         run: |

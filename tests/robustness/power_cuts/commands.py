@@ -126,7 +126,8 @@ def _check_rotation(workspace: Workspace) -> None:
 
 def _check_node(workspace: Workspace, directory: str) -> None:
     report = json.loads(workspace.run(f"nodes check {directory} --extent -o json").splitlines()[-1])
-    assert report["extent"]["records"] >= PEOPLE
+    record_counts = {database["name"]: database["records"] for database in report["extent"]["databases"]}
+    assert record_counts["people"] == PEOPLE
 
 
 def _check_restore(workspace: Workspace) -> None:

@@ -16,12 +16,12 @@ from pathlib import Path
 _DISPENSABLE_NAMES = ("LOCK", "lock", "*.lock", "LOG", "LOG.old.*", ".ballast", "rocksdict-config.json")
 
 
-def list_paths(root: Path) -> list[Path]:
+def _list_paths(root: Path) -> list[Path]:
     """Return the directory, and everything in it that must survive a power cut."""
     return [path for path in (root, *root.rglob("*")) if _is_needed(path.name)]
 
 
-def describe_content(path: Path) -> set[str]:
+def _describe_content(path: Path) -> set[str]:
     """Return what an fsync makes durable: the entries of a directory, or the bytes of a file."""
     if path.is_dir():
         return {f"{entry.name} (inode {entry.inode()})" for entry in os.scandir(path) if _is_needed(entry.name)}
@@ -42,21 +42,27 @@ class SyncAudit:
         self._synced: dict[tuple[int, int], set[str]] = {}
         self._descriptors: list[int] = []
         self._lock = threading.Lock()
-        for path in list_paths(root):
+        for path in _list_paths(root):
             self.record_sync(path)
 
     def record_sync(self, path: Path) -> None:
         with self._lock:
             # While a file is open, no new file can get its inode number.
             self._descriptors.append(os.open(path, os.O_PATH))
-            self._synced[_identify_file(path)] = describe_content(path)
+            self._synced[_identify_file(path)] = _describe_content(path)
 
     def find_unsynced_changes(self) -> dict[str, set[str]]:
         """Return the differences between each path and its last fsync."""
         changes = {}
-        for path in list_paths(self._root):
-            if content := describe_content(path) ^ self._synced.get(_identify_file(path), set()):
-                changes[str(path.relative_to(self._root))] = content
+        for path in _list_paths(self._root):
+            content = _describe_content(path)
+            synced_content = self._synced.get(_identify_file(path), set())
+            difference = content - synced_content
+            # RocksDB does not sync the deletion of obsolete files, because it deletes them again at its next start.
+            if not path.match("store/store-*"):
+                difference |= synced_content - content
+            if difference:
+                changes[str(path.relative_to(self._root))] = difference
         return changes
 
     def close(self) -> None:
