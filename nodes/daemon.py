@@ -31,6 +31,7 @@ from nodes.data_directory import DataDirectory, NodeIdentity, read_bootstrap_rec
 from nodes.disk.ballast import Ballast, free_space_for_start, wait_for_free_space
 from nodes.disk.compactor import Compactor
 from nodes.disk.free_space import FreeSpaceMonitor
+from nodes.disk.latency import DiskLatencyMonitor
 from nodes.disk.watermark import Watermark
 from nodes.index_build.builder import IndexBuilder
 from nodes.levels import LEVEL
@@ -46,6 +47,7 @@ from nodes.membership.members import ClusterMembers
 from nodes.raft import Consensus, ConsensusOptions
 from nodes.raft.disk import mark_rollback_and_exit
 from nodes.raft.options import HOLD_BYTES
+from nodes.raft.timing import build_timing_metrics
 from nodes.raft.transport import PeerServer, check_own_certificate
 from nodes.restore_mode import needs_restore, serve_until_restored
 from nodes.scrub.scheduler import Scrubber
@@ -344,7 +346,7 @@ class RunningNode:
         self._state.may_verify = lambda: not watermark.nearly_exhausted
 
     def _create_disk_upkeep(self) -> None:
-        """Create the parts that keep free space on the disk."""
+        """Create the parts that keep free space on the disk, and watch its speed."""
         config, data, watermark = self._config, self._data, self._watermark
         ballast_bytes = min(watermark.reserve, FULL_WORKSPACE_BYTES) // 2
         ballast = Ballast(data.ballast, ballast_bytes if config.disk_ballast is None else config.disk_ballast)
@@ -368,6 +370,14 @@ class RunningNode:
             refuses_writes=self._free_space.refuses_writes,
         )
         self._proposals.admit_command = self._free_space.admit_command
+        self._state.before_write = data.wait_while_frozen
+        self._disk_latency = DiskLatencyMonitor(
+            path=data.path,
+            consensus=self._consensus,
+            leadership=self._leadership,
+            serving_control=self._serving_control,
+            election_timeout_s=config.election_ticks * config.tick / 1000,
+        )
 
     def _create_node_service(self) -> NodeService:
         config = self._config
@@ -395,6 +405,7 @@ class RunningNode:
             latencies=self._latencies,
             watermark=self._watermark,
             compactor=self._compactor,
+            get_disk_latency=self._disk_latency.get_status,
             get_scrub_status=self._scrubber.get_status,
         )
 
@@ -485,6 +496,7 @@ class RunningNode:
             *build_node_metrics(self._node_service.get_status()),
             *build_request_metrics(self._server.requests),
             *self._proposals.pacer.build_metrics(),
+            *build_timing_metrics(self._consensus.fsync_timer, self._consensus.apply_timer),
         ]
 
     def list_pools(self) -> list[Pool]:
@@ -498,6 +510,7 @@ class RunningNode:
             self._serving_control.run(),
             HeapTrimmer().run(),
             self._free_space.run(),
+            self._disk_latency.run(),
             self._compactor.run(),
             self._trimmer.run(),
             self._workers.run(),

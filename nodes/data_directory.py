@@ -104,6 +104,17 @@ class DataDirectory:
         except OSError as error:
             raise reasons.build_disk_error("open", self.path, error) from error
 
+    def wait_while_frozen(self) -> None:
+        """Block this thread while the file system of the locked directory is frozen, as by `fsfreeze`.
+
+        RocksDB holds the interpreter lock while it writes. If it blocked, the node could not even report its disk.
+        Linux blocks an empty write in the same way, and Python releases the interpreter lock for it.
+        """
+        if self._lock_descriptor is not None:
+            # The write that follows reports any error.
+            with suppress(OSError):
+                os.write(self._lock_descriptor, b"")
+
     def unlock(self) -> None:
         """Release the lock."""
         if self._lock_descriptor is not None:

@@ -26,6 +26,7 @@ from coordinator.health.metrics import build_metrics
 from coordinator.health.state import HealthState
 from nodes.api.node import build_node_metrics
 from nodes.config import KEYS as NODE_KEYS
+from nodes.raft.timing import OperationTimer, build_timing_metrics
 from nodes.serving.pacing import ProposalPacer
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NodeStatus
 from quiesce_core.base.advanced_option import HELP_ALL_KEY
@@ -152,6 +153,7 @@ def render_metrics() -> str:
         "Node": [
             *build_node_metrics(NodeStatus(role=NODE_ROLE_LEADER)),
             *ProposalPacer({}, lambda: math.inf).build_metrics(),
+            *build_timing_metrics(OperationTimer(), OperationTimer()),
         ],
         "Both": [*build_request_metrics(RequestCounts()), *build_admission_metrics(()), build_certificate_metric(0)],
     }

@@ -70,6 +70,9 @@ class ConditionKind(StrEnum):
     # Less than twice the reserve is free. Severity: warning; error if it refuses writes. Subject: node. See
     # docs/runbooks/disk-full.md.
     DISK_LOW = "disk-low", Topic.DISKS
+    # The disk is much slower than the disk of another node, or an fsync takes half a second. Severity: warning; error
+    # if the disk hangs. Subject: node. See docs/guide/production.md#slow-disk.
+    DISK_SLOW = "disk-slow", Topic.DISKS
     # Views or checkpoints keep dropped data on the disk, or any old tables on a full disk. Severity: warning. Subject:
     # node. See docs/runbooks/disk-full.md.
     SPACE_HELD = "space-held", Topic.DISKS

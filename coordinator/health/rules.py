@@ -54,6 +54,8 @@ _CLOCK_SKEW_WARNING_MS = 1_000
 # Daemons refuse each other's tokens if their clocks differ by more.
 _CLOCK_SKEW_ERROR_MS = 300_000
 _MIN_FREE_FRACTION = 0.1
+# A node cannot answer its leader during a write. A write of this length explains why the leader misses the node.
+_SILENCING_WRITE_MS = 500
 # As long as the coordinator waits for its own probe of a repository.
 _REPORTED_OUTAGE_MS = 15_000
 
@@ -128,6 +130,9 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
                 "Start it, or open its port. If its machine is lost, replace it: docs/runbooks/node-lost.md",
                 detail=_get_error_detail(status),
             )  # fmt: skip
+        elif disk_condition := _find_slow_disk(status, is_silent=node in silent_members):
+            yield disk_condition
+            yield from _check_state_transfer(leader, node)
         elif node in silent_members and node != leader.node_id:
             yield Condition(
                 Kind.NODE_DOWN, str(node), _ERROR, f"Node {node} runs, but does not answer node {leader.node_id}.",
@@ -142,6 +147,26 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
                 Kind.NODE_DIVERGED, str(node), _ERROR, f"Node {node} has other records than the majority.",
                 "Replace it: docs/runbooks/node-lost.md",
             )  # fmt: skip
+
+
+def _find_slow_disk(status: NodeStatus, *, is_silent: bool) -> Condition | None:
+    """Return the condition of a node whose disk is slow or hangs. `is_silent`: it does not answer the leader."""
+    node = status.node_id
+    disk = status.disk_latency
+    if disk.hanging or (is_silent and disk.pending_ms >= _SILENCING_WRITE_MS and not disk.slow):
+        return Condition(
+            Kind.DISK_SLOW, str(node), _ERROR, f"The disk of node {node} hangs.",
+            "Check the volume and the kernel log, and whether the file system is frozen: docs/guide/production.md",
+            detail=f"A write in {disk.path} has not returned for {format_duration(disk.pending_ms / 1000)}",
+        )  # fmt: skip
+    has_other_fault = is_silent and disk.fsync_ms < _SILENCING_WRITE_MS
+    if disk.slow and not has_other_fault:
+        return Condition(
+            Kind.DISK_SLOW, str(node), _WARNING, f"The disk of node {node} is slow.",
+            "Check whether the volume is throttled, failing, or busy with other work: docs/guide/production.md",
+            detail=f"An fsync in {disk.path} takes {disk.fsync_ms:,} ms",
+        )  # fmt: skip
+    return None
 
 
 def _build_unfinished_restore_condition(state: HealthState, node: int) -> Condition:

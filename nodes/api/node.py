@@ -65,6 +65,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
     watermark: Watermark
     compactor: Compactor
     get_scrub_status: Callable[[], node_pb2.ScrubStatus]
+    get_disk_latency: Callable[[], node_pb2.DiskLatency]
 
     async def GetStatus(self, _request: node_pb2.GetStatusRequest, context: Context) -> node_pb2.NodeStatus:
         """Return the node's status."""
@@ -107,6 +108,7 @@ class NodeService(node_pb2_grpc.NodeServicer):
                     *self.compactor.find_holding_reads().values(),
                 ][:_MAX_LISTED_HOLDERS],
             ),
+            disk_latency=self.get_disk_latency(),
             **read_certificate_expiry()._asdict(),
             sas_token_expires_ms=read_sas_expiry_ms(),
             supported_level=LEVEL,
@@ -370,6 +372,12 @@ def build_node_metrics(status: NodeStatus) -> list[Metric]:
         build_unlabeled_gauge("disk_free_bytes", "Free space on the disk of the data directory.", disk.free_bytes),
         build_unlabeled_gauge("disk_reserve_bytes", "Free space that the node keeps on this disk.", disk.reserve_bytes),
         build_unlabeled_gauge("disk_full", "1 if the node refuses writes because its disk is full.", disk.full),
+        build_unlabeled_gauge("disk_slow", "1 if the disk of the data directory is slow.", status.disk_latency.slow),
+        build_unlabeled_gauge(
+            "raft_fsync_pending_seconds",
+            "How long the current write to the Raft log has been running. It grows while the disk hangs.",
+            status.disk_latency.pending_ms / 1000,
+        ),
         build_unlabeled_gauge(
             "scrub_running", "1 if a pass of the scrub has begun and not ended.", scrub.started_ms > 0
         ),

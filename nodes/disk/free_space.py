@@ -110,8 +110,12 @@ class FreeSpaceMonitor:
         )
         is_exhausted = watermark.free < watermark.floor
         self._consensus.peers.report_disk_state(
-            DiskState(
-                watermark.full, self.refuses_writes(), dropped_databases, is_exhausted, self._change_log_limit_bytes
+            self._consensus.peers.disk_state._replace(
+                disk_full=watermark.full,
+                refuses_writes=self.refuses_writes(),
+                dropped_databases=dropped_databases,
+                reserve_exhausted=is_exhausted,
+                change_log_limit=self._change_log_limit_bytes,
             )
         )
         # A follower spends its reserve only on a backlog that has stopped growing, or that leads to a drop.

@@ -14,6 +14,7 @@ from typing import NamedTuple, Protocol
 
 from msgspec import Struct
 
+from nodes.raft.timing import OperationTimer
 from quiesce.v1.peer_pb2 import Membership, Outcome
 
 
@@ -118,6 +119,7 @@ class Applier:
         self._awaited_ids = awaited_ids
         # The last applied index. Only the applier's thread writes it.
         self.applied = applied
+        self.timer = OperationTimer()
         self._max_bytes = max_bytes
         self._on_outcomes = on_outcomes
         self._on_membership = on_membership
@@ -233,7 +235,8 @@ class Applier:
             self._wake()
 
     def _apply_entries(self, entries: Sequence[CommittedEntry]) -> None:
-        outcomes = self._state.apply(entries, self._awaited_ids)
+        with self.timer.measure():
+            outcomes = self._state.apply(entries, self._awaited_ids)
         self.applied = entries[-1].index
         if entries[0].changes_members or self._state.membership is not self._membership:
             self._report_membership(outcomes)

@@ -15,6 +15,7 @@ import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
@@ -25,11 +26,13 @@ import structlog
 from nodes.raft.applier import Applier, Outcomes, StateMachine
 from nodes.raft.checkpoint_receiver import CheckpointReceiver
 from nodes.raft.checkpoint_sender import CheckpointSender
+from nodes.raft.log import SECTOR_BYTES
 from nodes.raft.membership import RemovalWatcher, parse_membership_change
 from nodes.raft.node import ConsensusStatus, Proposal, RaftEffects, RaftEvent, RaftNode, RaftThread, WaitingReader
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.peers import Peers, PeerService
 from nodes.raft.startup import recover_raft_state
+from nodes.raft.timing import OperationTimer
 from nodes.raft.transport import PeerHandlers
 from quiesce import reasons
 from quiesce.errors import (
@@ -42,7 +45,7 @@ from quiesce.errors import (
     Unavailable,
 )
 from quiesce.limits import MEBIBYTE, MESSAGE_BYTES
-from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NodeRole
+from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER, NodeRole
 from quiesce.v1.peer_pb2 import Command, LogEntry, Membership, Outcome
 from quiesce_core.server.shares import PRINCIPAL, SOLE_USER, CallerClass, Pool, Principal, Slot
 
@@ -162,6 +165,8 @@ class Consensus:
             get_acknowledged_position=lambda node: self._node.get_acknowledged_position(node),  # noqa: PLW0108 - created by `start`
         )
         self._started = self._running = False
+        # Whether the Raft thread is stuck in a write. The monitor of the disk sets it.
+        self.is_disk_hanging = False
         # Set by `start`.
         self._loop: asyncio.AbstractEventLoop
         self._node: RaftNode
@@ -297,7 +302,7 @@ class Consensus:
         membership_event: Callable[[], None] | None = None,
     ) -> Sequence[Outcome]:
         """Pass a proposal to the Raft thread, or the event that changes the members, and wait for the outcomes."""
-        if not self._running or self._node.status.role != NODE_ROLE_LEADER:
+        if not self._running or self.is_disk_hanging or self._node.status.role != NODE_ROLE_LEADER:
             raise self.build_not_leader_error()
         proposal_id, data, commands = proposal
         size = len(data)
@@ -347,7 +352,7 @@ class Consensus:
         Raises:
             NotLeader, NoLeader, NodeOverloaded: it would not.
         """
-        if not self._running or self._node.status.role != NODE_ROLE_LEADER:
+        if not self._running or self.is_disk_hanging or self._node.status.role != NODE_ROLE_LEADER:
             raise self.build_not_leader_error()
         pool = self.proposal_bytes
         # In a pool that is half empty, each user has a share. This saves the exact check for nearly all writes.
@@ -522,7 +527,28 @@ class Consensus:
 
     def get_status(self) -> ConsensusStatus:
         """Return the node's status. The numbers are up to one tick old."""
-        return self._node.build_status(removed=self.peers.removed) if self._started else ConsensusStatus()
+        if not self._started:
+            return ConsensusStatus()
+        status = self._node.build_status(removed=self.peers.removed)
+        if self.is_disk_hanging and status.role == NODE_ROLE_LEADER:
+            # The Raft thread cannot learn that another node was elected. Its old claim would draw clients back here.
+            return replace(status, role=NODE_ROLE_FOLLOWER, leader_id=0, peers={})
+        return status
+
+    @property
+    def fsync_timer(self) -> OperationTimer:
+        """The durations of the writes to the log."""
+        return self._node.log.timer
+
+    @property
+    def apply_timer(self) -> OperationTimer:
+        """The durations of the apply."""
+        return self._applier.timer
+
+    def probe_disk(self) -> None:
+        """Append a record that changes nothing to the log, so that `fsync_timer` gets a new measurement."""
+        if self._options.accepts_append(SECTOR_BYTES):
+            self._post(lambda: self._node.log.append(self._node.log.state.hard_state, []))
 
     @property
     def is_leader(self) -> bool:

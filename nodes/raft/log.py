@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from nodes.raft.disk import Disk
 from nodes.raft.options import SEGMENT_BYTES, ConsensusOptions, SaltGenerator, generate_salt
+from nodes.raft.timing import OperationTimer
 from quiesce import reasons
 
 FORMAT_VERSION = 1
@@ -291,6 +292,7 @@ class DurableLog:
         self._segment_bytes = segment_bytes
         self._new_salt = new_salt
         self._descriptor = disk.open(segments[-1].path)
+        self.timer = OperationTimer()
         # Total size of all segments in bytes.
         self.size = sum(segment.size for segment in segments)
 
@@ -362,8 +364,9 @@ class DurableLog:
     def _write_record(self, record_type: int, payload: bytes) -> None:
         active = self._segments[-1]
         data = encode_record(record_type, self._sequence, payload, self._salt)
-        self._disk.write(self._descriptor, data, active.path)
-        self._disk.sync(self._descriptor, active.path)
+        with self.timer.measure(len(data)):
+            self._disk.write(self._descriptor, data, active.path)
+            self._disk.sync(self._descriptor, active.path)
         self._sequence += 1
         active.size += len(data)
         self.size += len(data)
@@ -371,7 +374,8 @@ class DurableLog:
     def _start_new_segment(self, state: LogState) -> None:
         salt = self._new_salt()
         header = SegmentHeader(self._segments[-1].number + 1, self._sequence, salt)
-        segment = write_segment(self._directory, header, state, self._disk)
+        with self.timer.measure():
+            segment = write_segment(self._directory, header, state, self._disk)
         self._disk.close(self._descriptor)
         self._descriptor = self._disk.open(segment.path)
         self._segments.append(segment)

@@ -53,6 +53,8 @@ class DiskState(NamedTuple):
     dropped_databases: int = 0
     reserve_exhausted: bool = False
     change_log_limit: int = 0
+    fsync_ms: int = 0
+    disk_slow: bool = False
 
 
 class Peers:
@@ -363,6 +365,8 @@ class PeerService:
                     batch.dropped_databases,
                     batch.reserve_exhausted,
                     batch.change_log_limit,
+                    batch.fsync_ms,
+                    batch.disk_slow,
                 )
                 self._peers.record_contact(sender, address, batch.clock_ms, disk_state)
                 messages = list(batch.messages)

@@ -83,6 +83,7 @@ class ServingControl:
         self._catch_up_task: asyncio.Task[None] | None = None
         self._epoch: int | None = None
         self._stall_detector = ApplyStallDetector()
+        self._obstacle = ""
 
     async def run(self) -> None:
         """Follow the lease, advance log time and hand over leadership when necessary.
@@ -118,6 +119,12 @@ class ServingControl:
     def suspend_until_caught_up(self, reason: str) -> None:
         """Serve no reads until this node has caught up again."""
         self._step_gate(FellBehind(reason))
+
+    def set_obstacle(self, obstacle: str) -> None:
+        """Serve no reads because of `obstacle`, even after catching up. An empty string removes the obstacle."""
+        self._obstacle = obstacle
+        if obstacle:
+            self.suspend_until_caught_up(obstacle)
 
     def stop_serving(self) -> None:
         """Refuse new reads for good, because the daemon is stopping."""
@@ -203,6 +210,9 @@ class ServingControl:
 
     async def _catch_up(self, attempt: int) -> None:
         while True:
+            if self._obstacle:
+                await asyncio.sleep(_POLL_INTERVAL_S)
+                continue
             try:
                 await self._consensus.await_read_barrier(timeout_s=_CONSENSUS_TIMEOUT_S)
             except QuiesceError as error:

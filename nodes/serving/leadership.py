@@ -18,6 +18,9 @@ from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 
 # raft-rs: a voter rejects a candidate with a lower priority, unless the candidate's log is longer.
 _PRIORITY, _LOW_PRIORITY = 0, -1
+# Smaller latencies and smaller differences are not worth a change of leader.
+_MIN_SLOW_MS = 25
+_SLOW_FACTOR = 5
 _log = structlog.get_logger("leadership")
 
 
@@ -25,9 +28,15 @@ class Handicap(enum.IntEnum):
     """Why a node should not lead, from the weakest reason to the strongest."""
 
     NONE = 0
-    DISK_FULL = 1
-    DRAINED = 2
-    DIVERGED = 3
+    DISK_SLOW = 1
+    DISK_FULL = 2
+    DRAINED = 3
+    DIVERGED = 4
+
+
+def is_much_slower(fsync_ms: float, other_fsync_ms: float) -> bool:
+    """Return whether a disk is so much slower than another one that the other node should do its work."""
+    return fsync_ms >= max(_MIN_SLOW_MS, _SLOW_FACTOR * other_fsync_ms)
 
 
 class NodeLeadership:
@@ -116,4 +125,11 @@ class NodeLeadership:
         if node_id == get_drained_node_id(applied.lease):
             return Handicap.DRAINED
         disk = peers.disk_state if node_id == self._consensus.node_id else peers.get_voter_disk_states().get(node_id)
-        return Handicap.DISK_FULL if disk is not None and disk.disk_full else Handicap.NONE
+        if disk is None:
+            return Handicap.NONE
+        if disk.disk_full:
+            return Handicap.DISK_FULL
+        # A follower compares itself only with its leader. If both are slow, the follower does not know that it is.
+        own_disk = peers.disk_state
+        is_equally_slow = own_disk.disk_slow and not is_much_slower(own_disk.fsync_ms, disk.fsync_ms)
+        return Handicap.DISK_SLOW if disk.disk_slow or is_equally_slow else Handicap.NONE

@@ -61,6 +61,8 @@ class ReplicatedState:
         # Whether there is enough free space for a checkpoint that verifies another node's snapshot. A checkpoint for
         # the node's own lease is always taken.
         self.may_verify: Callable[[], bool] = lambda: True
+        # Called before applied entries are written to the store. It may block.
+        self.before_write: Callable[[], None] = lambda: None
         self.store = Store(directory / "store", files)
         self.checkpoints = Checkpoints(directory / "checkpoints", files)
         # Held while entries are applied, so that a checkpoint for another node is taken between two calls.
@@ -143,9 +145,11 @@ class ReplicatedState:
                     self._create_checkpoint()
                     unflushed_bytes = 0
                 elif unflushed_bytes >= FLUSH_BYTES:
+                    self.before_write()
                     self._working.flush()
                     unflushed_bytes = 0
             if self._working.state is not self.store.state:
+                self.before_write()
                 self._working.flush()
             self.stopwatch.switch_user(None)
         if self._unsynced_entries >= SYNC_ENTRIES or self._unsynced_bytes >= SYNC_BYTES:

@@ -139,6 +139,7 @@ class NodeStatus(_message.Message):
     CHECKPOINTS_FIELD_NUMBER: _builtins.int
     STATE_CHANGES_FIELD_NUMBER: _builtins.int
     DISK_FIELD_NUMBER: _builtins.int
+    DISK_LATENCY_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     AUTHORITY_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_NAME_FIELD_NUMBER: _builtins.int
@@ -204,6 +205,8 @@ class NodeStatus(_message.Message):
     @_builtins.property
     def disk(self) -> Global___DiskSpace: ...
     @_builtins.property
+    def disk_latency(self) -> Global___DiskLatency: ...
+    @_builtins.property
     def cluster_level(self) -> Global___ClusterLevel: ...
     @_builtins.property
     def diverged_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -254,6 +257,7 @@ class NodeStatus(_message.Message):
         checkpoints: _abc.Iterable[_builtins.int] | None = ...,
         state_changes: _abc.Iterable[Global___StateChange] | None = ...,
         disk: Global___DiskSpace | None = ...,
+        disk_latency: Global___DiskLatency | None = ...,
         certificate_expires_ms: _builtins.int = ...,
         authority_expires_ms: _builtins.int = ...,
         certificate_name: _builtins.str = ...,
@@ -273,9 +277,9 @@ class NodeStatus(_message.Message):
         state_transfers: _abc.Iterable[Global___StateTransferStatus] | None = ...,
         replication: _change_pb2.Replication | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "lease", b"lease", "replication", b"replication", "restored_by", b"restored_by", "scrub", b"scrub"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "disk_latency", b"disk_latency", "lease", b"lease", "replication", b"replication", "restored_by", b"restored_by", "scrub", b"scrub"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "prepared_cluster_ids", b"prepared_cluster_ids", "replication", b"replication", "restored_by", b"restored_by", "role", b"role", "sas_token_expires_ms", b"sas_token_expires_ms", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "disk_latency", b"disk_latency", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "prepared_cluster_ids", b"prepared_cluster_ids", "replication", b"replication", "restored_by", b"restored_by", "role", b"role", "sas_token_expires_ms", b"sas_token_expires_ms", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -403,6 +407,44 @@ class HoldLevelRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HoldLevelRequest: _TypeAlias = HoldLevelRequest  # noqa: Y015
+
+@_typing.final
+class DiskLatency(_message.Message):
+    """How fast a node writes its Raft log."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    FSYNC_MS_FIELD_NUMBER: _builtins.int
+    PENDING_MS_FIELD_NUMBER: _builtins.int
+    SLOW_FIELD_NUMBER: _builtins.int
+    HANGING_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    """The data directory."""
+    fsync_ms: _builtins.int
+    """The recent mean time of a write with its fsync. A larger write counts with its time for 1 MiB."""
+    pending_ms: _builtins.int
+    """How long the current write has been running. 0: none is running."""
+    slow: _builtins.bool
+    """The disk has been much slower than the disk of another node, or very slow, for some time."""
+    hanging: _builtins.bool
+    """The current write has been running for so long that the node refuses reads and writes."""
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+        fsync_ms: _builtins.int = ...,
+        pending_ms: _builtins.int = ...,
+        slow: _builtins.bool = ...,
+        hanging: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fsync_ms", b"fsync_ms", "hanging", b"hanging", "path", b"path", "pending_ms", b"pending_ms", "slow", b"slow"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiskLatency: _TypeAlias = DiskLatency  # noqa: Y015
 
 @_typing.final
 class DiskSpace(_message.Message):

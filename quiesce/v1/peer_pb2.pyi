@@ -133,6 +133,8 @@ class RaftBatch(_message.Message):
     RESERVE_EXHAUSTED_FIELD_NUMBER: _builtins.int
     CHANGE_LOG_LIMIT_FIELD_NUMBER: _builtins.int
     FIRST_LOG_INDEX_FIELD_NUMBER: _builtins.int
+    FSYNC_MS_FIELD_NUMBER: _builtins.int
+    DISK_SLOW_FIELD_NUMBER: _builtins.int
     clock_ms: _builtins.int
     """The sender's clock in Unix milliseconds. Log time follows the clocks of a majority. 0: not reported."""
     disk_full: _builtins.bool
@@ -147,6 +149,10 @@ class RaftBatch(_message.Message):
     """The size that the change log may have on the sender's disk, in bytes. 0: not reported."""
     first_log_index: _builtins.int
     """The first entry in the sender's log. Followers keep the entries that their leader keeps."""
+    fsync_ms: _builtins.int
+    """The recent mean time of a write to the sender's log, as in `DiskLatency`."""
+    disk_slow: _builtins.bool
+    """The sender's disk is much slower than the disk of another voter, which should lead instead."""
     @_builtins.property
     def messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Encoded eraftpb.Message of raft-rs."""
@@ -162,10 +168,12 @@ class RaftBatch(_message.Message):
         reserve_exhausted: _builtins.bool = ...,
         change_log_limit: _builtins.int = ...,
         first_log_index: _builtins.int = ...,
+        fsync_ms: _builtins.int = ...,
+        disk_slow: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_log_limit", b"change_log_limit", "clock_ms", b"clock_ms", "disk_full", b"disk_full", "dropped_databases", b"dropped_databases", "first_log_index", b"first_log_index", "messages", b"messages", "refuses_writes", b"refuses_writes", "reserve_exhausted", b"reserve_exhausted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_log_limit", b"change_log_limit", "clock_ms", b"clock_ms", "disk_full", b"disk_full", "disk_slow", b"disk_slow", "dropped_databases", b"dropped_databases", "first_log_index", b"first_log_index", "fsync_ms", b"fsync_ms", "messages", b"messages", "refuses_writes", b"refuses_writes", "reserve_exhausted", b"reserve_exhausted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

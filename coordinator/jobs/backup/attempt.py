@@ -508,5 +508,6 @@ class BackupAttempt:
             if backup.epoch and backup.node_id not in backup.diverged_nodes:
                 self._runner.add_event("lease released")
                 serving = cluster.await_serving(self._nodes, backup.node_id)
-                await self._run_step(BackupStep.RETURN, serving, timeouts.return_ms, interruptible=False)
-                self._runner.add_event(f"node {backup.node_id} serves again")
+                status = await self._run_step(BackupStep.RETURN, serving, timeouts.return_ms, interruptible=False)
+                outcome = "is no longer drained, but its disk is slow" if status.disk_latency.slow else "serves again"
+                self._runner.add_event(f"node {backup.node_id} {outcome}")

@@ -244,8 +244,10 @@ async def await_checkpoint(
 
 
 async def await_serving(nodes: DaemonAdmin, node_id: int) -> NodeStatus:
-    """Wait until a node serves clients again."""
-    return await _await_status(nodes, node_id, lambda status: status.serving == SERVING_STATE_SERVING)
+    """Wait until a node serves clients again, unless its slow disk keeps it out of service."""
+    return await _await_status(
+        nodes, node_id, lambda status: status.serving == SERVING_STATE_SERVING or status.disk_latency.slow
+    )
 
 
 async def _await_status(nodes: DaemonAdmin, node_id: int, predicate: Callable[[NodeStatus], bool]) -> NodeStatus:

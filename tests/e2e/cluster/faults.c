@@ -1,5 +1,6 @@
 /* Loaded before the C library by tests: while the file FAULT_RULE names is there, calls on paths that it names fail.
-   The file holds one line: `sync` or `write`, then a part of the path, then how it ends. */
+   The file holds one line: `sync` or `write`, then a part of the path, then how it ends.
+   With `delay` or `hang` as the first word, fdatasync does not fail, but is slow, or waits until the rule is gone. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -11,7 +12,7 @@
 #include <sys/types.h>
 #include <unistd.h>
 
-static int fails(const char *call, int descriptor) {
+static int matches(const char *call, int descriptor) {
     const char *rule = getenv("FAULT_RULE");
     char wanted[32], part[256], ending[32], name[64], path[PATH_MAX];
     ssize_t length;
@@ -33,17 +34,19 @@ static int fails(const char *call, int descriptor) {
 int fdatasync(int descriptor) {
     static int (*real)(int);
     if (!real) real = (int (*)(int))dlsym(RTLD_NEXT, "fdatasync");
-    return fails("sync", descriptor) ? -1 : real(descriptor);
+    if (matches("delay", descriptor)) usleep(700000);
+    while (matches("hang", descriptor)) usleep(10000);
+    return matches("sync", descriptor) ? -1 : real(descriptor);
 }
 
 int fsync(int descriptor) {
     static int (*real)(int);
     if (!real) real = (int (*)(int))dlsym(RTLD_NEXT, "fsync");
-    return fails("sync", descriptor) ? -1 : real(descriptor);
+    return matches("sync", descriptor) ? -1 : real(descriptor);
 }
 
 ssize_t write(int descriptor, const void *data, size_t size) {
     static ssize_t (*real)(int, const void *, size_t);
     if (!real) real = (ssize_t (*)(int, const void *, size_t))dlsym(RTLD_NEXT, "write");
-    return fails("write", descriptor) ? -1 : real(descriptor, data, size);
+    return matches("write", descriptor) ? -1 : real(descriptor, data, size);
 }

@@ -1,4 +1,4 @@
-"""A disk that fails or returns other bytes: the node ends with an error, and no acknowledged write is lost."""
+"""A node whose disk fails or returns other bytes ends, and a slow one is avoided. No acknowledged write is lost."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict
 from quiesce import Client, create
 from quiesce.errors import DamagedStore, DiskFailed, ExitCode, OutOfService
 from quiesce.rpc import from_rpc_error
-from quiesce.v1 import record_pb2, record_pb2_grpc
+from quiesce.v1 import node_pb2, record_pb2, record_pb2_grpc
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.paths import program
@@ -31,6 +31,40 @@ def shim(tmp_path_factory: pytest.TempPathFactory) -> Path:
     source = Path(__file__).with_name("faults.c")
     subprocess.run([compiler, "-shared", "-fPIC", "-O1", "-o", str(library), str(source), "-ldl"], check=True)
     return library
+
+
+@pytest.mark.parametrize(("fault", "verdict"), [("delay", "is slow"), ("hang", "hangs")])
+def test_leader_with_slow_disk_is_named_and_avoided(
+    tmp_path: Path, shim: Path, monkeypatch: pytest.MonkeyPatch, fault: str, verdict: str
+) -> None:
+    rules = tmp_path / "rule"
+    monkeypatch.setenv("LD_PRELOAD", str(shim))
+    monkeypatch.setenv("FAULT_RULE", str(rules))
+    with Cluster(tmp_path, node_options=STABLE_LEADER) as cluster, cluster.client(timeout_s=60) as client:
+        make_database(client)
+        node = cluster.leader()
+        writers = hammer(client, 1)
+        rules.write_text(f"{fault} {cluster.data(node)}/raft/ .log")
+
+        def has_stepped_back() -> bool:
+            status = client.admin.status(cluster.members[node])
+            return status.leader_id != node and status.serving != node_pb2.SERVING_STATE_SERVING
+
+        def is_named() -> bool:
+            output = quiesce("status", "--coordinator", cluster.coordinator_address).output
+            return f"The disk of node {node} {verdict}." in output and str(cluster.data(node)) in output
+
+        try:
+            until(has_stepped_back, 30, "the node neither leads nor serves")
+            advanced(writers)
+            until(is_named, 30, "the status names the disk", every_s=1)
+        finally:
+            rules.unlink()
+            for writer in writers:
+                writer.end()
+        cluster.wait_until_serving()
+        assert [writer.failures for writer in writers] == [[]]
+        check_all(writers, contents(client))
 
 
 @pytest.mark.parametrize(

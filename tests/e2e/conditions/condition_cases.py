@@ -394,6 +394,31 @@ def hold_level(site: Production) -> Case:
     run_command(site, (yield))
 
 
+@provokes(ConditionKind.DISK_SLOW, "2")
+def delay_fsyncs(site: Production) -> Case:
+    host = get_host(site, 2)
+    flag = host.root / "slow-disk"
+    host.daemons["node"].stop()
+    add_startup_code(host, "node", _SLOW_FSYNC.format(flag=str(flag)))
+    site.start(host.daemons["node"])
+    flag.touch()
+    condition = yield
+    assert "volume" in condition.remedy
+    flag.unlink()
+
+
+_SLOW_FSYNC = """
+import os, time
+
+def fdatasync(descriptor, sync=os.fdatasync):
+    if os.path.exists({flag!r}):
+        time.sleep(0.4)
+    sync(descriptor)
+
+os.fdatasync = fdatasync
+"""
+
+
 @provokes(ConditionKind.DISK_LOW, "3")
 def fill_disk_of_node(site: Production) -> Case:
     file = fill_disk(get_host(site, 3).data.parent, leave_fraction=0.08)

@@ -631,6 +631,20 @@ self.store.commit(self.pending.drain_to_batch(), state)
         changes={"writer_lease.abandon()": "writer_lease.release()"},
     ),
     Mutant(
+        "follower-keeps-no-log-for-absent-node",
+        breaks="a short absence costs a state transfer after a change of leader",
+        kill="pytest tests/integration/nodes/raft/test_state_transfer.py -k absent_node",
+        where="nodes.raft.node:RaftNode._find_compaction_index",
+        changes={"[self._first_log_indexes.get(status.leader, 0) - 1]": "[]"},
+    ),
+    Mutant(
+        "slow-leader-chooses-slow-successor",
+        breaks="leadership moves between slow disks",
+        kill="pytest tests/unit/nodes/disk/test_latency.py -k gives_way",
+        where="nodes.serving.leadership:NodeLeadership._get_handicap",
+        changes={"disk.disk_slow or is_equally_slow": "disk.disk_slow"},
+    ),
+    Mutant(
         "copy-ignores-slow-source",
         breaks="an interrupted copy loses six downloads on a slow link",
         kill="pytest tests/integration/quiesce_core/repository/test_copying.py -k slow_link",

@@ -31,7 +31,7 @@ from quiesce.errors import QuiesceError
 from quiesce.limits import CHANGE_LOG_BYTES
 from quiesce.text import clock_ms
 from quiesce.v1 import change_pb2_grpc, database_pb2_grpc, node_pb2_grpc, record_pb2_grpc
-from quiesce.v1.node_pb2 import CheckpointPosition, ScrubStatus
+from quiesce.v1.node_pb2 import CheckpointPosition, DiskLatency, ScrubStatus
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.snapshot.lineage import Lineage
 from scripts.harness.waiting import async_until
@@ -129,6 +129,7 @@ class NodeServices(Services):
             watermark=watermark,
             compactor=Compactor(state.store, data, watermark, Ballast(data.ballast, 0), calls.scans),
             get_scrub_status=ScrubStatus,
+            get_disk_latency=DiskLatency,
             **shared,
         )
 

@@ -193,6 +193,20 @@ def test_drain_of_a_backup_is_no_condition_for_six_hours() -> None:
     assert [*find_problems(status | {"log_time_ms": NOW_MS + 7 * HOUR_MS})] == [ConditionKind.NODE_NOT_SERVING]
 
 
+@pytest.mark.parametrize(
+    ("disk", "expected"),
+    [
+        ({"pending_ms": 1_500}, "The disk of node 2 hangs."),
+        ({"slow": True, "fsync_ms": 2_000, "pending_ms": 1_500}, "The disk of node 2 is slow."),
+        ({"slow": True, "fsync_ms": 50}, "Node 2 runs, but does not answer node 1."),
+    ],
+)
+def test_disk_is_blamed_if_it_explains_a_silent_node(disk: dict[str, Any], expected: str) -> None:
+    leader = NodeStatus(leader_id=1, node_id=1, serving=SERVING_STATE_SERVING, members=[Member(node_id=2)])
+    nodes = [(Member(node_id=1), leader), (Member(node_id=2), NodeStatus(node_id=2, disk_latency=disk))]
+    assert [condition.summary for condition in find_problems(nodes=nodes).values()] == [expected]
+
+
 def test_closed_internal_port_is_named() -> None:
     leader = NodeStatus(leader_id=1, node_id=1, members=[Member(node_id=2, internal_port=17101, active=False)])
     conditions = find_problems(nodes=[(Member(node_id=1), leader), (Member(node_id=2), NodeStatus(node_id=2))])

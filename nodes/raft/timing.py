@@ -1,0 +1,97 @@
+"""Measures the blocking operations of a thread, so that other threads can see whether they are slow or hang."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Callable, Iterator
+from itertools import accumulate
+
+from prometheus_client import Metric
+from prometheus_client.core import HistogramMetricFamily
+
+from quiesce.limits import MEBIBYTE
+from quiesce_core.server.measurements import BUCKETS_S
+
+_WINDOW_S = 5.0
+_MAX_SAMPLES = 256
+
+
+class MovingAverage:
+    """The mean of the samples in the five seconds up to the latest one. One thread adds, and any thread reads."""
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, float]] = deque(maxlen=_MAX_SAMPLES)
+
+    def add_sample(self, value: float, now_s: float) -> None:
+        """Add a value that was measured at `now_s`."""
+        self._samples.append((now_s, value))
+
+    def compute_mean(self) -> float:
+        """Return the mean, or 0 if there was no sample yet."""
+        # The copy is atomic.
+        samples = self._samples.copy()
+        if not samples:
+            return 0.0
+        latest_s, _ = samples[-1]
+        values = [value for at_s, value in samples if latest_s - at_s < _WINDOW_S]
+        return sum(values) / len(values)
+
+
+class OperationTimer:
+    """The durations of one kind of operation. One thread measures, and any thread reads."""
+
+    def __init__(self, monotonic: Callable[[], float] = time.monotonic) -> None:
+        self._monotonic = monotonic
+        self._started_at_s: float | None = None
+        self._ended_at_s = monotonic()
+        self._buckets = [0] * (len(BUCKETS_S) + 1)
+        self._total_s = 0.0
+        # In seconds. A large operation counts with its time for one mebibyte, so that bulk loads do not look slow.
+        self.latency = MovingAverage()
+
+    @contextlib.contextmanager
+    def measure(self, size_bytes: int = 0) -> Iterator[None]:
+        """Measure the block, which processes `size_bytes` bytes."""
+        started_at_s = self._monotonic()
+        self._started_at_s = started_at_s
+        try:
+            yield
+        finally:
+            self._ended_at_s = self._monotonic()
+            self._started_at_s = None
+        duration_s = self._ended_at_s - started_at_s
+        self._buckets[bisect_left(BUCKETS_S, duration_s)] += 1
+        self._total_s += duration_s
+        self.latency.add_sample(duration_s / max(1, size_bytes / MEBIBYTE), self._ended_at_s)
+
+    @property
+    def pending_s(self) -> float:
+        """How long the current operation has been running. 0: none is running."""
+        started_at_s = self._started_at_s
+        return 0.0 if started_at_s is None else self._monotonic() - started_at_s
+
+    @property
+    def idle_s(self) -> float:
+        """How long ago the last operation ended. 0: one is running."""
+        return self._monotonic() - self._ended_at_s if self._started_at_s is None else 0.0
+
+    def build_histogram(self, name: str, help_text: str) -> Metric:
+        """Return the durations of all finished operations as a metric."""
+        bounds = (*map(str, BUCKETS_S), "+Inf")
+        buckets = list(zip(bounds, accumulate(self._buckets), strict=True))
+        return HistogramMetricFamily(name, help_text, buckets=buckets, sum_value=self._total_s)
+
+
+def build_timing_metrics(fsync_timer: OperationTimer, apply_timer: OperationTimer) -> list[Metric]:
+    """Return the histograms of the log's writes and of the apply."""
+    return [
+        fsync_timer.build_histogram(
+            "quiesce_raft_fsync_duration_seconds", "Time to write a record to the Raft log and fsync it."
+        ),
+        apply_timer.build_histogram(
+            "quiesce_raft_apply_duration_seconds", "Time to apply a batch of committed entries to the store."
+        ),
+    ]
