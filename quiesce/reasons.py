@@ -598,6 +598,14 @@ def archive_advanced(*, number: object, repository: object) -> None:
     """
 
 
+@_row(QuiesceError, Status.FAILED_PRECONDITION)
+def no_majority_agrees(*, subject: object) -> None:
+    """No majority of the replicas agrees on {subject}, so one of them is probably damaged.
+
+    Start the nodes that are down, so that they can outvote it. `quiesce status` names them.
+    """
+
+
 @_row(QuiesceError, Status.ABORTED)
 def archiver_failed(*, detail: object) -> None:
     """The archiver has failed: {detail}. The coordinator starts another one.

@@ -11,11 +11,11 @@ from google.protobuf.json_format import MessageToDict
 
 from coordinator.policies.policies import BackupPolicy
 from coordinator.policies.spec import decode_spec
-from coordinator.state.documents import DocumentClass, DocumentStore, StoredDocument, retry_on_conflict
+from coordinator.state.documents import ConfirmedDocumentStore, DocumentClass, StoredDocument, retry_on_conflict
 from quiesce import reasons
-from quiesce.client import AsyncClient
 from quiesce.errors import DuplicateKey, InvalidRequest
 from quiesce_core.schema.system import POLICY, POLICY_KEY
+from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.manifest import PolicyDocument
 
 _ENCODER = msgspec.json.Encoder(enc_hook=partial(MessageToDict, preserving_proto_field_name=True))
@@ -29,10 +29,10 @@ POLICIES: DocumentClass[BackupPolicy] = DocumentClass(
 MAX_POLICIES = 1_000
 
 
-class PolicyStore(DocumentStore[BackupPolicy]):
+class PolicyStore(ConfirmedDocumentStore[BackupPolicy]):
     """Reads and writes policies. `changed` is set after each write, and wakes the work queue."""
 
-    def __init__(self, client: AsyncClient) -> None:
+    def __init__(self, client: DaemonClient) -> None:
         super().__init__(client, POLICIES)
         self.changed = asyncio.Event()
 

@@ -16,11 +16,11 @@ from msgspec.structs import replace
 
 from coordinator.repositories.access import RepositoryHandle
 from coordinator.state.change_log import fetch_change_log, has_diverged
-from coordinator.state.documents import DocumentStore, define_json_class, retry_on_conflict
-from coordinator.state.jobs import JobStore
+from coordinator.state.documents import ConfirmedDocumentStore, DocumentStore, define_json_class, retry_on_conflict
+from coordinator.state.jobs import JobStore, define_job_class, sort_newest_first
 from quiesce import reasons
 from quiesce.errors import ArchiveDiverged, DamagedObject, InvalidRequest, UnknownSnapshot
-from quiesce.v1.node_pb2 import NodeStatus
+from quiesce.v1.job_pb2 import Job
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
 from quiesce_core.server.daemon_client import DaemonClient
@@ -145,7 +145,8 @@ class LineageChecker:
     def __init__(self, client: DaemonClient, jobs: JobStore) -> None:
         self._client = client
         self._jobs = jobs
-        self._store = DocumentStore(client, _DECISIONS)
+        self._confirmed_jobs = ConfirmedDocumentStore(client, define_job_class(jobs.kind))
+        self._store = ConfirmedDocumentStore(client, _DECISIONS)
 
     async def load_decisions(self) -> LineageDecisions:
         """Return what operators have decided."""
@@ -218,7 +219,7 @@ class LineageChecker:
         if manifest.snapshot_id in decisions.abandoned_snapshots or (with_changes and is_left):
             return True
         is_own = manifest.cluster_id == (await self.fetch_lineage()).cluster_id
-        return is_own and (await self._read_own_log()).lacks_snapshot(manifest)
+        return is_own and (await self._read_own_log([manifest])).lacks_snapshot(manifest)
 
     async def confirm_new_lineage(self, repository: RepositoryHandle, *, dry_run: bool) -> tuple[list[Manifest], bool]:
         """Accept what `check_lineage_conflicts` refuses, and the strangers. Nothing in the repository is changed.
@@ -320,13 +321,19 @@ class LineageChecker:
         # Read the repository first. Then the log that is read next has the jobs and positions of all own snapshots.
         manifests, lineage = await _read_manifests(repository, on_progress), await self.fetch_lineage()
         decisions = await self._update_decisions(lambda stored: inherit_decisions(stored, manifests, lineage))
-        return lineage, find_conflicts(manifests, lineage, await self._read_own_log(), decisions)
+        own_manifests = [manifest for manifest in manifests if manifest.cluster_id == lineage.cluster_id]
+        return lineage, find_conflicts(manifests, lineage, await self._read_own_log(own_manifests), decisions)
 
-    async def _read_own_log(self) -> OwnLog:
-        entries = await self._jobs.list_newest_first()
-        statuses = [status for _, status in await self._client.admin.statuses() if isinstance(status, NodeStatus)]
-        # If no node answers now, the jobs alone decide, and the next step of a backup reports the nodes.
-        commit_index = max((status.commit_index for status in statuses), default=1 << 64)
+    async def _read_own_log(self, own_manifests: Sequence[Manifest]) -> OwnLog:
+        """Return what the cluster knows of its past. If one replica lacks the job of a snapshot, a majority decides."""
+        log = await self._read_own_log_from(self._jobs)
+        if any(map(log.lacks_snapshot, own_manifests)):
+            return await self._read_own_log_from(self._confirmed_jobs)
+        return log
+
+    async def _read_own_log_from(self, jobs: DocumentStore[Job]) -> OwnLog:
+        entries = sort_newest_first(await jobs.load_all())
+        commit_index = (await self._client.admin.get_change_log()).log_end.position.index
         return OwnLog(
             commit_index, frozenset(entry.value.id for entry in entries), self._jobs.find_prune_horizon_ms(entries)
         )

@@ -2,6 +2,8 @@
 
 A cluster that starts from old copies of its disks keeps its id, and uses the same positions for other changes. The
 archived position that it remembers goes back with it, so the two timelines are equal up to there.
+
+A majority of the voters confirms everything that is read here. So one damaged replica does not look like a rollback.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ import hashlib
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from quiesce.errors import DamagedObject, NoLeader, QuiesceError, WrongCluster
+from quiesce.errors import DamagedObject, NoLeader, WrongCluster
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1.change_pb2 import ChangeLogStatus
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd, select_changes
@@ -22,13 +24,7 @@ from quiesce_core.server.daemon_client import DaemonClient
 
 async def fetch_change_log(client: DaemonClient) -> ChangeLogStatus:
     """Return the state of the change log after all writes that were confirmed so far."""
-    # This read is linearizable. After it, at least one node has applied all confirmed writes.
-    await client.list_databases()
-    answers = [answer for _, answer in await client.admin.statuses()]
-    statuses = [answer for answer in answers if not isinstance(answer, QuiesceError)]
-    if not statuses:
-        raise next(answer for answer in answers if isinstance(answer, QuiesceError))
-    return max(statuses, key=lambda status: status.applied_index).change_log
+    return (await client.admin.get_change_log()).status
 
 
 async def fetch_log_end(client: DaemonClient, cluster_id: str) -> ChangePosition:

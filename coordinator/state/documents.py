@@ -13,7 +13,7 @@ from typing import Any, Generic, TypeAlias, TypeVar
 import msgspec
 import structlog
 
-from quiesce import records
+from quiesce import reasons, records
 from quiesce.client import AsyncClient
 from quiesce.errors import (
     DatabaseExists,
@@ -30,6 +30,8 @@ from quiesce.errors import (
 from quiesce.records import RID, Record
 from quiesce.v1.record_pb2 import Operation
 from quiesce_core.schema.system import SYSTEM, build_document_class_changes
+from quiesce_core.server.daemon_client import DaemonClient
+from quiesce_core.server.majority import MAX_COMPARISONS, compute_sequence_digest
 
 log = structlog.get_logger()
 
@@ -190,16 +192,13 @@ class DocumentStore(Generic[Value]):
     async def load_all(self) -> list[StoredDocument[Value]]:
         """Return all documents, in no order. Documents that cannot be decoded are logged and left out."""
         entries, unreadable = [], {}
-        try:
-            async for record in self._client.scan(SYSTEM, class_name=self._class.name):
-                try:
-                    entries.append(StoredDocument(record.rid, record.version, self._decode_record(record)))
-                except (QuiesceError, KeyError, TypeError, ValueError) as error:
-                    log.warning("document cannot be read", of=self._class.name, rid=str(record.rid), error=str(error))
-                    with contextlib.suppress(QuiesceError):
-                        unreadable[str(record.document().get(self._class.key))] = str(error)
-        except (UnknownDatabase, UnknownClass):
-            entries = []
+        for record in await self._read_records():
+            try:
+                entries.append(StoredDocument(record.rid, record.version, self._decode_record(record)))
+            except (QuiesceError, KeyError, TypeError, ValueError) as error:
+                log.warning("document cannot be read", of=self._class.name, rid=str(record.rid), error=str(error))
+                with contextlib.suppress(QuiesceError):
+                    unreadable[str(record.document().get(self._class.key))] = str(error)
         self.unreadable = unreadable
         return entries
 
@@ -211,11 +210,37 @@ class DocumentStore(Generic[Value]):
         """Write the only document of a class. Raises StaleVersion or DuplicateKey if another process does the same."""
         await self.put(next(iter(await self.load_all()), None), value)
 
+    async def _read_records(self) -> list[Record]:
+        try:
+            return [record async for record in self._client.scan(SYSTEM, class_name=self._class.name)]
+        except (UnknownDatabase, UnknownClass):
+            return []
+
     def _decode_record(self, record: Record) -> Value:
         return self._class.decode(record.document())
 
     def _encode_document(self, value: Value) -> dict[str, Any]:
         return {"@class": self._class.name, **self._class.encode(value)}
+
+
+class ConfirmedDocumentStore(DocumentStore[Value]):
+    """A store whose reads a majority of the replicas confirms. They may raise NoMajorityAgrees.
+
+    Use it if a wrong read would do lasting harm. For example, a missing policy would delete the change log.
+    """
+
+    def __init__(self, client: DaemonClient, document_class: DocumentClass[Value]) -> None:
+        super().__init__(client, document_class)
+        self._admin = client.admin
+
+    async def _read_records(self) -> list[Record]:
+        # The client sends its scans to the nodes in turn.
+        for _ in range(MAX_COMPARISONS):
+            scanned_records = await super()._read_records()
+            digest = compute_sequence_digest(record.body for record in scanned_records)
+            if digest == await self._admin.get_documents_digest(self._class.name):
+                return scanned_records
+        raise reasons.no_majority_agrees(subject=f"the coordinator's documents of class {self._class.name}")
 
 
 async def retry_on_conflict(read_and_write: Callable[[], Awaitable[Value]]) -> Value:

@@ -38,11 +38,21 @@ def _encode_job(job: Job) -> dict[str, Any]:
     return {"id": job.id, "message": base64.b64encode(job.SerializeToString()).decode()}
 
 
+def define_job_class(kind: JobKind.ValueType) -> DocumentClass[Job]:
+    """Return the class of the documents of one kind of job."""
+    return DocumentClass(JOB_CLASS_NAMES[kind], "id", _encode_job, decode_job)
+
+
+def sort_newest_first(entries: Sequence[StoredDocument[Job]]) -> list[StoredDocument[Job]]:
+    """Return jobs by their start time, descending."""
+    return sorted(entries, key=lambda entry: (entry.value.started_ms, entry.value.id), reverse=True)
+
+
 class JobStore(DocumentStore[Job]):
     """Reads and writes the jobs of one kind. Readers share the messages, and must copy one before they change it."""
 
     def __init__(self, client: AsyncClient, kind: JobKind.ValueType) -> None:
-        super().__init__(client, DocumentClass(JOB_CLASS_NAMES[kind], "id", _encode_job, decode_job))
+        super().__init__(client, define_job_class(kind))
         self.kind = kind
         # Each job with the hash of its record, so that the regular reads of an idle coordinator decode nothing.
         # A version would not do, because it repeats in a cluster that was set back.
@@ -53,7 +63,7 @@ class JobStore(DocumentStore[Job]):
         entries = await self.load_all()
         for rid in self._decoded.keys() - {entry.rid for entry in entries}:
             del self._decoded[rid]
-        return sorted(entries, key=lambda entry: (entry.value.started_ms, entry.value.id), reverse=True)
+        return sort_newest_first(entries)
 
     def find_prune_horizon_ms(self, entries: Sequence[StoredDocument[Job]]) -> int:
         """Return the start time after which `prune` has removed no backup. `entries` must be sorted newest first."""

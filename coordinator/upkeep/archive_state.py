@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import msgspec
 
-from coordinator.state.documents import DocumentStore, define_json_class
-from quiesce.client import AsyncClient
+from coordinator.state.documents import ConfirmedDocumentStore, define_json_class
 from quiesce.limits import CHILD_MEMORY_BYTES
 from quiesce_core.daemon.children import ChildProgram
 from quiesce_core.repository.archive.archive import ArchiveEnd
 from quiesce_core.repository.archive.archive_format import ChangeFileHeader
 from quiesce_core.repository.storage.protection import Protection
+from quiesce_core.server.daemon_client import DaemonClient
 
 
 class ArchiverTask(msgspec.Struct, frozen=True):
@@ -95,10 +95,10 @@ class ArchiveState(msgspec.Struct, frozen=True):
         return max(now_ms - (self.progress.complete_ms if self.progress else self.since_ms), 0)
 
 
-class ArchiveStateStore(DocumentStore[ArchiveState]):
+class ArchiveStateStore(ConfirmedDocumentStore[ArchiveState]):
     """Reads and writes the one document about the archive."""
 
-    def __init__(self, client: AsyncClient) -> None:
+    def __init__(self, client: DaemonClient) -> None:
         super().__init__(client, define_json_class("Archive", ArchiveState, get_key=lambda _: "state"))
 
     async def load_state(self) -> ArchiveState | None:

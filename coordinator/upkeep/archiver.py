@@ -4,6 +4,8 @@ It gets an `ArchiverTask`, and sends an `ArchiverReport` after each file. Any er
 another one, which continues after the last file in the repository. So there is only one way to recover, whether an
 upload has failed, a process has died or another archiver was faster.
 
+It gets only changes that a majority of the replicas has confirmed: see `DaemonAdmin.watch_all`.
+
 It keeps the priority of the coordinator, because it must keep up with the writes. In the daemon, its work would delay
 the renewal of leases, and a hanging upload could not be stopped. See docs/decisions/0120.
 """

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from coordinator.policies.timetable import RunRetry
 from coordinator.repositories.lineage import LineageDecisions
+from coordinator.state.change_log import fetch_change_log
 from coordinator.state.leadership import Leadership
 from coordinator.state.scratch import ScratchDirectory
 from coordinator.upkeep.archive_state import ARCHIVER, ArchiverReport, ArchiverTask, ArchiveState, ArchiveStateStore
@@ -179,7 +180,7 @@ class ArchiveSupervisor:
         self._leadership.check_is_leader()
         repository = self._context.get_repository(self._state.location)
         # If the repository is away, the changes must already be collected.
-        change_log = await self._compare_clocks(self._client.admin.set_change_log(enabled=True))
+        await self._compare_clocks(self._client.admin.set_change_log(enabled=True))
         if await self._context.lineage_checker.fetch_timeline_id() != self._state.timeline_id:
             return
         await self._context.repositories.known.load()
@@ -191,7 +192,7 @@ class ArchiveSupervisor:
             await repository.check_writable(create=is_new)
             await self._context.lineage_checker.check_lineage_conflicts(repository)
             self._is_repository_checked = True
-        task = self._build_task(change_log)
+        task = self._build_task(await fetch_change_log(self._client))
         try:
             with ScratchDirectory(self._settings.directory).allocate() as directory:
                 async with run_child(ARCHIVER, task, silence_s=_SILENCE_S, directory=directory) as child:
@@ -202,11 +203,10 @@ class ArchiveSupervisor:
             await self._context.lineage_checker.record_divergence(self._state.timeline_id, repository.location)
             raise
 
-    async def _compare_clocks(self, command: Awaitable[ChangeLogStatus]) -> ChangeLogStatus:
+    async def _compare_clocks(self, command: Awaitable[ChangeLogStatus]) -> None:
         """Send a command, and compare the time that the nodes give it with the clock of this machine."""
         sent_ms, change_log = clock_ms(), await command
         self._are_nodes_behind = min(sent_ms, clock_ms()) - change_log.time_ms > CLOCK_TOLERANCE_MS
-        return change_log
 
     def _build_task(self, change_log: ChangeLogStatus) -> ArchiverTask:
         repository = self._context.get_repository(self._state.location)

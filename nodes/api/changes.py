@@ -11,12 +11,13 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Iterator
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import structlog
 
+from nodes.api.records import generate_scan_responses
 from nodes.api.validation import validate_database_name
-from nodes.api.views import ReadScheduler, send_stream_message
+from nodes.api.views import ReadScheduler, get_online_database, send_stream_message
 from nodes.raft import Consensus
 from nodes.raft.consensus import encode_protobuf_field
 from nodes.serving.calls import ClientCalls, get_remaining_timeout_s
@@ -24,17 +25,36 @@ from nodes.serving.proposals import Proposer
 from nodes.state import ReplicatedState
 from nodes.store.change_log import ChangeLogView, build_change_log_status
 from nodes.store.store import Store
-from quiesce.errors import DamagedStore, DiskFailed, InvalidRequest, QuiesceError, UnknownDatabase, WrongCluster
-from quiesce.limits import CHANGE_LOG_FULL_DISK_BYTES, CHANGE_LOG_KEPT_S, LARGE_RESPONSES, MEBIBYTE, WATCHES
+from quiesce.errors import (
+    DamagedStore,
+    DiskFailed,
+    InvalidRequest,
+    QuiesceError,
+    UnknownClass,
+    UnknownDatabase,
+    WrongCluster,
+)
+from quiesce.limits import (
+    CHANGE_LOG_FULL_DISK_BYTES,
+    CHANGE_LOG_KEPT_S,
+    LARGE_RESPONSES,
+    MEBIBYTE,
+    MESSAGE_BYTES,
+    WATCHES,
+)
 from quiesce.records.changes import ChangePosition, WatchToken, remove_secret
 from quiesce.v1 import change_pb2, change_pb2_grpc
 from quiesce.v1.change_pb2 import Change, ChangeLogStatus, Replication, WatchRequest, WatchResponse
 from quiesce.v1.peer_pb2 import AdvanceClock, SetChangeLog, TrimChanges
+from quiesce.v1.record_pb2 import ScanRequest, ScanResponse
 from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
+from quiesce_core.server.majority import compute_changes_digest, compute_sequence_digest
 from quiesce_core.server.shares import PRINCIPAL, EvictableBlock
 
+Result = TypeVar("Result")
 # A watch looks for new changes this often. So one message carries many small writes.
 _POLL_INTERVAL_S = 0.05
 # The archiver collects changes for seconds anyway, and each message takes processor time from the writes.
@@ -100,6 +120,36 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
             raise InvalidRequest(detail="WatchAll takes no database; use Watch")
         await self._stream_changes(request, context)
 
+    async def ConfirmChanges(
+        self, request: change_pb2.ConfirmChangesRequest, context: Context
+    ) -> change_pb2.ConfirmChangesResponse:
+        """Compare an answer of another replica with the change log of this one."""
+        self._check_token(request.after)
+        state = self._state.store.state
+        time_ms = state.change_log.time_ms if state.change_log else 0
+        if state.position < ChangePosition.from_message(request.until) or time_ms < request.time_ms:
+            await self._await_read_barrier(context)
+        confirmed = await self._read_store(lambda: _has_same_changes(self._state.store, request))
+        return change_pb2.ConfirmChangesResponse(confirmed=confirmed)
+
+    async def GetChangeLog(
+        self, _request: change_pb2.GetChangeLogRequest, context: Context
+    ) -> change_pb2.GetChangeLogResponse:
+        """Return the state of the change log."""
+        await self._await_read_barrier(context)
+        state = self._state.store.state
+        log_end = WatchToken(self._calls.cluster_id, state.position).to_message()
+        return change_pb2.GetChangeLogResponse(status=build_change_log_status(state.change_log), log_end=log_end)
+
+    async def GetDocumentsDigest(
+        self, request: change_pb2.GetDocumentsDigestRequest, context: Context
+    ) -> change_pb2.GetDocumentsDigestResponse:
+        """Return a digest of one class of the coordinators' documents."""
+        await self._await_read_barrier(context)
+        bodies = _iter_document_bodies(self._state.store, request.class_name)
+        digest = await self._read_store(lambda: compute_sequence_digest(bodies))
+        return change_pb2.GetDocumentsDigestResponse(digest=digest)
+
     async def SetChangeLog(self, request: change_pb2.SetChangeLogRequest, context: Context) -> ChangeLogStatus:
         """Turn the change log on or off."""
         timeout_s = self._calls.admit_change(context, request)
@@ -116,9 +166,7 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
 
     async def GetReplication(self, _request: change_pb2.GetReplicationRequest, context: Context) -> Replication:
         """Return the role of the cluster."""
-        self._calls.check_cluster_id(context)
-        self._check_may_serve()
-        await self._consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
+        await self._await_read_barrier(context)
         return self._state.store.state.replication
 
     async def ApplyChanges(self, request: change_pb2.ApplyChangesRequest, context: Context) -> Replication:
@@ -130,6 +178,19 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
         """Propose another role."""
         timeout_s = self._calls.admit_change(context, request)
         return (await self._proposals.propose(timeout_s=timeout_s, change_role=request)).replication
+
+    async def _await_read_barrier(self, context: Context) -> None:
+        self._calls.check_cluster_id(context)
+        if self._calls.gate.stopping:
+            raise self._calls.build_not_serving_error()
+        await self._consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
+
+    async def _read_store(self, read: Callable[[], Result]) -> Result:
+        """Run a read in a thread. Raises OutOfService if it finds damage."""
+        try:
+            return await asyncio.wrap_future(await self._scheduler.submit(read))
+        except (DamagedStore, DiskFailed) as error:
+            raise self._calls.report_damage(error) from error
 
     def _check_token(self, token: change_pb2.WatchToken) -> ChangePosition:
         """Return the position of a token. A restored or salvaged cluster has other changes at the same positions."""
@@ -185,12 +246,7 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
         """Send the next changes. If the watch gets none of them, send its progress only with `needs_progress`."""
         self._check_may_serve()
         token = WatchToken(self._calls.cluster_id, after)
-        try:
-            answer, step = await asyncio.wrap_future(
-                await self._scheduler.submit(lambda: _read_answer(self._state.store, request, token, max_bytes))
-            )
-        except (DamagedStore, DiskFailed) as error:
-            raise self._calls.report_damage(error) from error
+        answer, step = await self._read_store(lambda: _read_answer(self._state.store, request, token, max_bytes))
         if not (step.has_answer or needs_progress):
             return step
         is_limited = bool(request.database) and len(answer) > _LARGE_ANSWER_BYTES
@@ -230,6 +286,27 @@ def _read_answer(store: Store, request: WatchRequest, after: WatchToken, max_byt
     is_at_end = position >= log.position
     is_database_gone = is_at_end and bool(database) and database not in log.database_names
     return b"".join(parts), _WatchStep(position, bool(values), is_at_end, is_database_gone)
+
+
+def _has_same_changes(store: Store, request: change_pb2.ConfirmChangesRequest) -> bool:
+    after = ChangePosition.from_message(request.after.position)
+    until = ChangePosition.from_message(request.until)
+    with store.open_change_log() as log:
+        # An intact sender has stopped at the same size. So if changes remain up to `until`, it has left some out.
+        changes = log.read_changes(after, _READ_BYTES, until)
+        next_key = log.find_key_after(changes.position)
+    is_complete = after <= until <= log.position and (next_key is None or next_key.position > until)
+    if not is_complete or request.time_ms > changes.time_ms:
+        return False
+    values = changes.values if request.with_secrets else map(remove_secret, changes.values)
+    return compute_changes_digest(map(Change.FromString, values)) == request.digest
+
+
+def _iter_document_bodies(store: Store, class_name: str) -> Iterator[bytes]:
+    request = ScanRequest(database=SYSTEM, class_name=class_name, max_response_bytes=MESSAGE_BYTES)
+    with store.open_view() as view, contextlib.suppress(UnknownDatabase, UnknownClass):
+        for response in generate_scan_responses(view, request, get_online_database(view, SYSTEM)):
+            yield from (record.body for record in ScanResponse.FromString(response).records)
 
 
 def _select_visible_changes(values: list[bytes], database: str) -> Iterator[bytes]:

@@ -128,8 +128,10 @@ class ChangeLogView:
         self._cursor = cursor
         self._directory = directory
 
-    def read_changes(self, after: ChangePosition, max_bytes: int) -> StoredChanges:
+    def read_changes(self, after: ChangePosition, max_bytes: int, until: ChangePosition | None = None) -> StoredChanges:
         """Return the changes after a position, until they have `max_bytes`. Changes of one command stay together.
+
+        With `until`, the result also ends before the first change after that position.
 
         Raises:
             ChangesTrimmed: some of these changes are no longer in the change log.
@@ -139,6 +141,7 @@ class ChangeLogView:
             raise ChangesTrimmed(position=after, complete_after=state.complete_after)
         values: list[bytes] = []
         size_bytes, last_key = 0, b""
+        end_key = KEYS_END if until is None else get_key_after(until)
         # The offsets show a missing change, except before the first one that is read.
         next_offset = state.begin_offset if after == state.complete_after else None
         for key, value in scan_range(self._cursor, get_key_after(after), KEYS_END, self._directory):
@@ -146,7 +149,7 @@ class ChangeLogView:
             if next_offset not in (None, offset):
                 raise self._build_missing_change_error(ChangeKey.unpack(key).position)
             next_offset = offset + len(key) + len(value)
-            if size_bytes >= max_bytes and key[: _POSITION.size] != last_key[: _POSITION.size]:
+            if key > end_key or (size_bytes >= max_bytes and key[: _POSITION.size] != last_key[: _POSITION.size]):
                 position = ChangeKey.unpack(last_key).position if values else after
                 return StoredChanges(values, position, ChangeKey.unpack(key).time_ms)
             values.append(value)

@@ -62,30 +62,39 @@ class WatchEvent:
 
 
 def build_watch_request(database: str, after: WatchToken | str | None) -> WatchRequest:
-    """Return the request for a watch. An empty `database` stands for all. Raises InvalidRequest."""
+    """Return the request for a watch. Raises InvalidRequest."""
     unchecked: object = WatchToken.parse(after) if isinstance(after, str) else after
     if not isinstance(unchecked, WatchToken | None):
         raise arguments.build_argument_error("after", "the token of an event or of a scan", after)
     return WatchRequest(database=database, after=None if unchecked is None else unchecked.to_message())
 
 
+async def join_fragments(messages: AsyncGenerator[WatchResponse, None]) -> AsyncGenerator[WatchResponse, None]:
+    """Yield the whole answers of one stream, and close it at the end."""
+    fragments: list[bytes] = []
+    async with contextlib.aclosing(messages):
+        async for message in messages:
+            if not message.fragment:
+                yield message
+                continue
+            fragments.append(message.fragment)
+            if message.last_fragment:
+                response = WatchResponse.FromString(b"".join(fragments))
+                fragments.clear()
+                yield response
+
+
 async def stream_changes(calls: CallDispatcher, request: WatchRequest) -> AsyncGenerator[WatchResponse, None]:
     """Yield whole answers until the caller stops, or no node answers within the client's timeout."""
-    call = (rpc.Changes.Watch if request.database else rpc.Changes.WatchAll).with_request(request)
+    call = rpc.Changes.Watch.with_request(request)
     fruitless_streams = 0
     while True:
         attempts = calls.new_retry_state("the watch", Idempotency.READ_ONLY)
-        messages = calls.stream_with_retries(build_selector(call), request, attempts)
-        fragments: list[bytes] = []
+        responses = join_fragments(calls.stream_with_retries(build_selector(call), request, attempts))
         answer_count = 0
         try:
-            async for message in messages:
-                if message.fragment:
-                    fragments.append(message.fragment)
-                    if not message.last_fragment:
-                        continue
-                response = WatchResponse.FromString(b"".join(fragments)) if fragments else message
-                fragments, answer_count = [], answer_count + 1
+            async for response in responses:
+                answer_count += 1
                 request.after.CopyFrom(response.token)
                 yield response
         except QuiesceError as error:
@@ -94,10 +103,7 @@ async def stream_changes(calls: CallDispatcher, request: WatchRequest) -> AsyncG
             if not (answer_count and can_continue and fruitless_streams < _MAX_FRUITLESS_STREAMS):
                 raise
         finally:
-            await messages.aclose()
-        if not request.database:
-            # The nodes may have restarted from old disks, so an archiver must compare the histories first.
-            return
+            await responses.aclose()
 
 
 async def stream_events(

@@ -55,6 +55,9 @@ class Databases:
 class Changes:
     Watch = RpcMethod("Changes.Watch", change_pb2.WatchRequest, change_pb2.WatchResponse)
     WatchAll = RpcMethod("Changes.WatchAll", change_pb2.WatchRequest, change_pb2.WatchResponse)
+    ConfirmChanges = RpcMethod("Changes.ConfirmChanges", change_pb2.ConfirmChangesRequest, change_pb2.ConfirmChangesResponse)
+    GetChangeLog = RpcMethod("Changes.GetChangeLog", change_pb2.GetChangeLogRequest, change_pb2.GetChangeLogResponse)
+    GetDocumentsDigest = RpcMethod("Changes.GetDocumentsDigest", change_pb2.GetDocumentsDigestRequest, change_pb2.GetDocumentsDigestResponse)
     SetChangeLog = RpcMethod("Changes.SetChangeLog", change_pb2.SetChangeLogRequest, change_pb2.ChangeLogStatus)
     ReportArchived = RpcMethod("Changes.ReportArchived", change_pb2.ReportArchivedRequest, change_pb2.ChangeLogStatus)
     GetReplication = RpcMethod("Changes.GetReplication", change_pb2.GetReplicationRequest, change_pb2.Replication)

@@ -539,6 +539,143 @@ class WatchResponse(_message.Message):
 Global___WatchResponse: _TypeAlias = WatchResponse  # noqa: Y015
 
 @_typing.final
+class ConfirmChangesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AFTER_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
+    TIME_MS_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    WITH_SECRETS_FIELD_NUMBER: _builtins.int
+    time_ms: _builtins.int
+    """As in WatchResponse."""
+    digest: _builtins.bytes
+    """The BLAKE3-256 of the changes. Each is serialized deterministically, and follows its length as 8 bytes, big-endian."""
+    with_secrets: _builtins.bool
+    """As in WatchRequest."""
+    @_builtins.property
+    def after(self) -> Global___WatchToken:
+        """The answer has all changes after this position, up to `until`."""
+
+    @_builtins.property
+    def until(self) -> Global___ChangePosition: ...
+    def __init__(
+        self,
+        *,
+        after: Global___WatchToken | None = ...,
+        until: Global___ChangePosition | None = ...,
+        time_ms: _builtins.int = ...,
+        digest: _builtins.bytes = ...,
+        with_secrets: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "until", b"until"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "digest", b"digest", "time_ms", b"time_ms", "until", b"until", "with_secrets", b"with_secrets"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfirmChangesRequest: _TypeAlias = ConfirmChangesRequest  # noqa: Y015
+
+@_typing.final
+class ConfirmChangesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONFIRMED_FIELD_NUMBER: _builtins.int
+    confirmed: _builtins.bool
+    def __init__(
+        self,
+        *,
+        confirmed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmed", b"confirmed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfirmChangesResponse: _TypeAlias = ConfirmChangesResponse  # noqa: Y015
+
+@_typing.final
+class GetChangeLogRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetChangeLogRequest: _TypeAlias = GetChangeLogRequest  # noqa: Y015
+
+@_typing.final
+class GetChangeLogResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATUS_FIELD_NUMBER: _builtins.int
+    LOG_END_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def status(self) -> Global___ChangeLogStatus: ...
+    @_builtins.property
+    def log_end(self) -> Global___WatchToken:
+        """The last command that the replica has applied."""
+
+    def __init__(
+        self,
+        *,
+        status: Global___ChangeLogStatus | None = ...,
+        log_end: Global___WatchToken | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["log_end", b"log_end", "status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["log_end", b"log_end", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetChangeLogResponse: _TypeAlias = GetChangeLogResponse  # noqa: Y015
+
+@_typing.final
+class GetDocumentsDigestRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLASS_NAME_FIELD_NUMBER: _builtins.int
+    class_name: _builtins.str
+    def __init__(
+        self,
+        *,
+        class_name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["class_name", b"class_name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetDocumentsDigestRequest: _TypeAlias = GetDocumentsDigestRequest  # noqa: Y015
+
+@_typing.final
+class GetDocumentsDigestResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DIGEST_FIELD_NUMBER: _builtins.int
+    digest: _builtins.bytes
+    """As in ConfirmChangesRequest, for the bodies in the order of their ids. A class that does not exist counts as empty."""
+    def __init__(
+        self,
+        *,
+        digest: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetDocumentsDigestResponse: _TypeAlias = GetDocumentsDigestResponse  # noqa: Y015
+
+@_typing.final
 class SetChangeLogRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -47,6 +47,21 @@ class ChangesStub:
                 request_serializer=quiesce_dot_v1_dot_change__pb2.WatchRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_change__pb2.WatchResponse.FromString,
                 _registered_method=True)
+        self.ConfirmChanges = channel.unary_unary(
+                '/quiesce.v1.Changes/ConfirmChanges',
+                request_serializer=quiesce_dot_v1_dot_change__pb2.ConfirmChangesRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_change__pb2.ConfirmChangesResponse.FromString,
+                _registered_method=True)
+        self.GetChangeLog = channel.unary_unary(
+                '/quiesce.v1.Changes/GetChangeLog',
+                request_serializer=quiesce_dot_v1_dot_change__pb2.GetChangeLogRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_change__pb2.GetChangeLogResponse.FromString,
+                _registered_method=True)
+        self.GetDocumentsDigest = channel.unary_unary(
+                '/quiesce.v1.Changes/GetDocumentsDigest',
+                request_serializer=quiesce_dot_v1_dot_change__pb2.GetDocumentsDigestRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_change__pb2.GetDocumentsDigestResponse.FromString,
+                _registered_method=True)
         self.SetChangeLog = channel.unary_unary(
                 '/quiesce.v1.Changes/SetChangeLog',
                 request_serializer=quiesce_dot_v1_dot_change__pb2.SetChangeLogRequest.SerializeToString,
@@ -94,6 +109,28 @@ class ChangesServicer:
 
     def WatchAll(self, request, context):
         """For the archiver: like Watch, but for all databases, and with hidden changes. `database` must be empty.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ConfirmChanges(self, request, context):
+        """Returns whether this replica has the changes that another one has sent in an answer of WatchAll. This call and the
+        next two let a coordinator compare the replicas, so drained and diverged nodes answer them too.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetChangeLog(self, request, context):
+        """Returns the state of this replica's change log. The read is linearizable.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetDocumentsDigest(self, request, context):
+        """Returns a digest of the documents of one class in the database `system`. The read is linearizable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -148,6 +185,21 @@ def add_ChangesServicer_to_server(servicer, server):
                     servicer.WatchAll,
                     request_deserializer=quiesce_dot_v1_dot_change__pb2.WatchRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_change__pb2.WatchResponse.SerializeToString,
+            ),
+            'ConfirmChanges': grpc.unary_unary_rpc_method_handler(
+                    servicer.ConfirmChanges,
+                    request_deserializer=quiesce_dot_v1_dot_change__pb2.ConfirmChangesRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_change__pb2.ConfirmChangesResponse.SerializeToString,
+            ),
+            'GetChangeLog': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetChangeLog,
+                    request_deserializer=quiesce_dot_v1_dot_change__pb2.GetChangeLogRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_change__pb2.GetChangeLogResponse.SerializeToString,
+            ),
+            'GetDocumentsDigest': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetDocumentsDigest,
+                    request_deserializer=quiesce_dot_v1_dot_change__pb2.GetDocumentsDigestRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_change__pb2.GetDocumentsDigestResponse.SerializeToString,
             ),
             'SetChangeLog': grpc.unary_unary_rpc_method_handler(
                     servicer.SetChangeLog,
@@ -232,6 +284,87 @@ class Changes:
             '/quiesce.v1.Changes/WatchAll',
             quiesce_dot_v1_dot_change__pb2.WatchRequest.SerializeToString,
             quiesce_dot_v1_dot_change__pb2.WatchResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ConfirmChanges(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Changes/ConfirmChanges',
+            quiesce_dot_v1_dot_change__pb2.ConfirmChangesRequest.SerializeToString,
+            quiesce_dot_v1_dot_change__pb2.ConfirmChangesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetChangeLog(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Changes/GetChangeLog',
+            quiesce_dot_v1_dot_change__pb2.GetChangeLogRequest.SerializeToString,
+            quiesce_dot_v1_dot_change__pb2.GetChangeLogResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetDocumentsDigest(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Changes/GetDocumentsDigest',
+            quiesce_dot_v1_dot_change__pb2.GetDocumentsDigestRequest.SerializeToString,
+            quiesce_dot_v1_dot_change__pb2.GetDocumentsDigestResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -46,6 +46,14 @@ class ChangesStub:
     """
     WatchAll: _grpc.UnaryStreamMultiCallable[_change_pb2.WatchRequest, _change_pb2.WatchResponse]
     """For the archiver: like Watch, but for all databases, and with hidden changes. `database` must be empty."""
+    ConfirmChanges: _grpc.UnaryUnaryMultiCallable[_change_pb2.ConfirmChangesRequest, _change_pb2.ConfirmChangesResponse]
+    """Returns whether this replica has the changes that another one has sent in an answer of WatchAll. This call and the
+    next two let a coordinator compare the replicas, so drained and diverged nodes answer them too.
+    """
+    GetChangeLog: _grpc.UnaryUnaryMultiCallable[_change_pb2.GetChangeLogRequest, _change_pb2.GetChangeLogResponse]
+    """Returns the state of this replica's change log. The read is linearizable."""
+    GetDocumentsDigest: _grpc.UnaryUnaryMultiCallable[_change_pb2.GetDocumentsDigestRequest, _change_pb2.GetDocumentsDigestResponse]
+    """Returns a digest of the documents of one class in the database `system`. The read is linearizable."""
     SetChangeLog: _grpc.UnaryUnaryMultiCallable[_change_pb2.SetChangeLogRequest, _change_pb2.ChangeLogStatus]
     """Only on the leader. Turns the change log on or off. Turning it off deletes it. A repeated request changes nothing."""
     ReportArchived: _grpc.UnaryUnaryMultiCallable[_change_pb2.ReportArchivedRequest, _change_pb2.ChangeLogStatus]
@@ -79,6 +87,14 @@ class ChangesAsyncStub(ChangesStub):
     """
     WatchAll: _aio.UnaryStreamMultiCallable[_change_pb2.WatchRequest, _change_pb2.WatchResponse]  # type: ignore[assignment]
     """For the archiver: like Watch, but for all databases, and with hidden changes. `database` must be empty."""
+    ConfirmChanges: _aio.UnaryUnaryMultiCallable[_change_pb2.ConfirmChangesRequest, _change_pb2.ConfirmChangesResponse]  # type: ignore[assignment]
+    """Returns whether this replica has the changes that another one has sent in an answer of WatchAll. This call and the
+    next two let a coordinator compare the replicas, so drained and diverged nodes answer them too.
+    """
+    GetChangeLog: _aio.UnaryUnaryMultiCallable[_change_pb2.GetChangeLogRequest, _change_pb2.GetChangeLogResponse]  # type: ignore[assignment]
+    """Returns the state of this replica's change log. The read is linearizable."""
+    GetDocumentsDigest: _aio.UnaryUnaryMultiCallable[_change_pb2.GetDocumentsDigestRequest, _change_pb2.GetDocumentsDigestResponse]  # type: ignore[assignment]
+    """Returns a digest of the documents of one class in the database `system`. The read is linearizable."""
     SetChangeLog: _aio.UnaryUnaryMultiCallable[_change_pb2.SetChangeLogRequest, _change_pb2.ChangeLogStatus]  # type: ignore[assignment]
     """Only on the leader. Turns the change log on or off. Turning it off deletes it. A repeated request changes nothing."""
     ReportArchived: _aio.UnaryUnaryMultiCallable[_change_pb2.ReportArchivedRequest, _change_pb2.ChangeLogStatus]  # type: ignore[assignment]
@@ -121,6 +137,32 @@ class ChangesServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_change_pb2.WatchResponse], _abc.AsyncIterator[_change_pb2.WatchResponse]]:
         """For the archiver: like Watch, but for all databases, and with hidden changes. `database` must be empty."""
+
+    @_abc_1.abstractmethod
+    def ConfirmChanges(
+        self,
+        request: _change_pb2.ConfirmChangesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_change_pb2.ConfirmChangesResponse, _abc.Awaitable[_change_pb2.ConfirmChangesResponse]]:
+        """Returns whether this replica has the changes that another one has sent in an answer of WatchAll. This call and the
+        next two let a coordinator compare the replicas, so drained and diverged nodes answer them too.
+        """
+
+    @_abc_1.abstractmethod
+    def GetChangeLog(
+        self,
+        request: _change_pb2.GetChangeLogRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_change_pb2.GetChangeLogResponse, _abc.Awaitable[_change_pb2.GetChangeLogResponse]]:
+        """Returns the state of this replica's change log. The read is linearizable."""
+
+    @_abc_1.abstractmethod
+    def GetDocumentsDigest(
+        self,
+        request: _change_pb2.GetDocumentsDigestRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_change_pb2.GetDocumentsDigestResponse, _abc.Awaitable[_change_pb2.GetDocumentsDigestResponse]]:
+        """Returns a digest of the documents of one class in the database `system`. The read is linearizable."""
 
     @_abc_1.abstractmethod
     def SetChangeLog(

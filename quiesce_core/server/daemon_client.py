@@ -9,14 +9,22 @@ from typing import Any
 from quiesce.addresses import to_client_address
 from quiesce.client import AsyncClient
 from quiesce.client.admin import AsyncAdmin
-from quiesce.client.watch import build_watch_request, stream_changes
-from quiesce.records.changes import WatchToken
+from quiesce.client.calls import CallDispatcher
+from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials
 from quiesce.rpc.method import ResponseT, RpcCall
 from quiesce.v1 import node_pb2
 from quiesce.v1.audit_pb2 import AppendAuditEntriesRequest
-from quiesce.v1.change_pb2 import ApplyChangesRequest, ChangeLogStatus, ChangeRoleRequest, Replication, WatchResponse
+from quiesce.v1.change_pb2 import (
+    ApplyChangesRequest,
+    ChangeLogStatus,
+    ChangeRoleRequest,
+    GetChangeLogResponse,
+    Replication,
+    WatchRequest,
+    WatchResponse,
+)
 from quiesce.v1.database_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest
 from quiesce.v1.latency_pb2 import GetClientLatencyResponse
 from quiesce.v1.node_pb2 import (
@@ -28,6 +36,7 @@ from quiesce.v1.node_pb2 import (
 )
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress, RecordVerificationRequest
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from quiesce_core.server.majority import MajorityReader
 
 # A worker reports its progress about once a second. A worker that is silent for longer than this counts as dead.
 STREAM_IDLE_S = 60.0
@@ -45,6 +54,10 @@ class DaemonClient(AsyncClient):
 
 class DaemonAdmin(AsyncAdmin):
     """The steps of backups, restores, archiving and recoveries. Use it as `DaemonClient.admin`."""
+
+    def __init__(self, calls: CallDispatcher) -> None:
+        super().__init__(calls)
+        self._majority = MajorityReader(calls)
 
     async def checkpoint(self, epoch: int, *, verify: bool = False) -> CheckpointPosition:
         """Choose a log position. The node with the lease creates a checkpoint of its store at exactly this position.
@@ -147,9 +160,30 @@ class DaemonAdmin(AsyncAdmin):
         """
         return await self._calls.call_leader(rpc.Changes.ReportArchived(archived=archived.to_message()))
 
+    async def get_change_log(self) -> GetChangeLogResponse:
+        """Return the state of the change log on a majority, after all writes that were confirmed so far."""
+
+        def get_bounds(answer: GetChangeLogResponse) -> object:
+            # The other fields change with each write, so two replicas rarely report the same values.
+            status = answer.status
+            return status.enabled, status.enabled_at, status.complete_after, status.archived
+
+        def get_progress(answer: GetChangeLogResponse) -> list[ChangePosition]:
+            return [ChangePosition.from_message(end) for end in (answer.status.last, answer.log_end.position)]
+
+        answers = await self._majority.read(rpc.Changes.GetChangeLog(), "the state of the change log", get_bounds)
+        return max(answers, key=get_progress)
+
+    async def get_documents_digest(self, class_name: str) -> bytes:
+        """Return the digest that a majority has for a class of the database `system`."""
+        call = rpc.Changes.GetDocumentsDigest(class_name=class_name)
+        answers = await self._majority.read(call, f"the coordinator's documents of class {class_name}")
+        return answers[0].digest
+
     async def get_replication(self) -> Replication:
-        """Return the role of the cluster, after all changes that were confirmed so far."""
-        return await self._calls.call_any_node(rpc.Changes.GetReplication())
+        """Return the role of the cluster on a majority, after all changes that were confirmed so far."""
+        answers = await self._majority.read(rpc.Changes.GetReplication(), "the role of the cluster")
+        return answers[0]
 
     async def apply_changes(self, request: ApplyChangesRequest) -> Replication:
         """Give a standby changes from the archive. Raises StandbyStopped if one does not fit."""
@@ -159,17 +193,20 @@ class DaemonAdmin(AsyncAdmin):
         """Demote or promote the cluster. Raises RoleChangeRefused."""
         return await self._calls.call_leader(rpc.Changes.ChangeRole.with_request(request))
 
-    def watch_all(
+    async def watch_all(
         self, after: WatchToken | None = None, *, with_secrets: bool = False
     ) -> AsyncGenerator[WatchResponse, None]:
         """Yield the changes of all databases, also hidden ones, and progress about each second.
 
-        Answers have whole changes and no fragments. Unlike `AsyncClient.watch`, the stream ends if its node fails.
+        Answers have whole changes and no fragments, and a majority of the voters has confirmed each of them. Unlike
+        `AsyncClient.watch`, the stream ends if its node fails.
         Changes of users lack the hashes of passwords and tokens. Only the archiver needs them, and sets `with_secrets`.
         """
-        request = build_watch_request("", after)
-        request.with_secrets = with_secrets
-        return stream_changes(self._calls, request)
+        start = (await self.get_change_log()).log_end if after is None else after.to_message()
+        request = WatchRequest(after=start, with_secrets=with_secrets)
+        async with contextlib.aclosing(self._majority.stream_changes(request)) as responses:
+            async for response in responses:
+                yield response
 
     async def set_key_owners(self, request: SetKeyOwnersRequest) -> None:
         """Set the owners of DICTIONARY keys in a database that is being recovered."""

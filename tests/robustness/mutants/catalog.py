@@ -471,6 +471,13 @@ self.store.commit(self.pending.drain_to_batch(), state)
         changes={"archived.digest() != committed.digest()": "False"},
     ),
     Mutant(
+        "archiver-trusts-one-replica",
+        breaks="the changes of a diverged replica get into the archive",
+        kill="pytest tests/unit/coordinator/archive/test_archiver.py -k diverged_replica",
+        where="quiesce_core.server.majority:MajorityReader._confirm_changes",
+        changes={"not witnesses": "True"},
+    ),
+    Mutant(
         "overwriting-server-is-accepted",
         breaks="two archivers overwrite the change files of each other",
         kill="pytest tests/integration/quiesce_core/repository/test_store_contract.py -k server_that_overwrites",

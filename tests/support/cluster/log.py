@@ -33,12 +33,14 @@ class InstantLog:
         self.before_apply: Callable[[Command], object] = lambda _: None
         self._lock = threading.Lock()
 
-    def append(self, *commands: Command) -> list[Outcome]:
-        """Apply one entry on all replicas, and return the outcomes of its commands."""
+    def append(self, *commands: Command, diverged: Mapping[int, Sequence[Command]] | None = None) -> list[Outcome]:
+        """Apply one entry on all replicas, and return its outcomes. The `diverged` replicas apply other commands."""
         with self._lock:
             index, term = self.replicas[self.leader_id].state.applied
-            entries: list[Any] = [entry(index + 1, *commands, term=max(term, 1))]
-            outcomes = {node_id: replica.state.apply(entries) for node_id, replica in self.replicas.items()}
+            outcomes = {}
+            for node_id, replica in self.replicas.items():
+                entries: list[Any] = [entry(index + 1, *(diverged or {}).get(node_id, commands), term=max(term, 1))]
+                outcomes[node_id] = replica.state.apply(entries)
         return [outcome for _, outcome in outcomes[self.leader_id]]
 
 

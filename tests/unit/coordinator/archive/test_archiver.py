@@ -14,13 +14,16 @@ from unittest.mock import ANY
 import pytest
 from msgspec.structs import replace
 
+from coordinator.policies.policies import BackupPolicy
+from coordinator.policies.store import PolicyStore
 from coordinator.repositories.lineage import WindowMark
+from coordinator.state.change_log import fetch_change_log
 from coordinator.upkeep import archiver
 from coordinator.upkeep.archive_state import ArchiverReport, ArchiverTask
 from coordinator.upkeep.archiver import IDLE_PAUSES_S, Archiver
 from coordinator.upkeep.window import WindowPromise, WindowState, assess_window, describe_timeline
 from nodes.store.change_log import build_change_log_status
-from quiesce import errors, reasons
+from quiesce import delete, errors, reasons
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
 from quiesce.v1.change_pb2 import Change
@@ -36,6 +39,7 @@ from scripts.harness.archives import read_timeline
 from scripts.harness.waiting import async_until
 from tests.support.cluster import CLUSTER_ID, InProcessCluster
 from tests.support.coordinator.parts import make_draft
+from tests.support.coordinator.specs import make_spec
 from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes.changes import read_changes, set_change_log, trim
@@ -47,8 +51,8 @@ START_MS = 10_000 * DAY_MS
 class LoggingCluster(InProcessCluster):
     """A cluster with its change log and a repository. Each entry of the log takes a second."""
 
-    def __init__(self, directory: Path) -> None:
-        super().__init__()
+    def __init__(self, directory: Path, size: int = 1) -> None:
+        super().__init__(size=size)
         self.repository = open_repository(directory / "repository", create=True)
         self.time_ms = START_MS
         self.changes: list[Change] = []
@@ -340,6 +344,82 @@ async def test_cluster_that_was_set_back_does_not_continue_the_archive(
     with pytest.raises(errors.ArchiveDiverged):
         await archive_all(cluster)
     assert cluster.archive.read_end() == end
+
+
+@pytest.fixture
+def three_nodes(busy_cluster: LoggingCluster, tmp_path: Path) -> LoggingCluster:
+    return LoggingCluster(tmp_path / "three", size=3)
+
+
+def write_with_divergence(cluster: LoggingCluster, node: int, kind: str) -> None:
+    """Commit an entry that one replica applies wrongly, without noticing it."""
+    cluster.log.leader_id = node % 3 + 1
+    before = ChangePosition(cluster.index)
+    right, wrong = (entries.write(entries.create("V", text=text)) for text in ("right", "wrong"))
+    commands = {
+        "wrong": [wrong],
+        "missing": [entries.tick(0)],
+        "extra": [right, wrong],
+        "time": [right, entries.tick(cluster.time_ms + 2_000)],
+        "trimmed": [right, trim(ChangePosition(cluster.index + 1))],
+        "off": [set_change_log(enabled=False)],
+    }
+    cluster.log.append(right, diverged={node: commands[kind]})
+    cluster.changes += read_changes(cluster.replica.state.store, before)
+
+
+@pytest.mark.promise("P17", fault="one replica has diverged silently")
+@pytest.mark.parametrize("node", [1, 2, 3])
+@pytest.mark.parametrize("kind", ["wrong", "missing", "extra", "time", "trimmed", "off"])
+async def test_diverged_replica_neither_spoils_nor_stops_the_archive(
+    three_nodes: LoggingCluster, node: int, kind: str
+) -> None:
+    cluster = three_nodes
+    async with archiving(cluster) as running:
+        await running.catch_up()
+        write_with_divergence(cluster, node, kind)
+        await running.catch_up()
+    assert describe_archive(cluster.archive).spans[-1].until_ms <= cluster.time_ms
+    # Each new archiver compares the end of the archive with the cluster.
+    for _ in range(3):
+        cluster.async_client = cluster.connect()
+        cluster.write()
+        await archive_all(cluster)
+        status = await fetch_change_log(cluster.async_client)
+        assert ChangePosition.from_message(status.complete_after) < ChangePosition(5)
+    assert cluster.read_archived() == cluster.changes
+    assert describe_archive(cluster.archive).gaps == []
+
+
+async def test_archive_continues_with_one_node_down_and_one_drained(three_nodes: LoggingCluster) -> None:
+    await three_nodes.async_client.admin.acquire_lease(3, "test", "maintenance", 3_600_000)
+    three_nodes.disconnect(2)
+    three_nodes.write(30, "x" * 100_000)
+    await archive_all(three_nodes)
+    assert three_nodes.read_archived() == three_nodes.changes
+
+
+async def test_tie_archives_nothing_until_the_third_node_returns(three_nodes: LoggingCluster) -> None:
+    await archive_all(three_nodes)
+    write_with_divergence(three_nodes, 3, "wrong")
+    three_nodes.disconnect(2)
+    with raises_error(reasons.no_majority_agrees):
+        await archive_all(three_nodes)
+    assert three_nodes.read_archived() == []
+    three_nodes.listeners[2].is_reachable = True
+    await archive_all(three_nodes)
+    assert three_nodes.read_archived() == three_nodes.changes
+
+
+@pytest.mark.parametrize("node", [1, 2, 3])
+async def test_replica_that_has_lost_the_policies_is_outvoted(three_nodes: LoggingCluster, node: int) -> None:
+    """Without its policy, the coordinator would delete the change log."""
+    policies = PolicyStore(three_nodes.async_client)
+    await policies.add_policy(BackupPolicy.from_spec(make_spec(name="p", every_ms=DAY_MS), 1))
+    [stored] = await policies.load_all()
+    three_nodes.log.append(entries.tick(0), diverged={node: [entries.write(delete(stored.rid), database="system")]})
+    for _ in range(6):
+        assert await policies.load_all() == [stored]
 
 
 async def test_nothing_is_written_into_a_wiped_repository(busy_cluster: LoggingCluster) -> None:
