@@ -61,6 +61,7 @@ class NodeConfig:
     backup_priority: int
     nobackup: bool
     await_restore: bool
+    exit_if_lost: bool
     staging: bool
     # The address at which a new node looks for snapshots of its cluster. Empty: it does not look.
     repository: str
@@ -175,6 +176,8 @@ KEYS = (
         "Backups prefer the node with the highest priority.", rare=True),
     ConfigKey("nobackup", parse_boolean, False, "Backups do not choose this node.", FLAG),
     ConfigKey("await_restore", parse_boolean, False, "If there is no data, wait for `quiesce restore`.", FLAG),
+    ConfigKey("exit_if_lost", parse_boolean, False,
+        "If the data is lost or damaged, exit instead of waiting for `quiesce nodes replace`.", FLAG, rare=True),
     ConfigKey("staging", parse_boolean, False, "Every restore into this node is one with --staging.", FLAG, rare=True),
     ConfigKey(
         "repository", parse_optional_repository, "",

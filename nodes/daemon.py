@@ -43,6 +43,14 @@ from nodes.membership.bootstrap import (
 )
 from nodes.membership.join import become_voter, check_join_config, is_voter, join_cluster
 from nodes.membership.members import ClusterMembers
+from nodes.membership.replacement import (
+    can_await_replacement,
+    is_replaced,
+    restart_after_fatal_error,
+    restart_to_await_replacement,
+    serve_until_replaced,
+    take_replacement_cause,
+)
 from nodes.raft import Consensus, ConsensusOptions
 from nodes.raft.disk import mark_rollback_and_exit
 from nodes.raft.options import HOLD_BYTES
@@ -60,7 +68,7 @@ from nodes.store.store import StoreFileSystem
 from nodes.worker.runner import CheckpointWorkers
 from quiesce import reasons
 from quiesce.addresses import format_members, to_client_address, to_internal_address
-from quiesce.errors import QuiesceError
+from quiesce.errors import QuiesceError, is_error
 from quiesce.limits import CHANGE_LOG_BYTES
 from quiesce.text import clock_ms
 from quiesce.v1 import (
@@ -74,7 +82,13 @@ from quiesce.v1 import (
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
-from quiesce_core.daemon.process import HeapTrimmer, notify_systemd, report_ready_to_systemd, schedule_forced_exit
+from quiesce_core.daemon.process import (
+    HeapTrimmer,
+    notify_systemd,
+    report_ready_to_systemd,
+    restart_process,
+    schedule_forced_exit,
+)
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.server import RpcServer
@@ -94,6 +108,8 @@ _log = structlog.get_logger("node")
 async def run_daemon(config: NodeConfig) -> None:
     """Run a node until SIGTERM or SIGINT.
 
+    If its data is lost or damaged, and it knows other members, it waits for `quiesce nodes replace` instead of failing.
+
     Raises:
         InvalidConfiguration, AddressInUse, DirectoryInUse, DirectoryNotEmpty: it cannot start; nothing was written.
         DamagedLog, DamagedStore, DiskFailed: the disk is damaged or reports errors.
@@ -111,8 +127,37 @@ async def run_daemon(config: NodeConfig) -> None:
         asyncio.get_running_loop().add_signal_handler(signal_number, _handle_stop_signal, stop)
     check_own_certificate(config.node_id)
     data = DataDirectory(config.data)
+    if (cause := take_replacement_cause()) is not None:
+        await _await_replacement(config, data, cause, stop)
+        return
+    try:
+        await _acquire_resources_and_run_node(config, data, stop)
+    except QuiesceError as error:
+        has_successor = is_error(error, reasons.node_removed) and await is_replaced(config)
+        if (has_successor or can_await_replacement(config, error)) and not stop.is_set():
+            restart_to_await_replacement(error)
+        raise
+
+
+async def _await_replacement(config: NodeConfig, data: DataDirectory, cause: QuiesceError, stop: asyncio.Event) -> None:
+    """Wait for `quiesce nodes replace`, and restart as the successor. Return if the daemon is stopped first."""
+    server = _open_client_server(config)
+    monitor = NodeMonitor()
+    data.lock()
+    try:
+        metrics = serve_metrics(config.metrics, monitor.collect_metrics, monitor.is_ready, monitor.list_pools)
+        with metrics, report_ready_to_systemd():
+            await run_until_first_completes(stop.wait(), serve_until_replaced(config, data, server, cause))
+    finally:
+        data.unlock()
+    if not stop.is_set():
+        restart_process()
+
+
+async def _acquire_resources_and_run_node(config: NodeConfig, data: DataDirectory, stop: asyncio.Event) -> None:
     identity = read_identity(config.data)
     if identity is None:
+        data.check_identity_not_lost()
         data.check_empty_or_unfinished()
         if config.join:
             check_join_config(config)
@@ -205,6 +250,8 @@ def _handle_stop_signal(stop: asyncio.Event) -> None:
     if stop.is_set():
         _log.warning("second stop signal received: exiting immediately")
         os._exit(1)
+    # Only here, because systemd kills a daemon that reports this and then continues, as it does after damage.
+    notify_systemd("STOPPING=1")
     stop.set()
 
 
@@ -290,6 +337,7 @@ class RunningNode:
 
     def _create_consensus(self, workspace_bytes: int) -> Consensus:
         config, identity = self._config, self._identity
+        restart = partial(restart_after_fatal_error, config, asyncio.get_running_loop())
         return Consensus(
             node_id=identity.node_id,
             cluster_id=identity.cluster_id,
@@ -307,7 +355,7 @@ class RunningNode:
                 get_reserve_bytes=self._watermark.get_state_transfer_threshold,
                 checkpoint_rate=config.checkpoint_rate,
                 level=LEVEL,
-                on_fatal=partial(mark_rollback_and_exit, self._data.path),
+                on_fatal=partial(mark_rollback_and_exit, self._data.path, before_exit=restart),
             ).resize_log(config.log_retention or HOLD_BYTES * workspace_bytes // FULL_WORKSPACE_BYTES),
         )
 
@@ -560,7 +608,6 @@ class RunningNode:
 
     async def _shut_down(self) -> None:
         _log.info("stopping")
-        notify_systemd("STOPPING=1")
         self._serving_control.stop_serving()
         await self._set_health(False)
         await self._workers.stop()

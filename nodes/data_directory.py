@@ -22,6 +22,7 @@ from quiesce.addresses import parse_members, parse_node_id
 from quiesce.errors import DamagedStore, DiskFailed, FileUnusable, InvalidConfiguration
 from quiesce.v1 import node_pb2
 from quiesce_core.base.durable_files import remove_tree, sync_directory, write_durably
+from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.file_locks import lock_directory
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json, unseal_json_as
 from quiesce_core.snapshot.lineage import Lineage
@@ -63,8 +64,10 @@ _MALFORMED_IDENTITY_ERRORS = (
     msgspec.ValidationError,
     json_format.ParseError,
 )
-# File systems create this directory at a mount point.
-_IGNORED_FILES = ("lost+found",)
+# The data of replaced nodes. It stays inside the data directory, which may be the only writable place on its disk.
+_REPLACED_DIRECTORY = "replaced"
+# These belong to no node. File systems create `lost+found` at a mount point.
+_IGNORED_FILES = (_LOCK_FILE, _REPLACED_DIRECTORY, "lost+found")
 
 
 class DataDirectory:
@@ -84,6 +87,7 @@ class DataDirectory:
         # Its parent has all files of the running step of the scrub.
         self.scrub_checkpoint = self.scrub / "step" / "checkpoint"
         self.downloads = path / _RESTORE_DIRECTORY / "downloads"
+        self._replaced = path / _REPLACED_DIRECTORY
         self._prepared_path = path / _RESTORE_DIRECTORY / "prepared.json"
         self._log_position_path = path / "log_position"
         self._lock_descriptor: int | None = None
@@ -117,12 +121,50 @@ class DataDirectory:
             DirectoryNotEmpty: it has other files.
             DiskFailed: it cannot be read.
         """
+        if self._list_contents():
+            raise reasons.directory_not_empty(path=self.path)
+
+    def check_identity_not_lost(self) -> None:
+        """Check that a directory without an identity does not contain the rest of a node. Raises DamagedStore."""
+        if self._list_contents() and any(path.is_dir() for path in (self.raft, self.store, self._replaced)):
+            raise DamagedStore(path=self.path, detail=f"{IDENTITY_FILE} is missing")
+
+    def _list_contents(self) -> set[str]:
+        """Return the names of the files that a new node must not overwrite. Raises DiskFailed."""
         try:
             names = {entry.name for entry in self.path.iterdir()} if self.path.exists() else set()
         except OSError as error:
             raise reasons.build_disk_error("reading", self.path, error) from error
-        if _UNFINISHED_MARKER not in names and names - {_LOCK_FILE, *_IGNORED_FILES}:
-            raise reasons.directory_not_empty(path=self.path)
+        return set() if _UNFINISHED_MARKER in names else names.difference(_IGNORED_FILES)
+
+    def set_aside_contents(self, successor_id: int) -> Path | None:
+        """Move all files of a replaced node into a subdirectory, and return it. None: there were no files.
+
+        The identity moves first. After a crash, the rest is therefore a damaged node, whose replacement continues.
+
+        Raises:
+            DiskFailed: the disk reported an error.
+        """
+        target = self._replaced / f"before-node-{successor_id}"
+        try:
+            # The ballast contains no data, and the successor needs its space.
+            self.ballast.unlink(missing_ok=True)
+            names = sorted(self._list_contents(), key=lambda name: name != IDENTITY_FILE)
+            if not names:
+                return None
+            while any((target / name).exists() for name in names):
+                target = target.with_name(f"{target.name}-again")
+            target.mkdir(parents=True, exist_ok=True)
+            sync_directory(self._replaced)
+            sync_directory(self.path)
+            for name in names:
+                (self.path / name).rename(target / name)
+                sync_directory(target)
+                sync_directory(self.path)
+                hit_failpoint("node.replace.moved_file")
+        except OSError as error:
+            raise reasons.build_disk_error("rename", self.path, error) from error
+        return target
 
     def begin_initialization(self, *, for_restore: bool = False) -> None:
         """Start to create a node. First remove what an unfinished attempt has left.

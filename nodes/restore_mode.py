@@ -259,7 +259,7 @@ class RestoringService(node_pb2_grpc.NodeServicer):
     ListMembers = TransferLeadership = AcquireLease = RenewLease = ReleaseLease = refuse
     Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = RecordVerification = ReleaseSpace = refuse
     GetClientLatency = GetRequestRate = CheckRepository = WatchDrain = refuse
-    AddNode = PromoteNode = RemoveNode = ChangeNodeAddress = HoldLevel = refuse
+    AddNode = PromoteNode = RemoveNode = ReplaceNode = ChangeNodeAddress = HoldLevel = refuse
 
 
 class RestoreCancelled(Exception):

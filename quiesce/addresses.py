@@ -122,6 +122,8 @@ def expand_address(address: str) -> set[str]:
 
 
 MAX_NODE_ID = (1 << 63) - 1
+# `quiesce nodes replace` turns node 3 into node 1003, then 2003, and so on. See docs/decisions/0192.
+SUCCESSOR_ID_STEP = 1_000
 _CLUSTER_NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
 
@@ -134,6 +136,11 @@ def parse_cluster_name(key: str, text: str) -> str:
     if not _CLUSTER_NAME.fullmatch(text):
         raise InvalidConfiguration(detail=f"{key}: `{text}` is invalid; use 1 to 64 letters, digits, `_` or `-`")
     return text
+
+
+def is_same_or_successor(node_id: int, original_id: int) -> bool:
+    """Return whether a node may use the configuration and the certificate that were made for `original_id`."""
+    return node_id >= original_id and (node_id - original_id) % SUCCESSOR_ID_STEP == 0
 
 
 def parse_node_id(key: str, value: object) -> int:

@@ -477,8 +477,8 @@ class DiskFailed(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
 
 
 class DamagedStore(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
-    """The store in {path} is damaged: {detail}. Replace the node by one with a new id and an empty directory: see
-    `quiesce nodes remove --help`, and docs/runbooks/node-lost.md.
+    """The store in {path} is damaged: {detail}. Replace the node with `quiesce nodes replace ID`: see
+    docs/runbooks/node-lost.md.
     In a container, see docs/guide/kubernetes.md#a-volume-is-lost instead.
     """
 

@@ -876,6 +876,14 @@ def staging_shares_authority(*, node_id: object, cluster: object) -> None:
 
 
 @_row(OutOfService, scope=Scope.COMMAND)
+def awaiting_replacement(*, address: object, cause: object) -> None:
+    """The node at {address} has stopped with {cause}, and waits for its replacement.
+
+    Ask another node, and run `quiesce nodes replace ID`: see docs/runbooks/node-lost.md.
+    """
+
+
+@_row(OutOfService, scope=Scope.COMMAND)
 def awaiting_restore(*, node_id: object) -> None:
     """Node {node_id} is waiting for a snapshot to be restored. It cannot answer this request.
 
@@ -1105,8 +1113,8 @@ def address_in_use(*, address: object, detail: object) -> None:
 def damaged_log(*, file: object, byte: object, detail: object) -> None:
     """The Raft log is damaged in {file} at byte {byte}: {detail}. The data of this node cannot be trusted.
 
-    Replace the node by one with a new id and an empty directory: see `quiesce nodes remove --help`, and
-    docs/runbooks/node-lost.md. In a container, see docs/guide/kubernetes.md#a-volume-is-lost instead.
+    Replace the node with `quiesce nodes replace ID`: see docs/runbooks/node-lost.md.
+    In a container, see docs/guide/kubernetes.md#a-volume-is-lost instead.
     """
 
 
@@ -1198,8 +1206,8 @@ def directory_lost(*, path: object, node_id: object, witness: object, cluster_id
     """{path} has no data of node {node_id}, but node {witness} reports that this node was a member of cluster
     {cluster_id}. Without its data, the node cannot take part under this id again.
 
-    Start it with its original directory, or replace it: `quiesce nodes remove {node_id}`, then add a node with a new
-    id (docs/runbooks/node-lost.md). In a container, see docs/guide/kubernetes.md#a-volume-is-lost instead.
+    Start it with its original directory, or replace it: `quiesce nodes replace {node_id}`
+    (docs/runbooks/node-lost.md). In a container, see docs/guide/kubernetes.md#a-volume-is-lost instead.
     """
 
 
@@ -1209,7 +1217,7 @@ def log_rolled_back(*, node_id: object, last: object, leader_id: object, acknowl
     {acknowledged}. The data directory was reset to an earlier state, or the disk lost synced data. The node cannot take
     part any more.
 
-    Replace it: `quiesce nodes remove {node_id}`, then add a node with a new id (docs/runbooks/node-lost.md).
+    Replace it: `quiesce nodes replace {node_id}` (docs/runbooks/node-lost.md).
     In a container, see docs/guide/kubernetes.md#a-volume-is-lost instead.
     """
 

@@ -46,8 +46,8 @@ class ConditionKind(StrEnum):
     CLUSTER_UNREACHABLE = "cluster-unreachable", Topic.MEMBERS
     # The cluster has no quorum, and accepts no writes. Severity: error. See docs/runbooks/majority-lost.md.
     NO_LEADER = "no-leader", Topic.MEMBERS
-    # A node does not answer the coordinator within 5 s, or not the leader. Severity: error. Subject: node. See
-    # docs/runbooks/node-lost.md.
+    # A node does not answer the coordinator within 5 s, or not the leader. Or it has lost its data, and waits for
+    # `quiesce nodes replace`. Severity: error. Subject: node. See docs/runbooks/node-lost.md.
     NODE_DOWN = "node-down", Topic.MEMBERS
     # An operator has drained the node, a backup has drained it for 6 hours, or it has been catching up for a minute.
     # Severity: warning. Subject: node. See docs/guide/membership.md#maintenance.

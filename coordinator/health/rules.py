@@ -122,6 +122,9 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
         node = member.node_id
         if isinstance(status, QuiesceError) and is_error(status, reasons.awaiting_restore):
             yield _build_unfinished_restore_condition(state, node)
+        elif isinstance(status, QuiesceError) and is_error(status, reasons.awaiting_replacement):
+            yield _build_lost_node_condition(state, node, status)
+            continue
         elif isinstance(status, QuiesceError):
             yield Condition(
                 Kind.NODE_DOWN, str(node), _ERROR, f"Node {node} at {member.address} does not answer.",
@@ -142,6 +145,18 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
                 Kind.NODE_DIVERGED, str(node), _ERROR, f"Node {node} has other records than the majority.",
                 "Replace it: docs/runbooks/node-lost.md",
             )  # fmt: skip
+
+
+def _build_lost_node_condition(state: HealthState, node: int, error: QuiesceError) -> Condition:
+    summary = f"The data of node {node} is lost or damaged, and the node waits for its replacement."
+    detail = f"It has stopped with {error.fields['cause']}. Its log has the details"
+    if state.has_leader:
+        remedy = "Replace it: docs/runbooks/node-lost.md"
+        command = f"quiesce nodes replace {node}"
+    else:
+        remedy = "A replacement needs a leader. Start the other nodes, or see docs/runbooks/majority-lost.md"
+        command = ""
+    return Condition(Kind.NODE_DOWN, str(node), _ERROR, summary, remedy, command, detail)
 
 
 def _build_unfinished_restore_condition(state: HealthState, node: int) -> Condition:

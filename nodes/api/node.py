@@ -147,6 +147,11 @@ class NodeService(node_pb2_grpc.NodeServicer):
         timeout_s = self.calls.admit_change(context, request)
         return await self.members.add(request, timeout_s)
 
+    async def ReplaceNode(self, request: node_pb2.ReplaceNodeRequest, context: Context) -> node_pb2.MemberList:
+        """Replace a dead node by a learner."""
+        timeout_s = self.calls.admit_change(context, request)
+        return await self.members.replace_node(request, timeout_s)
+
     async def PromoteNode(self, request: node_pb2.PromoteNodeRequest, context: Context) -> node_pb2.MemberList:
         """Turn a learner into a voter."""
         timeout_s = self.calls.admit_change(context, request)

@@ -378,6 +378,6 @@ class BootstrapNodeService(node_pb2_grpc.NodeServicer):
 
     refuse: Any = _refuse_call
     ListMembers = TransferLeadership = AcquireLease = RenewLease = ReleaseLease = PrepareRestore = Restore = refuse
-    AddNode = PromoteNode = RemoveNode = ChangeNodeAddress = HoldLevel = refuse
+    AddNode = PromoteNode = RemoveNode = ReplaceNode = ChangeNodeAddress = HoldLevel = refuse
     Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = RecordVerification = ReleaseSpace = refuse
     GetClientLatency = GetRequestRate = CheckRepository = WatchDrain = refuse

@@ -57,7 +57,7 @@ def build_identity_if_added(config: NodeConfig, member_list: node_pb2.MemberList
         WrongCluster: it is not the cluster that the configuration names.
         NodeRemoved: the id belonged to a member that was removed.
         NodeBelowLevel: the cluster needs a newer version of this program.
-        NodeIdTaken: a node with this id has taken part already.
+        DirectoryLost, NodeIdTaken: a node with this id has taken part already, at this address or at another one.
         InvalidConfiguration: the node was added with a different address.
     """
     lineage = Lineage.from_member_list(member_list)
@@ -71,12 +71,12 @@ def build_identity_if_added(config: NodeConfig, member_list: node_pb2.MemberList
     if own_member is None or not any(member.HasField("match_index") for member in members.values()):
         return None
     if not own_member.learner or own_member.match_index:
+        if own_member.address != to_client_address(config.advertise):
+            detail = f"the node at {own_member.address} is already part of the cluster"
+            raise reasons.node_id_taken(node_id=config.node_id, detail=detail)
         # The node has lost entries that it acknowledged, and the leader relies on them.
-        raise reasons.node_id_taken(
-            node_id=config.node_id,
-            detail=f"the node at {own_member.address} was already part of the cluster, "
-            f"but {config.data} has no data of it. "
-            f"If its data is lost, remove it: quiesce nodes remove {config.node_id}",
+        raise reasons.directory_lost(
+            node_id=config.node_id, cluster_id=lineage.name, witness=member_list.leader_id, path=config.data
         )
     addresses = {
         node: parse_node_address(f"node {node}", f"{member.address}@{member.internal_port}")
@@ -99,7 +99,7 @@ async def join_cluster(config: NodeConfig, data: DataDirectory, stop: asyncio.Ev
 
     Raises:
         PeersUnreachable: there was no leader within the required time.
-        WrongCluster, NodeRemoved, NodeBelowLevel, NodeIdTaken, InvalidConfiguration: it cannot join.
+        WrongCluster, NodeRemoved, NodeBelowLevel, DirectoryLost, NodeIdTaken, InvalidConfiguration: it cannot join.
         DirectoryNotEmpty: the data directory is not empty.
         DiskFailed: a disk operation failed.
     """
@@ -114,6 +114,12 @@ async def join_cluster(config: NodeConfig, data: DataDirectory, stop: asyncio.Ev
         for task in (wait_task, stop_task):
             task.cancel()
         await asyncio.gather(wait_task, stop_task, return_exceptions=True)
+    create_joined_node(data, identity)
+    return identity
+
+
+def create_joined_node(data: DataDirectory, identity: NodeIdentity) -> None:
+    """Create a node that gets all its data from the leader. Raises DirectoryNotEmpty or DiskFailed."""
     data.begin_initialization()
     # An empty log at index 0 is older than any log of a cluster. So the leader sends a checkpoint, which also names the
     # voters.
@@ -121,7 +127,6 @@ async def join_cluster(config: NodeConfig, data: DataDirectory, stop: asyncio.Ev
     write_identity(data.path, identity)
     data.finish_initialization()
     _log.info("joined", cluster_id=identity.cluster_id, members=format_members(identity.members))
-    return identity
 
 
 async def _wait_until_added(config: NodeConfig, monotonic: Callable[[], float]) -> NodeIdentity:
@@ -132,7 +137,7 @@ async def _wait_until_added(config: NodeConfig, monotonic: Callable[[], float]) 
     _log.info("joining", asking=", ".join(addresses), node=f"{config.node_id}={config.advertise}")
     async with ConnectionPool(get_daemon_credentials()) as connections:
         while True:
-            responses, errors = await _fetch_member_lists(connections, addresses)
+            responses, errors = await fetch_member_lists(connections, addresses)
             cluster_ids = {response.cluster_id for response in responses}
             if len(cluster_ids) > 1:
                 raise InvalidConfiguration(
@@ -158,9 +163,11 @@ async def _wait_until_added(config: NodeConfig, monotonic: Callable[[], float]) 
             await asyncio.sleep(_RETRY_INTERVAL_S)
 
 
-async def _fetch_member_lists(
+async def fetch_member_lists(
     connections: ConnectionPool, addresses: Iterable[str]
 ) -> tuple[list[node_pb2.MemberList], list[QuiesceError]]:
+    """Ask all addresses at once. Return the answers, and the errors of the nodes that gave none."""
+
     async def fetch_member_list(address: str) -> node_pb2.MemberList | QuiesceError:
         try:
             return await connections.call(address, rpc.Node.ListMembers(), _REQUEST_TIMEOUT_S)

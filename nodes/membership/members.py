@@ -22,6 +22,7 @@ from quiesce.records.changes import ChangePosition
 from quiesce.v1 import node_pb2
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY
 from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange
+from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.snapshot.lineage import Lineage
 
 _TIMEOUT_S = 1.0
@@ -90,6 +91,7 @@ class ClusterMembers:
             ],
             standby=replication.role == CLUSTER_ROLE_STANDBY,
             removed_node_ids=current.removed if current is not None else (),
+            replacements=current.replacements if current is not None else (),
             level=self._state.level,
             drained_node_id=get_drained_node_id(store_state.lease),
             applied_index=store_state.applied[0],
@@ -117,7 +119,7 @@ class ClusterMembers:
         current = self._state.membership
         for old_node in current.nodes if current is not None else ():
             if to_client_address(old_node.address) == to_client_address(address):
-                await self._check_replacement(old_node)
+                await self._check_replacement(old_node.node_id, "Stop it, or give the new node another address")
                 progress = self._leadership.get_member_progress().get(old_node.node_id)
                 if old_node.learner and progress is not None and not progress.match:
                     # An earlier call has added it, and it has not started yet.
@@ -128,6 +130,21 @@ class ClusterMembers:
             node_id=membership.find_unused_node_id(self._state.membership), address=address, learner=True
         )
         return await self._propose_membership_change(MembershipChange(add=new_node), timeout_s)
+
+    async def replace_node(self, request: node_pb2.ReplaceNodeRequest, timeout_s: float) -> node_pb2.MemberList:
+        """Remove a dead node, and add its successor as a learner. The next call finishes an interrupted one.
+
+        Raises:
+            NotLeader, NoLeader, MembershipChanging: the call may succeed later or on another node.
+            UnknownNode, InvalidRequest, MembershipChangeRefused: the node cannot be replaced.
+        """
+        self._leadership.get_voters_as_leader()
+        while changes := membership.plan_replacement(self._state.membership, request.node_id, request.address):
+            if changes[0].HasField("remove"):
+                await self._check_replacement(request.node_id, "Stop it first")
+            await self._propose_membership_change(changes[0], timeout_s)
+            hit_failpoint("node.replace.changed_members")
+        return self.build_member_list()
 
     async def promote(self, node_id: int, timeout_s: float) -> node_pb2.MemberList:
         """Turn a learner that has caught up into a voter. A voter stays as it is.
@@ -234,22 +251,25 @@ class ClusterMembers:
 
         await self._retry_check(check_removable)
 
-    async def _check_replacement(self, old_node: Membership.Node) -> None:
+    async def _check_replacement(self, node_id: int, remedy_if_running: str) -> None:
         """Check that a member is dead, and that the cluster can do without it.
 
         Raises:
-            MembershipChangeRefused: it answers, or too few of the remaining voters do.
+            MembershipChangeRefused: it answers, too few of the remaining voters do, or this node has wrong data.
         """
-        change = MembershipChange(remove=old_node.node_id)
+        change = MembershipChange(remove=node_id)
+        address = self._consensus.peers.members.get(node_id)
+        if node_id != self._node_id and self._node_id in self._state.store.state.diverged.named_at:
+            raise reasons.membership_change_refused(
+                detail=f"the new node would copy the damaged store of the leader, node {self._node_id}. First run "
+                "`quiesce nodes transfer-leader ID` for a healthy node"
+            )
 
         def check_replaceable(progress: Mapping[int, PeerProgress], is_last_attempt: bool) -> None:
             # Only the whole wait proves that a node is dead.
-            if not is_last_attempt or (old_node.node_id in progress and progress[old_node.node_id].active):
-                raise reasons.membership_change_refused(
-                    detail=f"node {old_node.node_id} runs at {old_node.address}. Stop it, "
-                    "or give the new node another address"
-                )
-            check_voter_removal(old_node.node_id, self._list_voters_after(change), progress, require_spare=False)
+            if not is_last_attempt or (node_id in progress and progress[node_id].active):
+                raise reasons.membership_change_refused(detail=f"node {node_id} runs at {address}. {remedy_if_running}")
+            check_voter_removal(node_id, self._list_voters_after(change), progress, require_spare=False)
 
         await self._retry_check(check_replaceable)
 

@@ -162,11 +162,14 @@ def check_not_rolled_back(directory: Path) -> None:
     raise reasons.log_rolled_back(**fields)
 
 
-def mark_rollback_and_exit(directory: Path, error: BaseException) -> None:
+def mark_rollback_and_exit(
+    directory: Path, error: BaseException, before_exit: Callable[[BaseException], None] = lambda _: None
+) -> None:
     """End the process because of `error`. If the log was rolled back, mark the directory first."""
     try:
         if is_error(error, reasons.log_rolled_back):
             _write_rollback_marker(directory, error)
+        before_exit(error)
     finally:
         exit_with_error(error)
 

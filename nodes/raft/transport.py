@@ -22,7 +22,7 @@ import structlog
 from google.protobuf.message import DecodeError, Message
 
 from quiesce import reasons
-from quiesce.addresses import join_address, split_address
+from quiesce.addresses import is_same_or_successor, join_address, split_address
 from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, ServerOverloaded, Unavailable
 from quiesce.limits import (
     MEBIBYTE,
@@ -303,7 +303,7 @@ def check_own_certificate(node_id: int) -> None:
 
 def _check_certificate_name(common_name: str, node_id: int) -> None:
     match = _NODE_NAME.fullmatch(common_name)
-    if match is not None and int(match[1]) != node_id:
+    if match is not None and not is_same_or_successor(node_id, int(match[1])):
         raise reasons.wrong_certificate(node_id=node_id, name=common_name)
 
 
@@ -349,6 +349,9 @@ class IncomingCall:
 
     def check_receiver(self, node_id: int) -> None:
         """Refuse a call that is meant for another node, so that the caller tries another address. Raises WrongNode."""
+        if self.caller.method == PeerHello.METHOD_MEET and is_same_or_successor(node_id, self.caller.to_node_id):
+            # A caller that has lost its disk knows only the initial members.
+            return
         if self.caller.to_node_id != node_id:
             raise reasons.wrong_node(
                 actual=node_id, address=self._get_called_address(), expected=self.caller.to_node_id

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from quiesce import reasons
-from quiesce.addresses import MAX_NODE_ID, parse_node_address, to_client_address, to_internal_address
+from quiesce.addresses import MAX_NODE_ID, SUCCESSOR_ID_STEP, parse_node_address, to_client_address, to_internal_address
 from quiesce.errors import InvalidConfiguration, InvalidRequest, QuiesceError
+from quiesce.v1.node_pb2 import NodeReplacement
 from quiesce.v1.peer_pb2 import Membership, MembershipChange
 
 MAX_VOTERS = 7
@@ -40,7 +41,7 @@ def adopt_initial_members(membership: Membership | None, initial_members: Member
             detail=f"a cluster needs 1 to {MAX_NODES} initial members with different ids; "
             f"the request has {len(nodes)} members with {len(ids)} ids"
         )
-    return _build_membership(nodes, ())
+    return _build_membership(nodes, Membership())
 
 
 def apply_change(membership: Membership | None, change: MembershipChange) -> Membership:
@@ -51,6 +52,13 @@ def apply_change(membership: Membership | None, change: MembershipChange) -> Mem
         NodeIdTaken, UnknownNode, MembershipChangeRefused: the change conflicts with the current members.
     """
     membership = _require_membership(membership)
+    changed = _change_members(membership, change)
+    if change.HasField("replacement") and find_replacement(membership, change.replacement.node_id) is None:
+        changed.replacements.append(change.replacement)
+    return changed
+
+
+def _change_members(membership: Membership, change: MembershipChange) -> Membership:
     kind = change.WhichOneof("change")
     if kind == "add":
         return _add_learner(membership, change.add)
@@ -80,7 +88,7 @@ def change_addresses(membership: Membership | None, request: Membership) -> Memb
             Membership.Node(node_id=node.node_id, address=addresses[node.node_id], learner=node.learner)
             for node in membership.nodes
         ),
-        membership.removed,
+        membership,
     )
 
 
@@ -90,8 +98,59 @@ def find_unused_node_id(membership: Membership | None) -> int:
     Raises:
         MembershipChangeRefused: the cluster has not recorded its members yet.
     """
+    return 1 + max(_collect_used_ids(_require_membership(membership)))
+
+
+def find_replacement(membership: Membership, node_id: int) -> NodeReplacement | None:
+    """Return the recorded replacement of a node, or None."""
+    return next((replacement for replacement in membership.replacements if replacement.node_id == node_id), None)
+
+
+def plan_replacement(membership: Membership | None, node_id: int, address: str) -> list[MembershipChange]:
+    """Return the changes that remain to replace a node. An empty `address` stands for the address of the node.
+
+    Raises:
+        UnknownNode, InvalidRequest, MembershipChangeRefused: one of the changes would be refused.
+    """
     membership = _require_membership(membership)
-    return 1 + max(*(node.node_id for node in membership.nodes), *membership.removed, 0)
+    replacement = find_replacement(membership, node_id) or _choose_successor(membership, node_id, address)
+    if address and _build_validated_node(node_id, address).address != replacement.address:
+        raise reasons.membership_change_refused(
+            detail=f"node {node_id} already has a successor at {replacement.address}. To choose another address, "
+            f"run `quiesce nodes replace {replacement.successor_id} --address {address}`"
+        )
+    member_ids = [node.node_id for node in membership.nodes]
+    changes = []
+    if node_id in member_ids:
+        changes.append(MembershipChange(remove=node_id, replacement=replacement))
+    if replacement.successor_id not in (*member_ids, *membership.removed):
+        successor = Membership.Node(node_id=replacement.successor_id, address=replacement.address, learner=True)
+        changes.append(MembershipChange(add=successor, replacement=replacement))
+    # The node must not be removed if its successor cannot be added.
+    for change in changes:
+        membership = apply_change(membership, change)
+    return changes
+
+
+def _choose_successor(membership: Membership, node_id: int, address: str) -> NodeReplacement:
+    if node_id not in membership.removed:
+        member = _require_member(membership, node_id)
+        address = address or member.address
+    elif not address:
+        raise reasons.membership_change_refused(
+            detail=f"node {node_id} was removed, so its address is no longer known. Give it with --address"
+        )
+    used_ids = _collect_used_ids(membership)
+    successor_id = node_id
+    while successor_id in used_ids:
+        successor_id += SUCCESSOR_ID_STEP
+    successor = _build_validated_node(successor_id, address)
+    return NodeReplacement(node_id=node_id, successor_id=successor_id, address=successor.address)
+
+
+def _collect_used_ids(membership: Membership) -> set[int]:
+    successor_ids = (replacement.successor_id for replacement in membership.replacements)
+    return {*(node.node_id for node in membership.nodes), *membership.removed, *successor_ids}
 
 
 def build_unknown_node_error(membership: Membership, node_id: int) -> QuiesceError:
@@ -112,7 +171,7 @@ def _add_learner(membership: Membership, new_node: Membership.Node) -> Membershi
             detail=f"a cluster has {MAX_NODES} nodes at most, learners among them, "
             f"and this one has {len(membership.nodes)}"
         )
-    return _build_membership((*membership.nodes, node), membership.removed)
+    return _build_membership((*membership.nodes, node), membership)
 
 
 def _promote_learner(membership: Membership, node_id: int) -> Membership:
@@ -126,9 +185,7 @@ def _promote_learner(membership: Membership, node_id: int) -> Membership:
             f"node {node_id} stays a learner"
         )
     promoted = Membership.Node(node_id=node_id, address=member.address)
-    return _build_membership(
-        (promoted if node.node_id == node_id else node for node in membership.nodes), membership.removed
-    )
+    return _build_membership((promoted if node.node_id == node_id else node for node in membership.nodes), membership)
 
 
 def _remove_member(membership: Membership, node_id: int) -> Membership:
@@ -136,7 +193,7 @@ def _remove_member(membership: Membership, node_id: int) -> Membership:
     if list_voter_ids(membership) == [node_id]:
         raise reasons.membership_change_refused(detail=f"node {node_id} is the only voting node")
     return _build_membership(
-        (node for node in membership.nodes if node.node_id != node_id), (*membership.removed, node_id)
+        (node for node in membership.nodes if node.node_id != node_id), membership, removed_ids=[node_id]
     )
 
 
@@ -167,7 +224,9 @@ def _build_validated_node(node_id: int, address: str) -> Membership.Node:
     return Membership.Node(node_id=node_id, address=parsed)
 
 
-def _build_membership(nodes: Iterable[Membership.Node], removed_ids: Iterable[int]) -> Membership:
+def _build_membership(
+    nodes: Iterable[Membership.Node], previous: Membership, removed_ids: Iterable[int] = ()
+) -> Membership:
     """Return a membership in the order of the ids. Raises MembershipChangeRefused if two nodes share an address."""
     by_address: dict[str, int] = {}
     ordered = sorted(nodes, key=lambda node: node.node_id)
@@ -178,4 +237,6 @@ def _build_membership(nodes: Iterable[Membership.Node], removed_ids: Iterable[in
                 raise reasons.membership_change_refused(
                     detail=f"nodes {other_id} and {node.node_id} would have the same address, {address}"
                 )
-    return Membership(nodes=ordered, removed=sorted(removed_ids))
+    return Membership(
+        nodes=ordered, removed=sorted([*previous.removed, *removed_ids]), replacements=previous.replacements
+    )

@@ -73,6 +73,18 @@ class AsyncAdmin:
         """
         return await self._change_membership(rpc.Node.RemoveNode(node_id=node_id, force=force))
 
+    async def replace_node(self, node_id: int, address: str = "") -> MemberList:
+        """Remove a node that has lost its data, and add a successor at its address, or at `address`.
+
+        `replacements` in the result has the new id. The daemon of the old node becomes the successor by itself.
+
+        Raises:
+            UnknownNode: the node was never a member.
+            MembershipChangeRefused: the node still takes part, or too few of the other nodes answer.
+            OutcomeUnknown: the answer was lost. The call can be repeated safely.
+        """
+        return await self._change_membership(rpc.Node.ReplaceNode(node_id=node_id, address=address))
+
     async def change_node_address(self, node_id: int, address: str) -> MemberList:
         """Change the address of a node.
 

@@ -242,6 +242,7 @@ class Admin(Blocking[AsyncAdmin]):
     statuses = make_blocking_method(AsyncAdmin.statuses)
     add_node = make_blocking_method(AsyncAdmin.add_node)
     promote_node = make_blocking_method(AsyncAdmin.promote_node)
+    replace_node = make_blocking_method(AsyncAdmin.replace_node)
     remove_node = make_blocking_method(AsyncAdmin.remove_node)
     change_node_address = make_blocking_method(AsyncAdmin.change_node_address)
     acquire_lease = make_blocking_method(AsyncAdmin.acquire_lease)

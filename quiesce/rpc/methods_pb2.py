@@ -73,6 +73,7 @@ class Node:
     AddNode = RpcMethod("Node.AddNode", node_pb2.AddNodeRequest, node_pb2.MemberList)
     PromoteNode = RpcMethod("Node.PromoteNode", node_pb2.PromoteNodeRequest, node_pb2.MemberList)
     RemoveNode = RpcMethod("Node.RemoveNode", node_pb2.RemoveNodeRequest, node_pb2.MemberList)
+    ReplaceNode = RpcMethod("Node.ReplaceNode", node_pb2.ReplaceNodeRequest, node_pb2.MemberList)
     ChangeNodeAddress = RpcMethod("Node.ChangeNodeAddress", node_pb2.ChangeNodeAddressRequest, node_pb2.MemberList)
     HoldLevel = RpcMethod("Node.HoldLevel", node_pb2.HoldLevelRequest, node_pb2.ClusterLevel)
     AcquireLease = RpcMethod("Node.AcquireLease", node_pb2.AcquireLeaseRequest, node_pb2.ReplicaLease)

@@ -678,6 +678,7 @@ class MemberList(_message.Message):
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     ANCESTORS_FIELD_NUMBER: _builtins.int
     STANDBY_FIELD_NUMBER: _builtins.int
+    REPLACEMENTS_FIELD_NUMBER: _builtins.int
     leader_id: _builtins.int
     """0: no leader is known."""
     cluster_id: _builtins.str
@@ -704,6 +705,10 @@ class MemberList(_message.Message):
     def ancestors(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClusterAncestor]:
         """The clusters from which this one was restored or salvaged, the nearest first."""
 
+    @_builtins.property
+    def replacements(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeReplacement]:
+        """The results of ReplaceNode, oldest first."""
+
     def __init__(
         self,
         *,
@@ -717,14 +722,43 @@ class MemberList(_message.Message):
         cluster_name: _builtins.str = ...,
         ancestors: _abc.Iterable[Global___ClusterAncestor] | None = ...,
         standby: _builtins.bool = ...,
+        replacements: _abc.Iterable[Global___NodeReplacement] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["level", b"level"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ancestors", b"ancestors", "applied_index", b"applied_index", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "drained_node_id", b"drained_node_id", "leader_id", b"leader_id", "level", b"level", "members", b"members", "removed_node_ids", b"removed_node_ids", "standby", b"standby"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ancestors", b"ancestors", "applied_index", b"applied_index", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "drained_node_id", b"drained_node_id", "leader_id", b"leader_id", "level", b"level", "members", b"members", "removed_node_ids", b"removed_node_ids", "replacements", b"replacements", "standby", b"standby"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___MemberList: _TypeAlias = MemberList  # noqa: Y015
+
+@_typing.final
+class NodeReplacement(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    SUCCESSOR_ID_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    """The node that was removed."""
+    successor_id: _builtins.int
+    """It is greater by a multiple of 1,000. So the successor may use the configuration and the certificate of the node."""
+    address: _builtins.str
+    """The address of the successor, as in AddNodeRequest."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.int = ...,
+        successor_id: _builtins.int = ...,
+        address: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node_id", b"node_id", "successor_id", b"successor_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeReplacement: _TypeAlias = NodeReplacement  # noqa: Y015
 
 @_typing.final
 class ClusterAncestor(_message.Message):
@@ -818,6 +852,29 @@ class RemoveNodeRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RemoveNodeRequest: _TypeAlias = RemoveNodeRequest  # noqa: Y015
+
+@_typing.final
+class ReplaceNodeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    address: _builtins.str
+    """The address of the successor. Empty: the address of the node."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.int = ...,
+        address: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplaceNodeRequest: _TypeAlias = ReplaceNodeRequest  # noqa: Y015
 
 @_typing.final
 class ChangeNodeAddressRequest(_message.Message):

@@ -77,6 +77,11 @@ class NodeStub:
                 request_serializer=quiesce_dot_v1_dot_node__pb2.RemoveNodeRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_node__pb2.MemberList.FromString,
                 _registered_method=True)
+        self.ReplaceNode = channel.unary_unary(
+                '/quiesce.v1.Node/ReplaceNode',
+                request_serializer=quiesce_dot_v1_dot_node__pb2.ReplaceNodeRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_node__pb2.MemberList.FromString,
+                _registered_method=True)
         self.ChangeNodeAddress = channel.unary_unary(
                 '/quiesce.v1.Node/ChangeNodeAddress',
                 request_serializer=quiesce_dot_v1_dot_node__pb2.ChangeNodeAddressRequest.SerializeToString,
@@ -198,7 +203,7 @@ class NodeServicer:
         raise NotImplementedError('Method not implemented!')
 
     def AddNode(self, request, context):
-        """Only the leader accepts this call and the next three, one change at a time. The new node begins as a learner: it
+        """Only the leader accepts this call and the next four, one change at a time. The new node begins as a learner: it
         receives the log but has no vote.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -215,6 +220,14 @@ class NodeServicer:
     def RemoveNode(self, request, context):
         """Removes a node permanently. Its id is never used again. Refused with MEMBERSHIP_CHANGE_REFUSED if the node runs,
         and the cluster could not lose another node afterwards.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReplaceNode(self, request, context):
+        """Removes a node that does not run, and adds a learner with a new id in its place: see `MemberList.replacements`.
+        A repeated call finishes an interrupted one, and never replaces the successor.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -375,6 +388,11 @@ def add_NodeServicer_to_server(servicer, server):
             'RemoveNode': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveNode,
                     request_deserializer=quiesce_dot_v1_dot_node__pb2.RemoveNodeRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_node__pb2.MemberList.SerializeToString,
+            ),
+            'ReplaceNode': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReplaceNode,
+                    request_deserializer=quiesce_dot_v1_dot_node__pb2.ReplaceNodeRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_node__pb2.MemberList.SerializeToString,
             ),
             'ChangeNodeAddress': grpc.unary_unary_rpc_method_handler(
@@ -652,6 +670,33 @@ class Node:
             target,
             '/quiesce.v1.Node/RemoveNode',
             quiesce_dot_v1_dot_node__pb2.RemoveNodeRequest.SerializeToString,
+            quiesce_dot_v1_dot_node__pb2.MemberList.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReplaceNode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Node/ReplaceNode',
+            quiesce_dot_v1_dot_node__pb2.ReplaceNodeRequest.SerializeToString,
             quiesce_dot_v1_dot_node__pb2.MemberList.FromString,
             options,
             channel_credentials,

@@ -52,7 +52,7 @@ class NodeStub:
     TransferLeadership: _grpc.UnaryUnaryMultiCallable[_node_pb2.TransferLeadershipRequest, _node_pb2.TransferLeadershipResponse]
     """Only on the leader. Makes another node the leader, and answers when it leads."""
     AddNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.AddNodeRequest, _node_pb2.MemberList]
-    """Only the leader accepts this call and the next three, one change at a time. The new node begins as a learner: it
+    """Only the leader accepts this call and the next four, one change at a time. The new node begins as a learner: it
     receives the log but has no vote.
     """
     PromoteNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.PromoteNodeRequest, _node_pb2.MemberList]
@@ -60,6 +60,10 @@ class NodeStub:
     RemoveNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.RemoveNodeRequest, _node_pb2.MemberList]
     """Removes a node permanently. Its id is never used again. Refused with MEMBERSHIP_CHANGE_REFUSED if the node runs,
     and the cluster could not lose another node afterwards.
+    """
+    ReplaceNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.ReplaceNodeRequest, _node_pb2.MemberList]
+    """Removes a node that does not run, and adds a learner with a new id in its place: see `MemberList.replacements`.
+    A repeated call finishes an interrupted one, and never replaces the successor.
     """
     ChangeNodeAddress: _grpc.UnaryUnaryMultiCallable[_node_pb2.ChangeNodeAddressRequest, _node_pb2.MemberList]
     """Changes the address of a node."""
@@ -130,7 +134,7 @@ class NodeAsyncStub(NodeStub):
     TransferLeadership: _aio.UnaryUnaryMultiCallable[_node_pb2.TransferLeadershipRequest, _node_pb2.TransferLeadershipResponse]  # type: ignore[assignment]
     """Only on the leader. Makes another node the leader, and answers when it leads."""
     AddNode: _aio.UnaryUnaryMultiCallable[_node_pb2.AddNodeRequest, _node_pb2.MemberList]  # type: ignore[assignment]
-    """Only the leader accepts this call and the next three, one change at a time. The new node begins as a learner: it
+    """Only the leader accepts this call and the next four, one change at a time. The new node begins as a learner: it
     receives the log but has no vote.
     """
     PromoteNode: _aio.UnaryUnaryMultiCallable[_node_pb2.PromoteNodeRequest, _node_pb2.MemberList]  # type: ignore[assignment]
@@ -138,6 +142,10 @@ class NodeAsyncStub(NodeStub):
     RemoveNode: _aio.UnaryUnaryMultiCallable[_node_pb2.RemoveNodeRequest, _node_pb2.MemberList]  # type: ignore[assignment]
     """Removes a node permanently. Its id is never used again. Refused with MEMBERSHIP_CHANGE_REFUSED if the node runs,
     and the cluster could not lose another node afterwards.
+    """
+    ReplaceNode: _aio.UnaryUnaryMultiCallable[_node_pb2.ReplaceNodeRequest, _node_pb2.MemberList]  # type: ignore[assignment]
+    """Removes a node that does not run, and adds a learner with a new id in its place: see `MemberList.replacements`.
+    A repeated call finishes an interrupted one, and never replaces the successor.
     """
     ChangeNodeAddress: _aio.UnaryUnaryMultiCallable[_node_pb2.ChangeNodeAddressRequest, _node_pb2.MemberList]  # type: ignore[assignment]
     """Changes the address of a node."""
@@ -235,7 +243,7 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.AddNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.MemberList, _abc.Awaitable[_node_pb2.MemberList]]:
-        """Only the leader accepts this call and the next three, one change at a time. The new node begins as a learner: it
+        """Only the leader accepts this call and the next four, one change at a time. The new node begins as a learner: it
         receives the log but has no vote.
         """
 
@@ -255,6 +263,16 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_node_pb2.MemberList, _abc.Awaitable[_node_pb2.MemberList]]:
         """Removes a node permanently. Its id is never used again. Refused with MEMBERSHIP_CHANGE_REFUSED if the node runs,
         and the cluster could not lose another node afterwards.
+        """
+
+    @_abc_1.abstractmethod
+    def ReplaceNode(
+        self,
+        request: _node_pb2.ReplaceNodeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_node_pb2.MemberList, _abc.Awaitable[_node_pb2.MemberList]]:
+        """Removes a node that does not run, and adds a learner with a new id in its place: see `MemberList.replacements`.
+        A repeated call finishes an interrupted one, and never replaces the successor.
         """
 
     @_abc_1.abstractmethod

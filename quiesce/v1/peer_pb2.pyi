@@ -643,6 +643,7 @@ class Membership(_message.Message):
 
     NODES_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
+    REPLACEMENTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Membership.Node]:
         """Sorted by id."""
@@ -651,15 +652,20 @@ class Membership(_message.Message):
     def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Ids of removed nodes, ascending. They are never used again."""
 
+    @_builtins.property
+    def replacements(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.NodeReplacement]:
+        """Oldest first. A successor that is neither a member nor removed has still to be added."""
+
     def __init__(
         self,
         *,
         nodes: _abc.Iterable[Global___Membership.Node] | None = ...,
         removed: _abc.Iterable[_builtins.int] | None = ...,
+        replacements: _abc.Iterable[_node_pb2.NodeReplacement] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "removed", b"removed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "removed", b"removed", "replacements", b"replacements"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -672,11 +678,16 @@ class MembershipChange(_message.Message):
     ADD_FIELD_NUMBER: _builtins.int
     PROMOTE_FIELD_NUMBER: _builtins.int
     REMOVE_FIELD_NUMBER: _builtins.int
+    REPLACEMENT_FIELD_NUMBER: _builtins.int
     promote: _builtins.int
     remove: _builtins.int
     @_builtins.property
     def add(self) -> Global___Membership.Node:
         """The node is added as a learner."""
+
+    @_builtins.property
+    def replacement(self) -> _node_pb2.NodeReplacement:
+        """Recorded together with the change, so that an interrupted replacement can be finished."""
 
     def __init__(
         self,
@@ -684,10 +695,11 @@ class MembershipChange(_message.Message):
         add: Global___Membership.Node | None = ...,
         promote: _builtins.int = ...,
         remove: _builtins.int = ...,
+        replacement: _node_pb2.NodeReplacement | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "change", b"change", "promote", b"promote", "remove", b"remove"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "change", b"change", "promote", b"promote", "remove", b"remove", "replacement", b"replacement"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "change", b"change", "promote", b"promote", "remove", b"remove"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "change", b"change", "promote", b"promote", "remove", b"remove", "replacement", b"replacement"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["add", "promote", "remove"]  # noqa: Y015
     _WhichOneofArgType_change: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015

@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, MutableMapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import structlog
 
@@ -67,6 +67,15 @@ def run_daemon_process(
         # tell the service manager not to start the daemon again.
         for signal_number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(signal_number, signal.SIG_IGN)
+
+
+def restart_process() -> NoReturn:
+    """Run the same command again in this process. As in a crash, nothing is flushed or closed in order.
+
+    The process keeps its id, so a service manager notices nothing. Call this on the main thread, because only that
+    thread has the parent-death signal.
+    """
+    os.execv(sys.executable, [sys.executable, "-P", "-m", "quiesce_tools", *sys.argv[1:]])  # noqa: S606
 
 
 # Seconds from the end of a daemon's work to the end of its process.

@@ -195,6 +195,22 @@ class RunningCluster:
 
             until(serving, timeout_s, "every node serves, and has the same leader")
 
+    def wait_until_lost(self, node: int) -> ErrorKind:
+        """Wait until a node waits for `quiesce nodes replace`, and return the error that has stopped it."""
+        with self.client(timeout_s=2) as client:
+
+            def fetch_cause() -> str:
+                assert self.nodes[node].running, self.nodes[node].tail()
+                try:
+                    client.admin.status(self.members[node])
+                except QuiesceError as error:
+                    if error.kind is reasons.awaiting_replacement:
+                        return error.fields["cause"]
+                return ""
+
+            cause = until(fetch_cause, 60, f"node {node} waits for its replacement")
+        return next(kind for kind in reasons.list_error_kinds() if kind.name == cause)
+
     def check_alive(self) -> None:
         """Fail if a daemon has ended by itself, and show the end of its log."""
         coordinators = (("coordinator", daemon) for daemon in self.coordinators)

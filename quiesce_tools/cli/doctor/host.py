@@ -23,7 +23,7 @@ from statistics import median
 from coordinator.config import parse_coordinator_config
 from nodes.config import parse_node_config
 from quiesce import reasons
-from quiesce.addresses import is_loopback, split_address, to_client_address, to_internal_address
+from quiesce.addresses import is_loopback, is_same_or_successor, split_address, to_client_address, to_internal_address
 from quiesce.errors import FileUnusable, InvalidConfiguration, NotAuthenticated, QuiesceError, is_error
 from quiesce.limits import CONNECTIONS, RESERVED_FILES
 from quiesce.rpc.tls import DNS_NAME, read_file
@@ -348,7 +348,8 @@ def check_certificates(daemon: HostedDaemon) -> Iterator[Problem]:
         return
     if DNS_NAME not in details.dns_names:
         yield make_error(f"{certificate} is not valid for the DNS name `{DNS_NAME}`", remedy)
-    if daemon.node_id and re.fullmatch(r"node-\d+", details.name) and details.name != name:
+    node_name = re.fullmatch(r"node-(\d+)", details.name)
+    if daemon.node_id and node_name and not is_same_or_successor(daemon.node_id, int(node_name[1])):
         yield make_error(f"{certificate} belongs to {details.name}, and this is {daemon.name}", remedy)
     if expiry.chain_expires_ms < clock_ms() + EXPIRY_WARNING_MS:
         link = f"The authority of {certificate}" if expiry.authority_ends_first else certificate

@@ -73,8 +73,8 @@ def test_node_with_lost_directory_is_not_treated_as_new(cluster: Cluster) -> Non
         make_database(client, 10)
     wipe(cluster, 3)
     cluster.nodes[3].start()
-    assert cluster.nodes[3].wait_for_failure() is reasons.directory_lost
-    assert "quiesce nodes remove 3" in cluster.nodes[3].tail()
+    assert cluster.wait_until_lost(3) is reasons.directory_lost
+    assert "quiesce nodes replace 3" in cluster.nodes[3].tail()
     assert [entry.name for entry in cluster.data(3).iterdir()] == ["lock"]
     with cluster.client() as client:
         assert len(contents(client)) == 10
@@ -97,5 +97,5 @@ def test_two_nodes_with_lost_directories_do_not_bootstrap_new_cluster(cluster: C
     nobody_leads(cluster, 2, 3)
     cluster.nodes[1].start()
     for node in (2, 3):
-        assert cluster.nodes[node].wait_for_failure() is reasons.directory_lost
+        assert cluster.wait_until_lost(node) is reasons.directory_lost
     assert cluster.nodes[1].running

@@ -99,8 +99,9 @@ def test_degraded_cluster_and_lost_node_refuse_unsafe_changes(cluster: Cluster) 
     at = arguments.index("--cluster-name")
     cluster.nodes[lost].arguments = [*arguments[:at], *arguments[at + 4 :], "--join", cluster.members[other]]
     cluster.nodes[lost].start()
-    assert cluster.nodes[lost].wait_for_failure() is reasons.node_id_taken
-    assert f"quiesce nodes remove {lost}" in cluster.nodes[lost].tail()
+    assert cluster.wait_until_lost(lost) is reasons.directory_lost
+    assert f"quiesce nodes replace {lost}" in cluster.nodes[lost].tail()
+    assert cluster.nodes[lost].stop() == 0
     shutil.rmtree(cluster.data(lost))
     kept.rename(cluster.data(lost))
     cluster.nodes[lost].arguments = arguments

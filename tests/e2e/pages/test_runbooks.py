@@ -69,14 +69,12 @@ def repository_damaged(reader: ProductionReader) -> None:
 
 
 def node_lost(reader: ProductionReader) -> None:
-    page, host = "docs/runbooks/node-lost.md", get_host(reader, 3)
     reader.direct("lost", "10.0.0.3")
-    # The leader counts a node as dead only after a second of silence.
-    time.sleep(2)
-    with reader.open(page) as follow_up_to:
-        follow_up_to("nodes add")
-        shutil.copytree(reader.site.operator / "shop/certs/node-4", host.config / "certs/node-4")
-        start_joining_node(reader, host, page)
+    reader.direct("on", "10.0.0.3")
+    with reader.open("docs/runbooks/node-lost.md") as follow_up_to:
+        follow_up_to("nodes replace")
+        reader.direct("on", "operator")
+        reader.wait_for("quiesce status", "quiesce nodes replace 3")
 
 
 def disk_full(reader: ProductionReader) -> None:

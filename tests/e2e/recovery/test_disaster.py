@@ -182,14 +182,17 @@ def test_rolled_back_directory_is_detected_and_excluded(tmp_path: Path) -> None:
         shutil.rmtree(data)
         shutil.move(tmp_path / "copy", data)
         put_back.start()
-        assert put_back.wait_for_failure() is reasons.log_rolled_back, put_back.tail()
+        assert cluster.wait_until_lost(follower) is reasons.log_rolled_back, put_back.tail()
+        put_back.stop()
         # Nor does it come back under a leader who does not remember.
         cluster.nodes[leader].kill()
         cluster.nodes[leader].start()
         client.create_database("after")
         put_back.start()
-        assert put_back.wait_for_failure() is reasons.log_rolled_back
-        assert f"quiesce nodes remove {follower}" in put_back.tail()
+        assert cluster.wait_until_lost(follower) is reasons.log_rolled_back
+        assert f"quiesce nodes replace {follower}" in put_back.tail()
+        answer = quiesce("nodes", "replace", str(follower), "--yes", "--cluster", cluster.addresses)
+        assert answer.code == 0, answer.error
         assert len(contents(client, "later")) == 1000
 
 

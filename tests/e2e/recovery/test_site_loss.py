@@ -57,14 +57,15 @@ def test_nodes_without_data_wait_for_restore_and_keep_users(production: Producti
     first, *others = production.hosts.values()
     first.daemons["node"].kill()
     shutil.rmtree(first.data)
+    first.daemons["node"].arguments += ["--metrics", f"{first.address}:9101"]
     first.daemons["node"].start()
-    assert first.daemons["node"].wait_for_failure() is reasons.directory_lost
+    assert production.wait_until_lost(1) is reasons.directory_lost
 
     for host in others:
         host.daemons["node"].kill()
         shutil.rmtree(host.data)
-    first.daemons["node"].arguments += ["--metrics", f"{first.address}:9101"]
-    production.start(*(host.daemons["node"] for host in production.hosts.values()))
+    production.start(*(host.daemons["node"] for host in others))
+    until(lambda: "waiting for a snapshot" in first.daemons["node"].tail(3), 60, "the first node needs a restore too")
     assert [probe(f"http://{first.address}:9101/{path}") for path in ("livez", "readyz")] == [200, 503]
     production.run("restore", "latest")
     with production.connect_application() as client:

@@ -118,6 +118,8 @@ def build_initial_member_options() -> list[str]:
     if ADDRESS not in initial_ids:
         sys.exit(f"There is no cluster that this node could join. First start or restore {INITIAL_ADDRESSES}.")
     members_text = ",".join(f"{number}={address}" for address, number in initial_ids.items())
+    # If the cluster turns out to exist, this script must run again. It then replaces the node without an operator.
+    os.environ["QUIESCE_NODE_EXIT_IF_LOST"] = "true"
     return ["--node-id", str(initial_ids[ADDRESS]), "--members", members_text]
 
 

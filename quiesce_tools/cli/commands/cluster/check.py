@@ -106,7 +106,7 @@ def _format_result_lines(result: DirectoryCheckResult) -> list[str]:
     else:
         lines.append(
             "Do not start this node again. Replace it by one with a new id and an empty directory: see "
-            "`quiesce nodes remove --help`, and docs/guide/membership.md."
+            "`quiesce nodes replace --help`, and docs/runbooks/node-lost.md."
         )
     return lines
 

@@ -33,8 +33,10 @@ def run_node(config: NodeConfig) -> None:
         import uvloop
 
         from nodes.daemon import run_daemon
+        from nodes.membership.replacement import adopt_successor_id
         from quiesce_core.daemon.process import configure_logs, run_daemon_process
 
+    config = adopt_successor_id(config)
     configure_logs(log_format=config.log_format, level=config.log_level, node=config.node_id)
     # With a short interval, threads that scan or apply return the interpreter lock to the event loop sooner. With two
     # scans running, this doubled the number of point reads and halved their p50 latency.

@@ -33,7 +33,7 @@ _node_id_argument = click.argument("node_id", shell_complete=complete_nodes, typ
 @cluster_option
 @click.pass_context
 def nodes_group(ctx: click.Context, cluster: str) -> None:
-    """List, add, remove, drain, check and salvage nodes. Without a subcommand: list.
+    """List, add, replace, remove, drain, check and salvage nodes. Without a subcommand: list.
 
     $ quiesce nodes
     """
@@ -87,7 +87,10 @@ def _iter_notes(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) ->
         state = "serves, and has a checkpoint for" if lease.keep_serving else "is drained for"
         yield f"Node {lease.node_id} {state} {lease.owner}: {lease.reason}"
     for member, status in statuses:
-        if isinstance(status, QuiesceError):
+        if isinstance(status, QuiesceError) and is_error(status, reasons.awaiting_replacement):
+            command = f"quiesce nodes replace {member.node_id}"
+            yield f"Node {member.node_id} has stopped with {status.fields['cause']}. Replace it: {command}"
+        elif isinstance(status, QuiesceError):
             yield f"Node {member.node_id} at {member.address} does not answer: {status}"
         elif status.scrub.damage:
             yield f"Node {member.node_id} is damaged. Replace it: docs/runbooks/node-lost.md"
@@ -295,6 +298,68 @@ def _promote_when_caught_up(output: Output, client: Client, node_id: int, deadli
             else:
                 return
             time.sleep(_POLL_INTERVAL_S)
+
+
+@nodes_group.command("replace", cls=MutatingCommand)
+@_node_id_argument
+@click.option("--address", metavar="HOST:PORT", default="", help="Address of the new node (default: the old address).")
+@click.option("--wait", "wait_ms", type=DURATION, default="1h", show_default=True, help="Maximum wait for its vote.")
+@add_yes_option
+@cluster_option
+@pass_output
+def replace_node(output: Output, node_id: int, address: str, wait_ms: int, cluster: str) -> None:
+    """Replace a node whose data is lost or damaged by a node with a new id.
+
+    $ quiesce nodes replace 3
+
+    Start the node's daemon before or after this command, with its unchanged configuration and certificate. It sets its
+    old data aside, copies the data from the leader, and becomes a voter. You can interrupt and repeat the command.
+    """
+    client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
+    output.confirm_change(lambda: _describe_node_replacement(node_id, client.admin.members()))
+    successor = _find_successor(node_id, client.admin.replace_node(node_id, address))
+    if successor.learner:
+        output.print_message(
+            f"Node {successor.node_id} replaces node {node_id} at {successor.address}. "
+            "Start its daemon, unless it runs already."
+        )
+        _promote_when_caught_up(output, client, successor.node_id, time.monotonic() + wait_ms / 1000)
+    elif not _is_node_running(client, successor.node_id):
+        raise reasons.membership_change_refused(
+            detail=f"node {node_id} was already replaced by node {successor.node_id}, which does not answer. If that "
+            f"node is lost too, run `quiesce nodes replace {successor.node_id}`"
+        )
+    output.print_result(
+        {"node_id": successor.node_id, "replaced_node_id": node_id, "address": successor.address},
+        f"Node {successor.node_id} has replaced node {node_id}, and is a voter.",
+    )
+
+
+def _describe_node_replacement(node_id: int, member_list: MemberList) -> str:
+    """Return what a replacement means, for `Output.confirm_change`. Raises UnknownNode."""
+    removal = _describe_node_removal(node_id, member_list)
+    return removal and f"{removal} A node with a new id then takes its place."
+
+
+def _find_successor(node_id: int, member_list: MemberList) -> Member:
+    """Return the member that has the place of a replaced node now. Raises MembershipChangeRefused."""
+    successor_id = node_id
+    for replacement in member_list.replacements:
+        if replacement.node_id == successor_id:
+            successor_id = replacement.successor_id
+    for member in member_list.members:
+        if member.node_id == successor_id:
+            return member
+    raise reasons.membership_change_refused(
+        detail=f"node {node_id} was already replaced by node {successor_id}, which is not a member"
+    )
+
+
+def _is_node_running(client: Client, node_id: int) -> bool:
+    try:
+        return client.admin.status(node_id).node_id == node_id
+    except QuiesceError:
+        return False
 
 
 @nodes_group.command("promote", cls=MutatingCommand)

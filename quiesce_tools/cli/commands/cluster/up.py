@@ -27,7 +27,7 @@ from quiesce import reasons
 from quiesce.addresses import join_address, split_address, to_client_address, to_internal_address
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.contexts import LOCAL, ClusterContext, find_context_by_address, read_contexts, write_contexts
-from quiesce.errors import InvalidConfiguration, QuiesceError
+from quiesce.errors import InvalidConfiguration, QuiesceError, is_error
 from quiesce.text import format_amount
 from quiesce.v1.access_pb2 import ROLE_ADMIN, User
 from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
@@ -349,16 +349,20 @@ async def _wait_for_nodes(layout: ClusterLayout) -> int:
     async with _connect_nodes(layout, _POLL_INTERVAL_S * 10) as client:
         while True:
             with contextlib.suppress(QuiesceError):
-                statuses = [status for _, status in await client.admin.statuses()]
+                statuses = await client.admin.statuses()
                 serving = {
                     status.node_id: status
-                    for status in statuses
+                    for _, status in statuses
                     if isinstance(status, NodeStatus) and _is_node_ready(status)
                 }
                 leaders = [node for node, status in serving.items() if status.role == NodeRole.NODE_ROLE_LEADER]
                 # Some of the nodes that `quiesce up` started may have been removed from the cluster since.
                 removed_ids = (await client.admin.members()).removed_node_ids
-                if leaders and layout.members.keys() - set(removed_ids) <= serving.keys():
+                # The cluster must keep running, so that the user can replace a lost node.
+                lost_ids = {
+                    member.node_id for member, status in statuses if is_error(status, reasons.awaiting_replacement)
+                }
+                if leaders and layout.members.keys() - {*removed_ids, *lost_ids} <= serving.keys():
                     return leaders[0]
             await asyncio.sleep(_POLL_INTERVAL_S)
 

@@ -158,7 +158,7 @@ def test_check_command(node: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert check_node.main([str(node)], standalone_mode=False, obj=_output()) == reasons.damaged_log.exit_code
     text = capsys.readouterr().out
     assert f"DAMAGED: {last} at byte" in text
-    assert "quiesce nodes remove" in text
+    assert "quiesce nodes replace" in text
     check_node.main([str(node), "--extent"], standalone_mode=False, obj=_output("json"))
     facts = json.loads(capsys.readouterr().out.splitlines()[-1])
     assert (facts["intact"], facts["findings"]["listed"][0]["reason"]) == (False, "DAMAGED_LOG")

@@ -85,7 +85,7 @@ async def test_a_statement_that_still_writes_is_not_undone(world: World) -> None
         world.site.write([create({}, class_name="Note")], 7)
         world.site.flush()
 
-    world.site.cluster.hooks["list_databases"] = write_again
+    world.site.cluster.hooks["get_change_log"] = write_again
     with raises_error(reasons.statement_running):
         await world.resolve_undo(7)
 
