@@ -139,10 +139,19 @@ class ClusterMembers:
             UnknownNode, InvalidRequest, MembershipChangeRefused: the node cannot be replaced.
         """
         self._leadership.get_voters_as_leader()
-        while changes := membership.plan_replacement(self._state.membership, request.node_id, request.address):
-            if changes[0].HasField("remove"):
-                await self._check_replacement(request.node_id, "Stop it first")
-            await self._propose_membership_change(changes[0], timeout_s)
+
+        def list_remaining_changes() -> list[MembershipChange]:
+            return membership.plan_replacement(self._state.membership, request.node_id, request.address)
+
+        while changes := list_remaining_changes():
+            try:
+                if changes[0].HasField("remove"):
+                    await self._check_replacement(request.node_id, "Stop it first")
+                await self._propose_membership_change(changes[0], timeout_s)
+            except QuiesceError:
+                # An earlier attempt of the same caller may have made this change meanwhile.
+                if changes[0] in list_remaining_changes():
+                    raise
             hit_failpoint("node.replace.changed_members")
         return self.build_member_list()
 
@@ -162,8 +171,14 @@ class ClusterMembers:
             check_learner_caught_up(node_id, progress.get(node_id), self._consensus.get_status().last_index)
             check_majority_reachable(self._list_voters_after(change), progress)
 
-        await self._retry_check(check_promotable)
-        return await self._propose_membership_change(change, timeout_s)
+        try:
+            await self._retry_check(check_promotable)
+            await self._propose_membership_change(change, timeout_s)
+        except QuiesceError:
+            # The node and an operator may ask for its vote at the same time.
+            if node_id not in membership.list_voter_ids(self._state.membership or Membership()):
+                raise
+        return self.build_member_list()
 
     async def remove(self, node_id: int, timeout_s: float, *, force: bool = False) -> node_pb2.MemberList:
         """Remove a node. A node that was already removed is no error. A leader hands over leadership and refuses.

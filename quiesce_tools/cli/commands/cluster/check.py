@@ -105,8 +105,7 @@ def _format_result_lines(result: DirectoryCheckResult) -> list[str]:
         lines.append("No damage found.")
     else:
         lines.append(
-            "Do not start this node again. Replace it by one with a new id and an empty directory: see "
-            "`quiesce nodes replace --help`, and docs/runbooks/node-lost.md."
+            "Unless the node can repair itself, replace it with `quiesce nodes replace ID`: docs/runbooks/node-lost.md"
         )
     return lines
 

@@ -233,7 +233,7 @@ async def test_largest_write_passes_in_fragments(replica: LoggingReplica, client
 
 
 async def test_only_the_archiver_sees_an_import_before_its_publication(
-    replica: LoggingReplica, client: DaemonClient
+    replica: LoggingReplica, client: DaemonClient, nodes: list[WatchedNode]
 ) -> None:
     start = token_of(replica)
     replica.apply_ok(
@@ -256,6 +256,8 @@ async def test_only_the_archiver_sees_an_import_before_its_publication(
     assert dropped.schema.dropped
     with pytest.raises(UnknownDatabase):
         await take(events, 1)
+    # The archiver needs a majority.
+    nodes[1].is_cut_off = False
     async with contextlib.aclosing(client.admin.watch_all(start)) as responses:
         assert not (await anext(responses)).changes
         assert list((await anext(responses)).changes) == replica.read_changes(start.position)
