@@ -46,6 +46,14 @@ from nodes.membership.bootstrap import (
 )
 from nodes.membership.join import become_voter, check_join_config, is_voter, join_cluster
 from nodes.membership.members import ClusterMembers
+from nodes.membership.replacement import (
+    can_await_replacement,
+    is_replaced,
+    restart_after_fatal_error,
+    restart_to_await_replacement,
+    serve_until_replaced,
+    take_replacement_cause,
+)
 from nodes.raft import Consensus, ConsensusOptions
 from nodes.raft.disk import mark_rollback_and_exit
 from nodes.raft.options import HOLD_BYTES
@@ -68,7 +76,7 @@ from nodes.store.store import StoreFileSystem
 from nodes.worker.runner import CheckpointWorkers
 from quiesce import reasons
 from quiesce.addresses import format_members, to_client_address, to_internal_address
-from quiesce.errors import DamagedStore, QuiesceError
+from quiesce.errors import DamagedStore, QuiesceError, is_error
 from quiesce.limits import CHANGE_LOG_BYTES
 from quiesce.text import clock_ms
 from quiesce.v1 import (
@@ -82,7 +90,13 @@ from quiesce.v1 import (
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
-from quiesce_core.daemon.process import HeapTrimmer, notify_systemd, report_ready_to_systemd, schedule_forced_exit
+from quiesce_core.daemon.process import (
+    HeapTrimmer,
+    notify_systemd,
+    report_ready_to_systemd,
+    restart_process,
+    schedule_forced_exit,
+)
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.server import RpcServer
@@ -102,6 +116,8 @@ _log = structlog.get_logger("node")
 async def run_daemon(config: NodeConfig) -> None:
     """Run a node until SIGTERM or SIGINT.
 
+    If its data is lost or damaged, and it knows other members, it waits for `quiesce nodes replace` instead of failing.
+
     Raises:
         InvalidConfiguration, AddressInUse, DirectoryInUse, DirectoryNotEmpty: it cannot start; nothing was written.
         DamagedLog, DamagedStore, DiskFailed: the disk is damaged or reports errors.
@@ -119,8 +135,40 @@ async def run_daemon(config: NodeConfig) -> None:
         asyncio.get_running_loop().add_signal_handler(signal_number, _handle_stop_signal, stop)
     check_own_certificate(config.node_id)
     data = DataDirectory(config.data)
+    if (cause := take_replacement_cause()) is not None:
+        await _await_replacement(config, data, cause, stop)
+        return
+    try:
+        await _acquire_resources_and_run_node(config, data, stop)
+    except QuiesceError as error:
+        has_successor = is_error(error, reasons.node_removed) and await is_replaced(config)
+        if (has_successor or can_await_replacement(config, error)) and not stop.is_set():
+            restart_to_await_replacement(error)
+        raise
+
+
+async def _await_replacement(config: NodeConfig, data: DataDirectory, cause: QuiesceError, stop: asyncio.Event) -> None:
+    """Wait for `quiesce nodes replace`, and restart as the successor. Return if the daemon is stopped first."""
+    server = _open_client_server(config)
+    monitor = NodeMonitor()
+    data.lock()
+    try:
+        metrics = serve_metrics(config.metrics, monitor.collect_metrics, monitor.is_ready, monitor.list_pools)
+        with metrics, report_ready_to_systemd():
+            await run_until_first_completes(stop.wait(), serve_until_replaced(config, data, server, cause))
+    finally:
+        data.unlock()
+    if not stop.is_set():
+        restart_process()
+
+
+async def _acquire_resources_and_run_node(config: NodeConfig, data: DataDirectory, stop: asyncio.Event) -> None:
+    if data.restore_identity():
+        _log.error("the identity file was damaged or missing, and was restored from its copy. Check the disk")
+        RepairHistory(data, is_enabled=config.self_repair).add("its identity file was damaged or missing")
     identity = read_identity(config.data)
     if identity is None:
+        data.check_identity_not_lost()
         data.check_empty_or_unfinished()
         if config.join:
             check_join_config(config)
@@ -203,7 +251,9 @@ async def _serve_and_repair(
         The other errors of `RunningNode.run` and `RepairingNode.run`.
     """
     while True:
+        data.restore_identity()
         identity = require_identity(data.path)
+        data.save_identity_copy(identity)
         if (damage := read_store_damage(data)) is not None:
             await _create_repairing_node(config, identity, data, damage).run(server, peer_server, stop)
         else:
@@ -240,6 +290,7 @@ def _describe_damage(error: DamagedStore | ExceptionGroup[DamagedStore]) -> Stor
 
 
 def _build_consensus_options(config: NodeConfig, data: DataDirectory, watermark: Watermark) -> ConsensusOptions:
+    restart = partial(restart_after_fatal_error, config, asyncio.get_running_loop())
     return ConsensusOptions(
         tick_ms=config.tick,
         heartbeat_ticks=config.heartbeat_ticks,
@@ -249,7 +300,7 @@ def _build_consensus_options(config: NodeConfig, data: DataDirectory, watermark:
         get_reserve_bytes=watermark.get_state_transfer_threshold,
         checkpoint_rate=config.checkpoint_rate,
         level=LEVEL,
-        on_fatal=partial(mark_rollback_and_exit, data.path),
+        on_fatal=partial(mark_rollback_and_exit, data.path, before_exit=restart),
     ).resize_log(config.log_retention or HOLD_BYTES * _compute_workspace_bytes(config) // FULL_WORKSPACE_BYTES)
 
 
@@ -280,6 +331,8 @@ def _handle_stop_signal(stop: asyncio.Event) -> None:
     if stop.is_set():
         _log.warning("second stop signal received: exiting immediately")
         os._exit(1)
+    # Only here, because systemd kills a daemon that reports this and then continues, as it does after damage.
+    notify_systemd("STOPPING=1")
     stop.set()
 
 
@@ -364,6 +417,7 @@ class RunningNode:
 
     def _create_consensus(self) -> Consensus:
         config, identity = self._config, self._identity
+        options = _build_consensus_options(config, self._data, self._watermark)
         return Consensus(
             node_id=identity.node_id,
             cluster_id=identity.cluster_id,
@@ -373,7 +427,7 @@ class RunningNode:
             directory=self._data.raft,
             state=self._state,
             on_removed=self._on_removed,
-            options=replace(_build_consensus_options(config, self._data, self._watermark), on_fatal=self._on_fatal),
+            options=replace(options, on_fatal=partial(self._on_fatal, options.on_fatal)),
         )
 
     def _create_workers(self) -> None:
@@ -556,7 +610,7 @@ class RunningNode:
                 await self._run_background_tasks(stop)
         finally:
             monitor.node = None
-            await self._shut_down(is_requested=stop.is_set())
+            await self._shut_down()
 
     def is_ready(self) -> bool:
         """Return whether the node serves clients, and has the vote that it asks for."""
@@ -637,12 +691,12 @@ class RunningNode:
         if not self._failure.done():
             self._failure.set_result(failure)
 
-    def _on_fatal(self, error: BaseException) -> None:
+    def _on_fatal(self, end_process: Callable[[BaseException], None], error: BaseException) -> None:
         """End the process, unless only the store is damaged. The thread that has failed calls this."""
         if isinstance(error, DamagedStore):
             self._failure.get_loop().call_soon_threadsafe(self._on_damage, error)
         else:
-            mark_rollback_and_exit(self._data.path, error)
+            end_process(error)
 
     def _on_damage(self, error: QuiesceError) -> None:
         """Stop serving. The other data of this node could be damaged as well, and the other nodes have all of it."""
@@ -671,11 +725,8 @@ class RunningNode:
     async def _raise_on_failure(self) -> None:
         raise await self._failure
 
-    async def _shut_down(self, *, is_requested: bool) -> None:
-        """Stop all parts. Unless a signal has requested this, the process may continue with a repair."""
+    async def _shut_down(self) -> None:
         _log.info("stopping")
-        if is_requested:
-            notify_systemd("STOPPING=1")
         self._serving_control.stop_serving()
         await self._set_health(False)
         await self._workers.stop()

@@ -127,6 +127,9 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
             continue
         if isinstance(status, QuiesceError) and is_error(status, reasons.awaiting_restore):
             yield _build_unfinished_restore_condition(state, node)
+        elif isinstance(status, QuiesceError) and is_error(status, reasons.awaiting_replacement):
+            yield _build_lost_node_condition(state, node, status)
+            continue
         elif isinstance(status, QuiesceError):
             yield Condition(
                 Kind.NODE_DOWN, str(node), _ERROR, f"Node {node} at {member.address} does not answer.",
@@ -164,6 +167,18 @@ def _find_slow_disk(status: NodeStatus, *, is_silent: bool) -> Condition | None:
             detail=f"An fsync in {disk.path} takes {disk.fsync_ms:,} ms",
         )  # fmt: skip
     return None
+
+
+def _build_lost_node_condition(state: HealthState, node: int, error: QuiesceError) -> Condition:
+    summary = f"The data of node {node} is lost or damaged, and the node waits for its replacement."
+    detail = f"It has stopped with {error.fields['cause']}. Its log has the details"
+    if state.has_leader:
+        remedy = "Replace it: docs/runbooks/node-lost.md"
+        command = f"quiesce nodes replace {node}"
+    else:
+        remedy = "A replacement needs a leader. Start the other nodes, or see docs/runbooks/majority-lost.md"
+        command = ""
+    return Condition(Kind.NODE_DOWN, str(node), _ERROR, summary, remedy, command, detail)
 
 
 def _build_unfinished_restore_condition(state: HealthState, node: int) -> Condition:

@@ -26,9 +26,8 @@ import structlog
 from nodes.raft.applier import Applier, Outcomes, StateMachine
 from nodes.raft.checkpoint_receiver import CheckpointReceiver
 from nodes.raft.checkpoint_sender import CheckpointSender
-from nodes.raft.membership import RemovalWatcher, parse_membership_change, read_logged_membership
 from nodes.raft.log import SECTOR_BYTES
-from nodes.raft.membership import RemovalWatcher, parse_membership_change
+from nodes.raft.membership import RemovalWatcher, parse_membership_change, read_logged_membership
 from nodes.raft.node import ConsensusStatus, Proposal, RaftEffects, RaftEvent, RaftNode, RaftThread, WaitingReader
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.peers import Peers, PeerService

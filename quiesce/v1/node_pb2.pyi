@@ -139,6 +139,7 @@ class NodeStatus(_message.Message):
     CHECKPOINTS_FIELD_NUMBER: _builtins.int
     STATE_CHANGES_FIELD_NUMBER: _builtins.int
     DISK_FIELD_NUMBER: _builtins.int
+    DISK_LATENCY_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     AUTHORITY_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_NAME_FIELD_NUMBER: _builtins.int
@@ -205,6 +206,8 @@ class NodeStatus(_message.Message):
     @_builtins.property
     def disk(self) -> Global___DiskSpace: ...
     @_builtins.property
+    def disk_latency(self) -> Global___DiskLatency: ...
+    @_builtins.property
     def cluster_level(self) -> Global___ClusterLevel: ...
     @_builtins.property
     def diverged_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -257,6 +260,7 @@ class NodeStatus(_message.Message):
         checkpoints: _abc.Iterable[_builtins.int] | None = ...,
         state_changes: _abc.Iterable[Global___StateChange] | None = ...,
         disk: Global___DiskSpace | None = ...,
+        disk_latency: Global___DiskLatency | None = ...,
         certificate_expires_ms: _builtins.int = ...,
         authority_expires_ms: _builtins.int = ...,
         certificate_name: _builtins.str = ...,
@@ -277,9 +281,9 @@ class NodeStatus(_message.Message):
         replication: _change_pb2.Replication | None = ...,
         repair: Global___RepairStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "lease", b"lease", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "scrub", b"scrub"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "disk_latency", b"disk_latency", "lease", b"lease", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "scrub", b"scrub"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "prepared_cluster_ids", b"prepared_cluster_ids", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "role", b"role", "sas_token_expires_ms", b"sas_token_expires_ms", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "authority_expires_ms", b"authority_expires_ms", "authority_fingerprints", b"authority_fingerprints", "certificate_expires_ms", b"certificate_expires_ms", "certificate_name", b"certificate_name", "change_log", b"change_log", "checkpoints", b"checkpoints", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "cluster_name", b"cluster_name", "commit_index", b"commit_index", "disk", b"disk", "disk_latency", b"disk_latency", "diverged_nodes", b"diverged_nodes", "first_log_index", b"first_log_index", "leader_id", b"leader_id", "lease", b"lease", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "long_reads", b"long_reads", "members", b"members", "node_id", b"node_id", "prepared_cluster_ids", b"prepared_cluster_ids", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "role", b"role", "sas_token_expires_ms", b"sas_token_expires_ms", "scrub", b"scrub", "serving", b"serving", "staging", b"staging", "state_changes", b"state_changes", "state_transfers", b"state_transfers", "supported_level", b"supported_level", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -473,6 +477,44 @@ class HoldLevelRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HoldLevelRequest: _TypeAlias = HoldLevelRequest  # noqa: Y015
+
+@_typing.final
+class DiskLatency(_message.Message):
+    """How fast a node writes its Raft log."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    FSYNC_MS_FIELD_NUMBER: _builtins.int
+    PENDING_MS_FIELD_NUMBER: _builtins.int
+    SLOW_FIELD_NUMBER: _builtins.int
+    HANGING_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    """The data directory."""
+    fsync_ms: _builtins.int
+    """The recent mean time of a write with its fsync. A larger write counts with its time for 1 MiB."""
+    pending_ms: _builtins.int
+    """How long the current write has been running. 0: none is running."""
+    slow: _builtins.bool
+    """The disk has been much slower than the disk of another node, or very slow, for some time."""
+    hanging: _builtins.bool
+    """The current write has been running for so long that the node refuses reads and writes."""
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+        fsync_ms: _builtins.int = ...,
+        pending_ms: _builtins.int = ...,
+        slow: _builtins.bool = ...,
+        hanging: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fsync_ms", b"fsync_ms", "hanging", b"hanging", "path", b"path", "pending_ms", b"pending_ms", "slow", b"slow"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiskLatency: _TypeAlias = DiskLatency  # noqa: Y015
 
 @_typing.final
 class DiskSpace(_message.Message):
@@ -748,6 +790,7 @@ class MemberList(_message.Message):
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     ANCESTORS_FIELD_NUMBER: _builtins.int
     STANDBY_FIELD_NUMBER: _builtins.int
+    REPLACEMENTS_FIELD_NUMBER: _builtins.int
     leader_id: _builtins.int
     """0: no leader is known."""
     cluster_id: _builtins.str
@@ -774,6 +817,10 @@ class MemberList(_message.Message):
     def ancestors(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClusterAncestor]:
         """The clusters from which this one was restored or salvaged, the nearest first."""
 
+    @_builtins.property
+    def replacements(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeReplacement]:
+        """The results of ReplaceNode, oldest first."""
+
     def __init__(
         self,
         *,
@@ -787,14 +834,43 @@ class MemberList(_message.Message):
         cluster_name: _builtins.str = ...,
         ancestors: _abc.Iterable[Global___ClusterAncestor] | None = ...,
         standby: _builtins.bool = ...,
+        replacements: _abc.Iterable[Global___NodeReplacement] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["level", b"level"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ancestors", b"ancestors", "applied_index", b"applied_index", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "drained_node_id", b"drained_node_id", "leader_id", b"leader_id", "level", b"level", "members", b"members", "removed_node_ids", b"removed_node_ids", "standby", b"standby"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ancestors", b"ancestors", "applied_index", b"applied_index", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "drained_node_id", b"drained_node_id", "leader_id", b"leader_id", "level", b"level", "members", b"members", "removed_node_ids", b"removed_node_ids", "replacements", b"replacements", "standby", b"standby"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___MemberList: _TypeAlias = MemberList  # noqa: Y015
+
+@_typing.final
+class NodeReplacement(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    SUCCESSOR_ID_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    """The node that was removed."""
+    successor_id: _builtins.int
+    """It is greater by a multiple of 1,000. So the successor may use the configuration and the certificate of the node."""
+    address: _builtins.str
+    """The address of the successor, as in AddNodeRequest."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.int = ...,
+        successor_id: _builtins.int = ...,
+        address: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node_id", b"node_id", "successor_id", b"successor_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeReplacement: _TypeAlias = NodeReplacement  # noqa: Y015
 
 @_typing.final
 class ClusterAncestor(_message.Message):
@@ -888,6 +964,29 @@ class RemoveNodeRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RemoveNodeRequest: _TypeAlias = RemoveNodeRequest  # noqa: Y015
+
+@_typing.final
+class ReplaceNodeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    address: _builtins.str
+    """The address of the successor. Empty: the address of the node."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.int = ...,
+        address: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplaceNodeRequest: _TypeAlias = ReplaceNodeRequest  # noqa: Y015
 
 @_typing.final
 class ChangeNodeAddressRequest(_message.Message):

@@ -133,6 +133,8 @@ class RaftBatch(_message.Message):
     RESERVE_EXHAUSTED_FIELD_NUMBER: _builtins.int
     CHANGE_LOG_LIMIT_FIELD_NUMBER: _builtins.int
     FIRST_LOG_INDEX_FIELD_NUMBER: _builtins.int
+    FSYNC_MS_FIELD_NUMBER: _builtins.int
+    DISK_SLOW_FIELD_NUMBER: _builtins.int
     REPLICA_FIELD_NUMBER: _builtins.int
     clock_ms: _builtins.int
     """The sender's clock in Unix milliseconds. Log time follows the clocks of a majority. 0: not reported."""
@@ -148,6 +150,10 @@ class RaftBatch(_message.Message):
     """The size that the change log may have on the sender's disk, in bytes. 0: not reported."""
     first_log_index: _builtins.int
     """The first entry in the sender's log. Followers keep the entries that their leader keeps."""
+    fsync_ms: _builtins.int
+    """The recent mean time of a write to the sender's log, as in `DiskLatency`."""
+    disk_slow: _builtins.bool
+    """The sender's disk is much slower than the disk of another voter, which should lead instead."""
     @_builtins.property
     def messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Encoded eraftpb.Message of raft-rs."""
@@ -167,11 +173,13 @@ class RaftBatch(_message.Message):
         reserve_exhausted: _builtins.bool = ...,
         change_log_limit: _builtins.int = ...,
         first_log_index: _builtins.int = ...,
+        fsync_ms: _builtins.int = ...,
+        disk_slow: _builtins.bool = ...,
         replica: Global___ReplicaReport | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["replica", b"replica"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_log_limit", b"change_log_limit", "clock_ms", b"clock_ms", "disk_full", b"disk_full", "dropped_databases", b"dropped_databases", "first_log_index", b"first_log_index", "messages", b"messages", "refuses_writes", b"refuses_writes", "replica", b"replica", "reserve_exhausted", b"reserve_exhausted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_log_limit", b"change_log_limit", "clock_ms", b"clock_ms", "disk_full", b"disk_full", "disk_slow", b"disk_slow", "dropped_databases", b"dropped_databases", "first_log_index", b"first_log_index", "fsync_ms", b"fsync_ms", "messages", b"messages", "refuses_writes", b"refuses_writes", "replica", b"replica", "reserve_exhausted", b"reserve_exhausted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -747,6 +755,7 @@ class Membership(_message.Message):
 
     NODES_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
+    REPLACEMENTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Membership.Node]:
         """Sorted by id."""
@@ -755,15 +764,20 @@ class Membership(_message.Message):
     def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Ids of removed nodes, ascending. They are never used again."""
 
+    @_builtins.property
+    def replacements(self) -> _containers.RepeatedCompositeFieldContainer[_node_pb2.NodeReplacement]:
+        """Oldest first. A successor that is neither a member nor removed has still to be added."""
+
     def __init__(
         self,
         *,
         nodes: _abc.Iterable[Global___Membership.Node] | None = ...,
         removed: _abc.Iterable[_builtins.int] | None = ...,
+        replacements: _abc.Iterable[_node_pb2.NodeReplacement] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "removed", b"removed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "removed", b"removed", "replacements", b"replacements"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -776,11 +790,16 @@ class MembershipChange(_message.Message):
     ADD_FIELD_NUMBER: _builtins.int
     PROMOTE_FIELD_NUMBER: _builtins.int
     REMOVE_FIELD_NUMBER: _builtins.int
+    REPLACEMENT_FIELD_NUMBER: _builtins.int
     promote: _builtins.int
     remove: _builtins.int
     @_builtins.property
     def add(self) -> Global___Membership.Node:
         """The node is added as a learner."""
+
+    @_builtins.property
+    def replacement(self) -> _node_pb2.NodeReplacement:
+        """Recorded together with the change, so that an interrupted replacement can be finished."""
 
     def __init__(
         self,
@@ -788,10 +807,11 @@ class MembershipChange(_message.Message):
         add: Global___Membership.Node | None = ...,
         promote: _builtins.int = ...,
         remove: _builtins.int = ...,
+        replacement: _node_pb2.NodeReplacement | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "change", b"change", "promote", b"promote", "remove", b"remove"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "change", b"change", "promote", b"promote", "remove", b"remove", "replacement", b"replacement"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "change", b"change", "promote", b"promote", "remove", b"remove"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "change", b"change", "promote", b"promote", "remove", b"remove", "replacement", b"replacement"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["add", "promote", "remove"]  # noqa: Y015
     _WhichOneofArgType_change: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015

@@ -10,20 +10,16 @@ import pytest
 
 from coordinator.health.conditions import ConditionKind
 from nodes.data_directory import DataDirectory
-from nodes.store import keys
-from nodes.store.engine import META, RECORDS, Batch, Engine
 from quiesce import RID, Client, reasons
 from quiesce.errors import QuiesceError
 from quiesce.records import create, update
 from quiesce.v1.health_pb2 import HealthReport
-from quiesce_core._native import checksum_changes
-from quiesce_core.snapshot.checksums import add_to_checksum
 from scripts.harness.archiving import wait_for_report
 from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, make_database, person
 from tests.support.e2e.replicas import flip_silently
-from tests.support.nodes.damages import alter_store, flip_bit
+from tests.support.nodes.damages import alter_store, change_record_with_checksum, flip_bit
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.promise("P24", fault="the files of a node are damaged")]
 _PEOPLE = 2_000
@@ -75,25 +71,10 @@ def delete_tables(cluster: Cluster, node: int) -> None:
         table.unlink()
 
 
-def diverge(cluster: Cluster, node: int, database_id: int) -> None:
-    """Change a record together with its rolling checksum, as a bug in the apply would. No scrub can find that."""
-
-    def change_record(engine: Engine, batch: Batch) -> None:
-        key = keys.RECORD.pack(database_id, _FIRST_PERSON.cluster, _FIRST_PERSON.position)
-        old_value = engine.get(RECORDS, key) or b""
-        records: dict[bytes, bytes | None] = {key: old_value.replace(b"erson ", b"ersom ")}
-        [(_, change)] = checksum_changes(records, {key: old_value}, b"")
-        checksum_key = keys.checksum_key(database_id, _FIRST_PERSON.cluster)
-        checksum = add_to_checksum(engine.get(META, checksum_key) or b"", change)
-        engine.add_changes(batch, {RECORDS: records, META: {checksum_key: checksum}})
-
-    cluster.nodes[node].stop()
-    alter_store(cluster.data(node), change_record)
-
-
 def test_tie_repairs_nothing_until_the_third_replica_decides(cluster: Cluster, client: Client) -> None:
     expected = contents(client)
-    diverge(cluster, 3, client.database(DATABASE).id)
+    cluster.nodes[3].stop()
+    alter_store(cluster.data(3), change_record_with_checksum(client.database(DATABASE).id, _FIRST_PERSON))
     cluster.nodes[2].stop()
     cluster.nodes[3].start()
     wait_for_report(cluster, lambda report: list_subjects(report, ConditionKind.NODE_DIVERGED) == ["1", "3"], "a tie")

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from coordinator.health.conditions import Condition, ConditionKind
 from nodes.store import keys
-from nodes.store.engine import PAGES, RECORDS, Engine
+from nodes.store.engine import PAGES, Engine
 from nodes.store.store import StoreFileSystem, find_current_directory
 from quiesce.errors import QuiesceError
 from quiesce.limits import SNAPSHOT_PAGES
@@ -45,6 +45,7 @@ from tests.support.authorities import change_authority_end
 from tests.support.e2e.people import make_database
 from tests.support.e2e.production import DAILY, NAME, POLICY, Host, Production, wait_for_site_archive
 from tests.support.e2e.small_disks import create_blob_database, write_blobs
+from tests.support.nodes.damages import change_record_with_checksum
 
 Case = Generator[None, Condition, None]
 VIEWS = ("status", "doctor", "page", "metrics", "webhook")
@@ -273,7 +274,10 @@ def restart_node(site: Production, host: Host, *options: str) -> None:
     """Restart a node with these options in place of earlier ones."""
     daemon = host.daemons["node"]
     daemon.stop()
-    daemon.arguments = [*(part for part in daemon.arguments if not part.startswith("--scrub-period")), *options]
+    daemon.arguments = [
+        *(part for part in daemon.arguments if not part.startswith(("--scrub-period", "--no-self-repair"))),
+        *options,
+    ]
     site.start(daemon)
 
 
@@ -311,45 +315,49 @@ def remove_page_stamp(site: Production) -> Case:
         write_to_store(engine, PAGES, dict.fromkeys(stamps))
 
     edit_stores(site, [host], remove_stamp)
-    restart_node(site, host, "--scrub-period=8s")
+    restart_node(site, host, "--scrub-period=8s", "--no-self-repair")
     condition = yield
-    assert condition.remedy.startswith("Replace it")
-    # The case of a diverged node follows that remedy. This one takes the other way of the guide: the cause has ended.
-    edit_stores(site, [host], lambda engine: write_to_store(engine, PAGES, stamps))
-    with site.connect_application() as client:
-        until(lambda: not client.admin.status(f"{host.address}:7101").scrub.damage, 120, "a pass without damage")
+    assert "`self_repair` is off" in condition.detail
     restart_node(site, host)
-    until(lambda: not site.try_run("backup").code, 120, "a backup returns the node to service", every_s=2)
+    forget_repair(site, host)
 
 
-@provokes(ConditionKind.NODE_DIVERGED, "3", runs_last=True)
+def forget_repair(site: Production, host: Host) -> None:
+    """Wait until a node has repaired itself. Then end its warning, which would stay for 24 hours."""
+    until((host.data / "repair.json").exists, 120, "the repair")
+    until(lambda: not site.try_run("backup", "--node", host.address[-1]).code, 120, "the node is back", every_s=2)
+    (host.data / "repair.json").unlink()
+    restart_node(site, host)
+
+
+@provokes(ConditionKind.NODE_REPAIRED, "2")
+def empty_store_manifest(site: Production) -> Case:
+    host = get_host(site, 2)
+    host.daemons["node"].stop()
+    next(host.data.glob("store/*/MANIFEST-*")).write_bytes(b"")
+    site.start(host.daemons["node"])
+    condition = yield
+    assert condition.remedy.startswith("Check its disk")
+    forget_repair(site, host)
+
+
+@provokes(ConditionKind.NODE_DIVERGED, "3")
 def change_record_in_store(site: Production) -> Case:
     host = get_host(site, 3)
     with site.connect_application() as client:
         database_id, record = client.database("people").id, next(iter(client.scan("people", class_name="Person")))
-    key = keys.RECORD.pack(database_id, record.rid.cluster, record.rid.position)
+    restart_node(site, host, "--no-self-repair")
 
     def change_record(engine: Engine) -> None:
-        write_to_store(engine, RECORDS, {key: (engine.get(RECORDS, key) or b"").replace(b"erson ", b"ersom ")})
+        batch = engine.create_batch()
+        change_record_with_checksum(database_id, record.rid)(engine, batch)
+        engine.write(batch)
 
     edit_stores(site, [host], change_record)
-    assert site.try_run("backup", "--full", "--node", "3").code
     condition = yield
-    assert condition.remedy.startswith("Replace it")
-    address = f"{host.address}:7111"
-    run_beside_certificates(site, "quiesce certs issue node-4")
-    certificates = shutil.copytree(site.operator / NAME / "certs/node-4", host.config / "certs/node-4")
-    settings = {
-        "node-id": 4, "data": host.root / "node-4", "listen": address, "join": f"{site.subnet}.1:7101",
-        "certificates": certificates, "key-file": host.config / "repository.key", "log-format": "json",
-    }  # fmt: skip
-    diverged_node = host.daemons["diverged"] = host.daemons["node"]
-    arguments = ["node", *(f"--{name}={value}" for name, value in settings.items())]
-    host.daemons["node"] = Daemon(arguments, host.root / "node-4.log", environment=host.environment)
-    site.start(host.daemons["node"])
-    site.run("nodes", "add", f"4={address}", "--promote")
-    site.run("nodes", "remove", "3", "--yes")
-    diverged_node.kill()
+    assert "`self_repair` is off" in condition.detail
+    restart_node(site, host)
+    forget_repair(site, host)
 
 
 # Python runs this at its start. The wall clock of the process is then ahead for as long as a file exists.
