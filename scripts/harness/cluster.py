@@ -398,4 +398,5 @@ class Cluster(RunningCluster):
 
 
 def _flags(options: Mapping[str, str]) -> list[str]:
-    return [word for name, value in options.items() for word in (f"--{name}", value)]
+    """Return options for a command line. An empty value gives a flag."""
+    return [word for name, value in options.items() for word in (f"--{name}", value) if word]

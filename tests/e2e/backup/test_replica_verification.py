@@ -20,7 +20,7 @@ from quiesce.v1.record_pb2 import READ_CONSISTENCY_STALE, GetRequest
 from quiesce.v1.record_pb2_grpc import RecordsStub
 from quiesce_core.repository import open_repository
 from scripts.harness.cli import quiesce
-from scripts.harness.cluster import STABLE_LEADER, Cluster
+from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
 from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.backup import wait_until_drainable
@@ -35,7 +35,7 @@ PEOPLE = 3_000
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("cluster"), metrics=True, node_options=STABLE_LEADER) as running:
+    with Cluster(tmp_path_factory.mktemp("cluster"), metrics=True, node_options=_WITHOUT_REPAIR) as running:
         yield running
 
 
@@ -138,7 +138,7 @@ def back_up_diverged_replica(cluster: Cluster) -> tuple[int, list[RID]]:
 
 @pytest.mark.promise("P5", fault="a byte changes in the store of a replica")
 def test_a_silently_diverged_replica_is_named_and_its_snapshot_refused(tmp_path: Path) -> None:
-    with Cluster(tmp_path, node_options=STABLE_LEADER) as cluster:
+    with Cluster(tmp_path, node_options=_WITHOUT_REPAIR) as cluster:
         back_up_diverged_replica(cluster)
 
 

@@ -10,7 +10,7 @@ import pytest
 from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict
 
 from quiesce import Client, create
-from quiesce.errors import DamagedStore, DiskFailed, ExitCode, OutOfService
+from quiesce.errors import DiskFailed, ExitCode, OutOfService
 from quiesce.rpc import from_rpc_error
 from quiesce.v1 import node_pb2, record_pb2, record_pb2_grpc
 from scripts.harness.cli import quiesce
@@ -132,7 +132,7 @@ def compact_store(directory: Path) -> None:
     store.close()
 
 
-def test_corrupt_read_fails_over_and_stops_node(tmp_path: Path) -> None:
+def test_corrupt_read_fails_over_and_repairs_node(tmp_path: Path) -> None:
     with Cluster(tmp_path, node_options=STABLE_LEADER) as cluster, cluster.client() as client:
         node = cluster.followers()[0]
         daemon = cluster.nodes[node]
@@ -161,10 +161,8 @@ def test_corrupt_read_fails_over_and_stops_node(tmp_path: Path) -> None:
         assert isinstance(error, OutOfService), error
         assert table.name in str(error)
         assert contents(client) == before
-        until(lambda: daemon.exit_code is not None, 30, "the node ends")
-        assert daemon.failure is DamagedStore
-        assert table.name in daemon.tail(3)
-        assert "quiesce nodes remove" in daemon.tail(3)
+        until(lambda: (status := cluster.status(node, client)) and status.repair.repairs, 120, "the repair")
+        assert table.name in daemon.log.read_text()
         assert contents(client) == before
 
 

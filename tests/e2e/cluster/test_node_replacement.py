@@ -73,7 +73,8 @@ def test_replacement_survives_kills_and_keeps_the_old_data(tmp_path: Path) -> No
         expected = contents(client)
         lost = cluster.nodes[3]
         lost.stop()
-        (cluster.data(3) / "identity.json").unlink()
+        for identity_file in cluster.data(3).rglob("identity.json"):
+            identity_file.unlink()
         old_store = read_files(cluster.data(3) / "store")
         lost.environment = os.environ | {ENVIRONMENT: "node.replace.moved_file"}
         lost.start()

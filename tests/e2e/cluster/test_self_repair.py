@@ -147,6 +147,7 @@ def test_damage_in_applied_log_entries_of_all_nodes_costs_nothing(cluster: Clust
     segment_3.unlink()
     for daemon in cluster.nodes.values():
         daemon.stop()
+    (cluster.data(1) / "identity.json").write_bytes(b"")
     flip_bit(segment_1, 4 * segment_1.stat().st_size)
     segment_2.write_bytes(bytes(4096) + segment_2.read_bytes()[4096:])
     for daemon in cluster.nodes.values():

@@ -26,7 +26,7 @@ from nodes.offline.cluster_layout import ClusterLayout, build_layout, lock_clust
 from quiesce import reasons
 from quiesce.addresses import join_address, split_address, to_client_address, to_internal_address
 from quiesce.client import AsyncClient, AsyncCoordinator
-from quiesce.contexts import LOCAL, ClusterContext, find_context_by_address, read_contexts, write_contexts
+from quiesce.contexts import LOCAL, ClusterContext, find_context_by_address, read_contexts
 from quiesce.errors import InvalidConfiguration, QuiesceError, is_error
 from quiesce.text import format_amount
 from quiesce.v1.access_pb2 import ROLE_ADMIN, User
