@@ -30,6 +30,7 @@ from quiesce_core.server.daemon_client import DaemonClient
 COMPARISON_INTERVAL_S = 60.0
 _MAX_LOG_SCRUB_INTERVAL_S = 600.0
 _POLL_INTERVAL_S = 0.2
+_OLD_STORE_POLL_INTERVAL_S = 5.0
 # The pause after each proposal, so that a refusal or a faulty report cannot flood the log.
 _PROPOSAL_PAUSE_S = 1.0
 _PROPOSAL_TIMEOUT_S = 5.0
@@ -79,7 +80,8 @@ class ReplicaMonitor:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._propose_comparisons())
             tasks.create_task(self._record_verdicts())
-            tasks.create_task(self._maintain_files())
+            tasks.create_task(self._scrub_log_periodically())
+            tasks.create_task(self._remove_old_store_when_expendable())
             while True:
                 self._judge_store()
                 await asyncio.sleep(_POLL_INTERVAL_S)
@@ -183,13 +185,10 @@ class ReplicaMonitor:
         request.only_first = True
         return request if self.scrubber.get_status().damage and not diverged_nodes else None
 
-    async def _maintain_files(self) -> None:
-        """Scrub the Raft log, and delete the store that a repair has set aside when it is no longer needed."""
+    async def _scrub_log_periodically(self) -> None:
         interval_s = min(self.scrubber.get_status().period_ms / 2000, _MAX_LOG_SCRUB_INTERVAL_S)
         while True:
             await self._record_log_repair()
-            if self._is_old_store_expendable():
-                await asyncio.to_thread(shutil.rmtree, self.data.damaged_store, ignore_errors=True)
             await asyncio.sleep(interval_s)
             await self.consensus.scrub_log()
 
@@ -206,6 +205,13 @@ class ReplicaMonitor:
                 await asyncio.to_thread(self.history.add, _LOG_DAMAGED)
         except QuiesceError as error:
             _log.warning("the repair of the Raft log was not recorded", error=error.message())
+
+    async def _remove_old_store_when_expendable(self) -> None:
+        while await asyncio.to_thread(self.data.damaged_store.exists):
+            await asyncio.sleep(_OLD_STORE_POLL_INTERVAL_S)
+            if self._is_old_store_expendable():
+                _log.info("removing the store that a repair has replaced", path=str(self.data.damaged_store))
+                await asyncio.to_thread(shutil.rmtree, self.data.damaged_store, ignore_errors=True)
 
     def _is_old_store_expendable(self) -> bool:
         if self._fault or not self._collect_reports().agrees_with_majority(self.state.node_id):

@@ -32,6 +32,9 @@ from tests.support.errors import raises_error
 
 PEOPLE = 3_000
 
+# These tests look at a diverged node, which a repair would remove within seconds.
+_WITHOUT_REPAIR = {**STABLE_LEADER, "no-self-repair": ""}
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:

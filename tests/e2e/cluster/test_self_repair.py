@@ -14,6 +14,7 @@ from quiesce import RID, Client, reasons
 from quiesce.errors import QuiesceError
 from quiesce.records import create, update
 from quiesce.v1.health_pb2 import HealthReport
+from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
 from scripts.harness.archiving import wait_for_report
 from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
@@ -122,7 +123,7 @@ def test_hidden_damage_of_a_peer_is_not_copied(cluster: Cluster, client: Client)
     client.admin.transfer_leadership(1)
     delete_tables(cluster, 3)
     cluster.nodes[3].start()
-    until(lambda: client.admin.status(1).diverged_nodes == [1], 120, "node 1 finds its damage")
+    until(lambda: client.admin.status(1).serving == SERVING_STATE_DRAINED, 120, "node 1 finds its damage")
     wait_for_step(cluster, client, 3, "only 1 of the 3 voters")
     assert b"Qerson" not in contents(client)[_FIRST_PERSON][1]
 
