@@ -20,7 +20,7 @@ from quiesce.v1.record_pb2 import READ_CONSISTENCY_STALE, GetRequest
 from quiesce.v1.record_pb2_grpc import RecordsStub
 from quiesce_core.repository import open_repository
 from scripts.harness.cli import quiesce
-from scripts.harness.cluster import Cluster
+from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.waiting import until
 from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.backup import wait_until_drainable
