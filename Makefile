@@ -126,7 +126,7 @@ deaths: $(TEST_GROUP) ## Send SIGKILL, SIGTERM or SIGSTOP to a daemon at every n
 .PHONY: power-cuts
 power-cuts: $(TEST_GROUP) ## Cut the power of commands and clusters at their fsyncs, on ext4 and XFS; needs root. SAMPLE=1 for the cuts of CI, OPTIONS="-k init"
 	$(call say,power cuts on loop-mounted file systems)
-	@EXHAUSTIVE=$(if $(SAMPLE),,1) $(BIN)/python -m pytest tests/robustness/power_cuts -n 2 $(OPTIONS)
+	@EXHAUSTIVE=$(if $(SAMPLE),,1) $(BIN)/python -m pytest tests/robustness/power_cuts $(OPTIONS)
 
 TARGETS ?= documents messages patterns
 FUZZ_SECONDS ?= 300
