@@ -67,7 +67,10 @@ def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path
         assert [name for name in known if f"`{re.sub('_(bucket|count|sum)$', '', name)}`" not in reference] == []
         guide = reference + (project_root / "docs/guide/monitoring.md").read_text()
         # A histogram's own name is no sample, and `quiesce_docs` is a label. No caller was refused here.
-        other_names = {"quiesce_request_duration_seconds", "quiesce_admission_refused_total", "quiesce_docs"}
+        other_names = {name.removesuffix("_bucket") for name in known} | {
+            "quiesce_admission_refused_total",
+            "quiesce_docs",
+        }
         assert set(re.findall(r"\bquiesce_[a-z0-9_]+", guide)) <= known.keys() | other_names
 
         leader = cluster.leader()
@@ -75,6 +78,8 @@ def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path
             shown = scrape(cluster.metrics[address])
             assert (shown["raft_leads"][""], shown["node_serving"][""]) == (node == leader, 1)
             assert ("raft_member_lag_entries" in shown) is (node == leader)
+            assert shown["raft_fsync_duration_seconds_count"][""] > 0
+            assert shown["raft_apply_duration_seconds_count"][""] > 0
         away = cluster.followers()[0]
         with cluster.client() as client:
             client.admin.acquire_lease(away, "test", "a test", 60_000)
