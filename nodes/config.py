@@ -177,7 +177,7 @@ KEYS = (
     ConfigKey("nobackup", parse_boolean, False, "Backups do not choose this node.", FLAG),
     ConfigKey("await_restore", parse_boolean, False, "If there is no data, wait for `quiesce restore`.", FLAG),
     ConfigKey("exit_if_lost", parse_boolean, False,
-        "If the data is lost or damaged, exit instead of waiting for `quiesce nodes replace`.", FLAG, rare=True),
+        "If the data is lost or damaged, exit instead of waiting for a replacement.", FLAG, rare=True),
     ConfigKey("staging", parse_boolean, False, "Every restore into this node is one with --staging.", FLAG, rare=True),
     ConfigKey(
         "repository", parse_optional_repository, "",

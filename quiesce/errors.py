@@ -477,7 +477,7 @@ class DiskFailed(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
 
 
 class DamagedStore(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
-    """The store in {path} is damaged: {detail}. Replace the node with `quiesce nodes replace ID`: see
+    """The store in {path} is damaged: {detail}. Replace the node: see `quiesce nodes replace --help`, and
     docs/runbooks/node-lost.md.
     In a container, see docs/guide/kubernetes.md#a-volume-is-lost instead.
     """

@@ -879,7 +879,7 @@ def staging_shares_authority(*, node_id: object, cluster: object) -> None:
 def awaiting_replacement(*, address: object, cause: object) -> None:
     """The node at {address} has stopped with {cause}, and waits for its replacement.
 
-    Ask another node, and run `quiesce nodes replace ID`: see docs/runbooks/node-lost.md.
+    Ask another node. To replace this one, see `quiesce nodes replace --help`, and docs/runbooks/node-lost.md.
     """
 
 
@@ -1113,7 +1113,7 @@ def address_in_use(*, address: object, detail: object) -> None:
 def damaged_log(*, file: object, byte: object, detail: object) -> None:
     """The Raft log is damaged in {file} at byte {byte}: {detail}. The data of this node cannot be trusted.
 
-    Replace the node with `quiesce nodes replace ID`: see docs/runbooks/node-lost.md.
+    Replace the node: see `quiesce nodes replace --help`, and docs/runbooks/node-lost.md.
     In a container, see docs/guide/kubernetes.md#a-volume-is-lost instead.
     """
 

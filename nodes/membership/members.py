@@ -276,8 +276,8 @@ class ClusterMembers:
         address = self._consensus.peers.members.get(node_id)
         if node_id != self._node_id and self._node_id in self._state.store.state.diverged.named_at:
             raise reasons.membership_change_refused(
-                detail=f"the new node would copy the damaged store of the leader, node {self._node_id}. First run "
-                "`quiesce nodes transfer-leader ID` for a healthy node"
+                detail=f"the new node would copy the damaged store of the leader, node {self._node_id}. First make "
+                "a healthy node the leader: see `quiesce nodes transfer-leader --help`"
             )
 
         def check_replaceable(progress: Mapping[int, PeerProgress], is_last_attempt: bool) -> None:

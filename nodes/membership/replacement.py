@@ -94,7 +94,7 @@ async def serve_until_replaced(config: NodeConfig, data: DataDirectory, server: 
     Raises:
         DiskFailed, NodeBelowLevel: the successor cannot be created.
     """
-    _log.error("waiting for `quiesce nodes replace`", cause=cause.name, error=str(cause))
+    _log.error("waiting for an operator to replace this node", cause=cause.name, error=str(cause))
     # Callers cannot be authenticated here. So they get only the name of the cause, and the log has the details.
     await start_rejecting_server(server, reasons.awaiting_replacement(address=config.advertise, cause=cause.name))
     try:

@@ -95,6 +95,8 @@ LIMITS = {
     "ListNextRunsResponse.runs": service.MAX_RUNS,
     "MemberList.ancestors": MAX_ANCESTORS,
     "MemberList.members": NODES,
+    "GetDocumentsDigestResponse.digest": 32,
+    "MemberList.replacements": 500,
     "MemberList.removed_node_ids": 10_000,
     # The file ca.crt of the node. A bundle of all public authorities has about 150.
     "DiskSpace.holders": 10,

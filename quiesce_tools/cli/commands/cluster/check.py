@@ -104,9 +104,7 @@ def _format_result_lines(result: DirectoryCheckResult) -> list[str]:
     if not findings.count:
         lines.append("No damage found.")
     else:
-        lines.append(
-            "Unless the node can repair itself, replace it with `quiesce nodes replace ID`: docs/runbooks/node-lost.md"
-        )
+        lines.append("Unless the node can repair itself, replace it: see `quiesce nodes replace --help`.")
     return lines
 
 

@@ -308,7 +308,7 @@ def _promote_when_caught_up(output: Output, client: Client, node_id: int, deadli
 @cluster_option
 @pass_output
 def replace_node(output: Output, node_id: int, address: str, wait_ms: int, cluster: str) -> None:
-    """Replace a node whose data is lost or damaged by a node with a new id.
+    """Replace a node whose data is lost. It gets a new id.
 
     $ quiesce nodes replace 3
 
