@@ -21,6 +21,7 @@ from nodes.data_directory import DataDirectory, NodeIdentity, require_identity
 from nodes.levels import LEVEL
 from nodes.membership.addresses import resolve_initial_members
 from nodes.membership.members import build_member_message
+from nodes.membership.replacement import wait_for_successor
 from nodes.serving.calls import start_rejecting_server
 from quiesce import __version__, reasons
 from quiesce.addresses import format_members, parse_node_address, to_client_address
@@ -106,16 +107,26 @@ async def _check_no_member_runs(config: NodeConfig, prepared_cluster_ids: Collec
 async def serve_until_restored(
     config: NodeConfig, data: DataDirectory, server: RpcServer, stop: asyncio.Event
 ) -> NodeIdentity | None:
-    """Serve until a snapshot is restored. Return the node's new identity, or None if the daemon is stopped first."""
+    """Serve until a snapshot is restored. Return the node's new identity, or None if the daemon is stopped first.
+
+    Raises:
+        NodeRemoved: the cluster runs after all, and an operator has replaced this node.
+    """
     service = RestoringService(config, _build_snapshot_loader(config, data), server.authorizer)
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
     await start_rejecting_server(server, reasons.awaiting_restore(node_id=config.node_id))
     _log.info("waiting for a snapshot to be restored", address=server.address)
     stopped = asyncio.ensure_future(stop.wait())
-    stop_conditions: list[asyncio.Future[Any]] = [stopped, service.restored]
+    replaced = asyncio.ensure_future(wait_for_successor(config, may_restore=False))
+    stop_conditions: list[asyncio.Future[Any]] = [stopped, replaced, service.restored]
     await asyncio.wait(stop_conditions, return_when=asyncio.FIRST_COMPLETED)
+    successor = replaced.result() if replaced.done() else None
     stopped.cancel()
+    replaced.cancel()
+    await asyncio.wait([replaced])
     await server.stop(_GRACE_S)
+    if successor is not None:
+        raise reasons.node_removed(node_id=config.node_id, cluster_id=successor.cluster_id)
     if not service.restored.done():
         return None
     # The stored identity also has what comes from the snapshot: the ancestors, and perhaps the name.

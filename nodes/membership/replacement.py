@@ -98,7 +98,7 @@ async def serve_until_replaced(config: NodeConfig, data: DataDirectory, server: 
     # Callers cannot be authenticated here. So they get only the name of the cause, and the log has the details.
     await start_rejecting_server(server, reasons.awaiting_replacement(address=config.advertise, cause=cause.name))
     try:
-        identity = await _wait_for_successor(config, may_restore=is_error(cause, reasons.directory_lost))
+        identity = await wait_for_successor(config, may_restore=is_error(cause, reasons.directory_lost))
     finally:
         await server.stop(_GRACE_S)
     if identity is None:
@@ -109,7 +109,7 @@ async def serve_until_replaced(config: NodeConfig, data: DataDirectory, server: 
     create_joined_node(data, identity)
 
 
-async def _wait_for_successor(config: NodeConfig, *, may_restore: bool) -> NodeIdentity | None:
+async def wait_for_successor(config: NodeConfig, *, may_restore: bool) -> NodeIdentity | None:
     """Return the identity of the successor. With `may_restore`, return None if the whole cluster needs a restore."""
     addresses = set(_list_peer_addresses(config))
     async with ConnectionPool(get_daemon_credentials()) as connections:

@@ -128,4 +128,11 @@ def test_all_initial_members_are_replaced_in_turn(tmp_path: Path) -> None:
         cluster.members[3] = address
         moved.start()
         assert replace_and_list_voters(cluster, 3, "--address", address) == [1001, 1002, 1003]
+
+        # The configuration of a restored cluster may keep this setting for ever.
+        moved.stop()
+        shutil.rmtree(cluster.data(3))
+        moved.arguments.append("--await-restore")
+        moved.start()
+        assert replace_and_list_voters(cluster, 1003) == [1001, 1002, 2003]
         assert contents(client) == expected
