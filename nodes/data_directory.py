@@ -21,7 +21,7 @@ from quiesce import reasons
 from quiesce.addresses import parse_members, parse_node_id
 from quiesce.errors import DamagedStore, DiskFailed, FileUnusable, InvalidConfiguration
 from quiesce.v1 import node_pb2
-from quiesce_core.base.durable_files import remove_tree, sync_directory, write_durably
+from quiesce_core.base.durable_files import make_directories, remove_tree, sync_directory, write_durably
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.file_locks import lock_directory
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json, unseal_json_as
@@ -50,6 +50,9 @@ _NODE_FILES = (
     "ballast",
     "scrub",
     "index-build",
+    "damaged",
+    "damaged-store",
+    "repair.json",
     "log_position",
     "log_position.part",
     BOOTSTRAP_FILE,
@@ -83,6 +86,9 @@ class DataDirectory:
         self.incoming_checkpoints = self.raft / "incoming"
         self.ballast = path / "ballast"
         self.index_build = path / "index-build"
+        self.damage_marker = path / "damaged"
+        self.damaged_store = path / "damaged-store"
+        self.repairs = path / "repair.json"
         self.scrub = path / "scrub"
         # Its parent has all files of the running step of the scrub.
         self.scrub_checkpoint = self.scrub / "step" / "checkpoint"
@@ -104,9 +110,21 @@ class DataDirectory:
         with suppress(DamagedStore, DiskFailed):
             read_identity(self.path)
         try:
+            make_directories(self.path)
             self._lock_descriptor = lock_directory(self.path, _LOCK_FILE)
         except OSError as error:
             raise reasons.build_disk_error("open", self.path, error) from error
+
+    def wait_while_frozen(self) -> None:
+        """Block this thread while the file system of the locked directory is frozen, as by `fsfreeze`.
+
+        RocksDB holds the interpreter lock while it writes. If it blocked, the node could not even report its disk.
+        Linux blocks an empty write in the same way, and Python releases the interpreter lock for it.
+        """
+        if self._lock_descriptor is not None:
+            # The write that follows reports any error.
+            with suppress(OSError):
+                os.write(self._lock_descriptor, b"")
 
     def unlock(self) -> None:
         """Release the lock."""
@@ -123,6 +141,22 @@ class DataDirectory:
         """
         if self._list_contents():
             raise reasons.directory_not_empty(path=self.path)
+
+    def save_identity_copy(self, identity: NodeIdentity) -> None:
+        """Keep a copy of the identity beside the Raft log, whose promises belong to that id. Raises DiskFailed."""
+        if self.raft.is_dir() and self.read_identity_copy() != identity:
+            write_identity(self.raft, identity)
+
+    def read_identity_copy(self) -> NodeIdentity | None:
+        """Return the copy of the identity, or None if it is damaged, or the directory is being emptied."""
+        return None if (self.path / _UNFINISHED_MARKER).exists() else read_intact_identity(self.raft)
+
+    def restore_identity(self) -> bool:
+        """Replace a damaged or missing identity with its copy. Return whether that has happened. Raises DiskFailed."""
+        if read_intact_identity(self.path) is not None or (identity := self.read_identity_copy()) is None:
+            return False
+        write_identity(self.path, identity)
+        return True
 
     def check_identity_not_lost(self) -> None:
         """Check that a directory without an identity does not contain the rest of a node. Raises DamagedStore."""
@@ -149,6 +183,9 @@ class DataDirectory:
         try:
             # The ballast contains no data, and the successor needs its space.
             self.ballast.unlink(missing_ok=True)
+            if self.raft.is_dir():
+                (self.raft / IDENTITY_FILE).unlink(missing_ok=True)
+                sync_directory(self.raft)
             names = sorted(self._list_contents(), key=lambda name: name != IDENTITY_FILE)
             if not names:
                 return None
@@ -388,6 +425,14 @@ def read_identity(directory: Path) -> NodeIdentity | None:
     if identity.node_id not in identity.members or not (identity.cluster_id or awaits_id):
         raise DamagedStore(path=path, detail="the cluster id is missing, or this node is missing in the members")
     return identity
+
+
+def read_intact_identity(directory: Path) -> NodeIdentity | None:
+    """Return the identity in a directory, or None if it is missing or damaged."""
+    try:
+        return read_identity(directory)
+    except DamagedStore:
+        return None
 
 
 def require_identity(directory: Path) -> NodeIdentity:

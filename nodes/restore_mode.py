@@ -114,7 +114,7 @@ async def serve_until_restored(
     """
     service = RestoringService(config, _build_snapshot_loader(config, data), server.authorizer)
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
-    await start_rejecting_server(server, reasons.awaiting_restore(node_id=config.node_id))
+    await start_rejecting_server(server, lambda: reasons.awaiting_restore(node_id=config.node_id))
     _log.info("waiting for a snapshot to be restored", address=server.address)
     stopped = asyncio.ensure_future(stop.wait())
     replaced = asyncio.ensure_future(wait_for_successor(config, may_restore=False))

@@ -875,6 +875,14 @@ def staging_shares_authority(*, node_id: object, cluster: object) -> None:
     """
 
 
+@_row(OutOfService)
+def node_repairing(*, node_id: object, cause: object, step: object) -> None:
+    """Node {node_id} is repairing its store, because {cause}. At the moment, {step}.
+
+    Ask another node. See docs/runbooks/node-damaged.md.
+    """
+
+
 @_row(OutOfService, scope=Scope.COMMAND)
 def awaiting_replacement(*, address: object, cause: object) -> None:
     """The node at {address} has stopped with {cause}, and waits for its replacement.

@@ -9,6 +9,7 @@ from coordinator.health.conditions import Condition, Severity
 from coordinator.health.conditions import ConditionKind as Kind
 from coordinator.health.standby_rules import check_demotion, check_standby
 from coordinator.health.state import OBSERVER, ClockOffset, HealthState, compute_clock_skews, get_cluster_levels
+from coordinator.health.store_rules import check_stores, list_diverged_nodes
 from coordinator.health.upkeep_rules import check_upkeep
 from coordinator.health.window_rules import check_inventories, check_windows, format_run_command
 from coordinator.jobs.restore_texts import format_finish_command
@@ -54,6 +55,8 @@ _CLOCK_SKEW_WARNING_MS = 1_000
 # Daemons refuse each other's tokens if their clocks differ by more.
 _CLOCK_SKEW_ERROR_MS = 300_000
 _MIN_FREE_FRACTION = 0.1
+# A node cannot answer its leader during a write. A write of this length explains why the leader misses the node.
+_SILENCING_WRITE_MS = 500
 # As long as the coordinator waits for its own probe of a repository.
 _REPORTED_OUTAGE_MS = 15_000
 
@@ -114,12 +117,14 @@ def _build_wrong_cluster_condition(error: WrongCluster) -> Condition:
 def _check_members(state: HealthState) -> Iterator[Condition]:
     if state.cluster_error is not None:
         return
-    diverged = {*state.diverged_nodes, *(node for status in state.statuses.values() for node in status.diverged_nodes)}
+    diverged = list_diverged_nodes(state)
     leaders = [status for node, status in state.statuses.items() if status.leader_id == node]
     leader = max(leaders, key=lambda status: status.term, default=NodeStatus())
     silent_members = {member.node_id: member for member in leader.members if not member.active}
     for member, status in state.nodes:
         node = member.node_id
+        if isinstance(status, QuiesceError) and is_error(status, reasons.node_repairing):
+            continue
         if isinstance(status, QuiesceError) and is_error(status, reasons.awaiting_restore):
             yield _build_unfinished_restore_condition(state, node)
         elif isinstance(status, QuiesceError) and is_error(status, reasons.awaiting_replacement):
@@ -131,6 +136,9 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
                 "Start it, or open its port. If its machine is lost, replace it: docs/runbooks/node-lost.md",
                 detail=_get_error_detail(status),
             )  # fmt: skip
+        elif disk_condition := _find_slow_disk(status, is_silent=node in silent_members):
+            yield disk_condition
+            yield from _check_state_transfer(leader, node)
         elif node in silent_members and node != leader.node_id:
             yield Condition(
                 Kind.NODE_DOWN, str(node), _ERROR, f"Node {node} runs, but does not answer node {leader.node_id}.",
@@ -139,12 +147,26 @@ def _check_members(state: HealthState) -> Iterator[Condition]:
         elif node not in diverged and state.has_leader:
             yield from _check_serving(status)
             yield from _check_state_transfer(leader, node)
-        # A damaged node has a condition of its own, with the same remedy.
-        if node in diverged and not (isinstance(status, NodeStatus) and status.scrub.damage):
-            yield Condition(
-                Kind.NODE_DIVERGED, str(node), _ERROR, f"Node {node} has other records than the majority.",
-                "Replace it: docs/runbooks/node-lost.md",
-            )  # fmt: skip
+
+
+def _find_slow_disk(status: NodeStatus, *, is_silent: bool) -> Condition | None:
+    """Return the condition of a node whose disk is slow or hangs. `is_silent`: it does not answer the leader."""
+    node = status.node_id
+    disk = status.disk_latency
+    if disk.hanging or (is_silent and disk.pending_ms >= _SILENCING_WRITE_MS and not disk.slow):
+        return Condition(
+            Kind.DISK_SLOW, str(node), _ERROR, f"The disk of node {node} hangs.",
+            "Check the volume and the kernel log, and whether the file system is frozen: docs/guide/production.md",
+            detail=f"A write in {disk.path} has not returned for {format_duration(disk.pending_ms / 1000)}",
+        )  # fmt: skip
+    has_other_fault = is_silent and disk.fsync_ms < _SILENCING_WRITE_MS
+    if disk.slow and not has_other_fault:
+        return Condition(
+            Kind.DISK_SLOW, str(node), _WARNING, f"The disk of node {node} is slow.",
+            "Check whether the volume is throttled, failing, or busy with other work: docs/guide/production.md",
+            detail=f"An fsync in {disk.path} takes {disk.fsync_ms:,} ms",
+        )  # fmt: skip
+    return None
 
 
 def _build_lost_node_condition(state: HealthState, node: int, error: QuiesceError) -> Condition:
@@ -192,8 +214,8 @@ def _check_state_transfer(leader: NodeStatus, node: int) -> Iterator[Condition]:
         if transfer.node_id == node and transfer.obstacle:
             yield Condition(
                 Kind.STATE_TRANSFER_SLOW, str(node), _ERROR, f"The state transfer to node {node} does not end.",
-                "Repair its disk or its network, or lower `checkpoint_rate` to its speed. Then transfer the "
-                "leadership, to begin again: docs/guide/membership.md",
+                "If the writes outpace it, reduce them, or raise `checkpoint_rate` or `log_retention`. Otherwise "
+                "repair the disk or the network of the node: docs/guide/membership.md",
                 detail=f"Obstacle: {transfer.obstacle}",
             )  # fmt: skip
         elif transfer.node_id == node and transfer.write_limit:
@@ -201,26 +223,6 @@ def _check_state_transfer(leader: NodeStatus, node: int) -> Iterator[Condition]:
                 Kind.STATE_TRANSFER_SLOW, str(node), _WARNING, f"Writes are slowed until node {node} has the store.",
                 "Wait, and keep the leader. Or raise `checkpoint_rate` or `log_retention`: docs/guide/membership.md",
                 detail=f"The leader accepts {format_size(transfer.write_limit)} of writes per second",
-            )  # fmt: skip
-
-
-def _check_scrubs(state: HealthState) -> Iterator[Condition]:
-    for node, status in state.statuses.items():
-        scrub = status.scrub
-        if scrub.damage:
-            service = (
-                "It serves no reads" if node in status.diverged_nodes else "It still serves, and may answer wrongly"
-            )
-            yield Condition(
-                Kind.NODE_DAMAGED, str(node), _ERROR, f"The store of node {node} is damaged.",
-                "Replace it: docs/runbooks/node-lost.md", detail=f"The scrub has found that {scrub.damage}. {service}",
-            )  # fmt: skip
-        elif 0 < scrub.deadline_ms < status.clock_ms:
-            period = format_duration(scrub.period_ms / 1000)
-            yield Condition(
-                Kind.SCRUB_OVERDUE, str(node), _WARNING, f"Node {node} has not checked its store within {period}.",
-                "Remove the obstacle. Without one, wait, or raise `scrub_period`: docs/how-backups-work.md",
-                detail=scrub.obstacle and f"Obstacle: {scrub.obstacle}",
             )  # fmt: skip
 
 
@@ -661,7 +663,7 @@ _RULES = (
     check_demotion,
     *_BACKUP_RULES,
     _check_members,
-    _check_scrubs,
+    check_stores,
     _check_disks,
     _check_repositories,
     check_inventories,

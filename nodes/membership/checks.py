@@ -57,6 +57,8 @@ def check_can_drain(
     for voter_id, voter in sorted(voters.items()):
         if voter_id != node_id and voter_id in diverged:
             raise ClusterDegraded(detail=f"node {voter_id} has diverged and serves no reads")
+        if voter.repairing:
+            raise ClusterDegraded(detail=f"node {voter_id} is repairing its store")
         if not voter.active:
             raise ClusterDegraded(detail=f"node {voter_id} does not answer")
         lag = last_index - voter.match
@@ -79,7 +81,7 @@ def check_learner_caught_up(node_id: int, learner: PeerProgress | None, last_ind
         raise _build_temporary_refusal(
             match_index, last_index, f"node {node_id} does not answer; it gets its vote when it runs"
         )
-    if not learner.match:
+    if not learner.match or learner.repairing:
         # Without a match index the node has no data. The lag says nothing then: the store may hold much more than the
         # log.
         raise _build_temporary_refusal(

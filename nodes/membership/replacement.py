@@ -9,7 +9,6 @@ The process restarts itself before and after the wait. So no thread, port or ope
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import os
 import threading
@@ -20,7 +19,7 @@ from typing import NoReturn
 import structlog
 
 from nodes.config import NodeConfig
-from nodes.data_directory import DataDirectory, NodeIdentity, read_identity
+from nodes.data_directory import DataDirectory, NodeIdentity, read_intact_identity
 from nodes.membership.join import build_identity_if_added, create_joined_node, fetch_member_lists
 from nodes.serving.calls import start_rejecting_server
 from quiesce import reasons
@@ -45,7 +44,7 @@ _log = structlog.get_logger("replacement")
 
 def adopt_successor_id(config: NodeConfig) -> NodeConfig:
     """Return the configuration for the node in the data directory, which may be a successor of the configured one."""
-    identity = _read_intact_identity(config)
+    identity = _find_identity(config)
     if identity is None or identity.node_id == config.node_id:
         return config
     if not is_same_or_successor(identity.node_id, config.node_id):
@@ -96,7 +95,9 @@ async def serve_until_replaced(config: NodeConfig, data: DataDirectory, server: 
     """
     _log.error("waiting for an operator to replace this node", cause=cause.name, error=str(cause))
     # Callers cannot be authenticated here. So they get only the name of the cause, and the log has the details.
-    await start_rejecting_server(server, reasons.awaiting_replacement(address=config.advertise, cause=cause.name))
+    await start_rejecting_server(
+        server, lambda: reasons.awaiting_replacement(address=config.advertise, cause=cause.name)
+    )
     try:
         identity = await wait_for_successor(config, may_restore=is_error(cause, reasons.directory_lost))
     finally:
@@ -140,7 +141,7 @@ def _build_successor_identity(config: NodeConfig, member_list: MemberList) -> No
 
 def _find_successor_id(config: NodeConfig, member_list: MemberList) -> int | None:
     """Return the id of the node that replaces this one at its address, if the answer is from this node's cluster."""
-    identity = _read_intact_identity(config)
+    identity = _find_identity(config)
     if identity is not None and identity.cluster_id:
         is_own_cluster = identity.cluster_id == member_list.cluster_id
     else:
@@ -158,13 +159,11 @@ def _find_successor_id(config: NodeConfig, member_list: MemberList) -> int | Non
 
 
 def _list_peer_addresses(config: NodeConfig) -> tuple[str, ...]:
-    identity = _read_intact_identity(config)
+    identity = _find_identity(config)
     stored_members = {} if identity is None else identity.members
     addresses = map(to_client_address, (*config.join, *config.members.values(), *stored_members.values()))
     return tuple(sorted(set(addresses) - {to_client_address(config.advertise)}))
 
 
-def _read_intact_identity(config: NodeConfig) -> NodeIdentity | None:
-    with contextlib.suppress(DamagedStore):
-        return read_identity(config.data)
-    return None
+def _find_identity(config: NodeConfig) -> NodeIdentity | None:
+    return read_intact_identity(config.data) or DataDirectory(config.data).read_identity_copy()

@@ -68,6 +68,8 @@ class CheckpointReceiver:
         self._installing: asyncio.Task[bool] | None = None
         self._expiry: asyncio.TimerHandle | None = None
         self._running = False
+        # The free space that the last refused checkpoint would have needed, with the reserve. 0: none was refused.
+        self.needed_free_bytes = 0
 
     def start(self) -> None:
         """Accept checkpoints. Files from before a restart are kept as long as the sender may resume."""
@@ -84,6 +86,11 @@ class CheckpointReceiver:
                 task.cancel()
             await asyncio.wait(tasks)
         self._executor.shutdown(wait=False)
+
+    async def wait_for_installation(self) -> None:
+        """Wait until a running installation has ended, or has timed out."""
+        if self._installing is not None:
+            await asyncio.wait([self._installing], timeout=self._options.checkpoint_stall_s)
 
     async def accept_offer(self, sender: int, offer: StateOffer) -> ReceivedState:
         """Return which parts of a checkpoint of node `sender` this node has already.
@@ -136,6 +143,8 @@ class CheckpointReceiver:
             raise reasons.node_overloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
         receiving.result()
         _log.info("checkpoint received", sender=sender, index=index, bytes=header.total_bytes)
+        # The sender may have found damage in its store during the transfer.
+        self._options.check_store_sender(sender)
         # The installation continues even if this call is cancelled.
         self._installing = asyncio.create_task(self._install_and_clean_up(header, index))
         if not await asyncio.shield(self._installing):
@@ -167,6 +176,7 @@ class CheckpointReceiver:
         leader = self._leader()
         if leader not in (0, sender):
             raise NotLeader(node_id=sender, leader_address=f"node {leader}")
+        self._options.check_store_sender(sender)
         if self._installing is not None:
             raise reasons.node_overloaded(node_id=self._node_id, detail=_BUSY, retry_ms=_RETRY_MS)
         if self._receiving is not None:
@@ -198,7 +208,9 @@ class CheckpointReceiver:
         """Raise DiskFull if `needed_bytes` more bytes would use the disk's reserve. Runs on the checkpoint thread."""
         stat = os.statvfs(self._directory.parent)
         free, reserve = stat.f_bavail * stat.f_frsize, self._options.get_reserve_bytes()
+        self.needed_free_bytes = 0
         if free - needed_bytes < reserve:
+            self.needed_free_bytes = reserve + needed_bytes
             _log.warning("not enough free space for a checkpoint", free=free, needed=reserve + needed_bytes)
             raise reasons.disk_full(
                 node_id=self._node_id, path=self._directory, free=free, reserve=reserve + needed_bytes

@@ -15,21 +15,24 @@ import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
-from typing import cast
+from typing import TypeVar, cast
 
 import structlog
 
 from nodes.raft.applier import Applier, Outcomes, StateMachine
 from nodes.raft.checkpoint_receiver import CheckpointReceiver
 from nodes.raft.checkpoint_sender import CheckpointSender
-from nodes.raft.membership import RemovalWatcher, parse_membership_change
+from nodes.raft.log import SECTOR_BYTES
+from nodes.raft.membership import RemovalWatcher, parse_membership_change, read_logged_membership
 from nodes.raft.node import ConsensusStatus, Proposal, RaftEffects, RaftEvent, RaftNode, RaftThread, WaitingReader
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.peers import Peers, PeerService
 from nodes.raft.startup import recover_raft_state
+from nodes.raft.timing import OperationTimer
 from nodes.raft.transport import PeerHandlers
 from quiesce import reasons
 from quiesce.errors import (
@@ -42,11 +45,12 @@ from quiesce.errors import (
     Unavailable,
 )
 from quiesce.limits import MEBIBYTE, MESSAGE_BYTES
-from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NodeRole
+from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER, NodeRole
 from quiesce.v1.peer_pb2 import Command, LogEntry, Membership, Outcome
 from quiesce_core.server.shares import PRINCIPAL, SOLE_USER, CallerClass, Pool, Principal, Slot
 
 _log = structlog.get_logger(__name__)
+Result = TypeVar("Result")
 _PROPOSAL_ID_MODULUS = 1 << 64
 _RETRY_MS = 100
 # An entry that is too large for a message would block every follower forever.
@@ -125,6 +129,7 @@ class Consensus:
             options=self._options,
             on_unreachable=self._on_unreachable,
             on_refused=lambda peer: self._removal_watcher.record_refusal(peer),  # noqa: PLW0108 - it is created below
+            get_first_log_index=lambda: self._node.status.first_index,
         )
         self._removal_watcher = RemovalWatcher(
             get_other_voters=lambda: self.peers.voters - {node_id},
@@ -144,23 +149,27 @@ class Consensus:
             on_delivered=lambda peer: self._post(lambda: self._node.on_checkpoint_delivered(peer)),
             on_sent=lambda peer, installed: self._post(lambda: self._node.on_checkpoint_sent(peer, installed)),
         )
+        self.state_receiver = CheckpointReceiver(
+            node_id=node_id,
+            directory=directory / "incoming",
+            leader=lambda: self._node.status.leader,
+            install=self._install_checkpoint,
+            options=self._options,
+        )
         self._service = PeerService(
             node_id=node_id,
             cluster_id=cluster_id,
             cluster_name=cluster_name or cluster_id,
             peers=self.peers,
             thread=self._thread,
-            checkpoints=CheckpointReceiver(
-                node_id=node_id,
-                directory=directory / "incoming",
-                leader=lambda: self._node.status.leader,
-                install=self._install_checkpoint,
-                options=self._options,
-            ),
+            checkpoints=self.state_receiver,
+            on_replica_report=lambda peer, report: self._post(lambda: self._node.on_replica_report(peer, report)),
             options=self._options,
             get_acknowledged_position=lambda node: self._node.get_acknowledged_position(node),  # noqa: PLW0108 - created by `start`
         )
         self._started = self._running = False
+        # Whether the Raft thread is stuck in a write. The monitor of the disk sets it.
+        self.is_disk_hanging = False
         # Set by `start`.
         self._loop: asyncio.AbstractEventLoop
         self._node: RaftNode
@@ -181,10 +190,11 @@ class Consensus:
         self._applier.start()
         self._thread.start(self._node)
         self._started = True
-        if (membership := self._state.membership) is not None:
+        membership = self._state.membership if self._options.has_store else read_logged_membership(self._node.log)
+        if membership is not None:
             self._update_membership(membership)
         self.peers.start()
-        self._service.checkpoints.start()
+        self.state_receiver.start()
         self._running = True
 
     def _recover_node(self) -> None:
@@ -232,7 +242,7 @@ class Consensus:
         if not self._running:
             return
         self._running = False
-        await self._service.checkpoints.stop()
+        await self.state_receiver.stop()
         await self.state_transfers.stop()
         await self._removal_watcher.stop()
         await self.peers.stop()
@@ -296,7 +306,7 @@ class Consensus:
         membership_event: Callable[[], None] | None = None,
     ) -> Sequence[Outcome]:
         """Pass a proposal to the Raft thread, or the event that changes the members, and wait for the outcomes."""
-        if not self._running or self._node.status.role != NODE_ROLE_LEADER:
+        if not self._running or self.is_disk_hanging or self._node.status.role != NODE_ROLE_LEADER:
             raise self.build_not_leader_error()
         proposal_id, data, commands = proposal
         size = len(data)
@@ -309,6 +319,7 @@ class Consensus:
             # The largest write must also fit beside a user who holds a whole share.
             amount = min(amount, self.proposal_bytes.capacity // _FIRST_PROPOSAL_DIVISOR)
         slot = self.proposal_bytes.acquire(principal, amount)
+        self.state_transfers.pacer.record_write(size)
         if membership_event is None:
             self._enqueued_commands += commands
         outcomes: asyncio.Future[Sequence[Outcome]] = self._loop.create_future()
@@ -345,7 +356,7 @@ class Consensus:
         Raises:
             NotLeader, NoLeader, NodeOverloaded: it would not.
         """
-        if not self._running or self._node.status.role != NODE_ROLE_LEADER:
+        if not self._running or self.is_disk_hanging or self._node.status.role != NODE_ROLE_LEADER:
             raise self.build_not_leader_error()
         pool = self.proposal_bytes
         # In a pool that is half empty, each user has a share. This saves the exact check for nearly all writes.
@@ -510,17 +521,54 @@ class Consensus:
         if status.role != NODE_ROLE_LEADER:
             self.state_transfers.cancel_transfers()
 
+    # --- damage in the log
+
+    async def scrub_log(self, *, only_last_segment: bool = False) -> None:
+        """Read the files of the log from the disk. If one is damaged, rewrite the log from memory."""
+        segments = await self._run_on_raft_thread(self._node.log.list_segments)
+        for segment in segments[-1:] if only_last_segment else segments:
+            if not await asyncio.to_thread(segment.is_intact, self._options.disk):
+                durable_index = await self.await_progress()
+                await self._run_on_raft_thread(partial(self._node.repair_log, segment.path, durable_index))
+
+    def take_log_repair(self) -> bool:
+        """Return whether the log was rewritten since the last call, at the start or by `scrub_log`."""
+        was_repaired = self._node.log.was_repaired
+        self._node.log.was_repaired = False
+        return was_repaired
+
     # --- status
 
-    async def await_progress(self) -> None:
-        """Return when the Raft thread and the applier have processed what is waiting, and the state is durable."""
-        done = asyncio.Event()
-        self._post(lambda: self._applier.request_sync(lambda _: self._call_on_loop(done.set)))
-        await done.wait()
+    async def await_progress(self) -> int:
+        """Wait until the Raft thread and the applier have processed what is waiting. Return the durable index."""
+        index: asyncio.Future[int] = self._loop.create_future()
+        self._post(lambda: self._applier.request_sync(partial(self._call_on_loop, _resolve_future, index)))
+        return await index
 
     def get_status(self) -> ConsensusStatus:
         """Return the node's status. The numbers are up to one tick old."""
-        return self._node.build_status(removed=self.peers.removed) if self._started else ConsensusStatus()
+        if not self._started:
+            return ConsensusStatus()
+        status = self._node.build_status(removed=self.peers.removed)
+        if self.is_disk_hanging and status.role == NODE_ROLE_LEADER:
+            # The Raft thread cannot learn that another node was elected. Its old claim would draw clients back here.
+            return replace(status, role=NODE_ROLE_FOLLOWER, leader_id=0, peers={})
+        return status
+
+    @property
+    def fsync_timer(self) -> OperationTimer:
+        """The durations of the writes to the log."""
+        return self._node.log.timer
+
+    @property
+    def apply_timer(self) -> OperationTimer:
+        """The durations of the apply."""
+        return self._applier.timer
+
+    def probe_disk(self) -> None:
+        """Append a record that changes nothing to the log, so that `fsync_timer` gets a new measurement."""
+        if self._options.accepts_append(SECTOR_BYTES):
+            self._post(lambda: self._node.log.append(self._node.log.state.hard_state, []))
 
     @property
     def is_leader(self) -> bool:
@@ -533,6 +581,11 @@ class Consensus:
         """Schedule a call on the event loop, unless the loop is closed. Any thread may call it."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(callback, *args)
+
+    async def _run_on_raft_thread(self, function: Callable[[], Result]) -> Result:
+        result: asyncio.Future[Result] = self._loop.create_future()
+        self._post(lambda: self._call_on_loop(_resolve_future, result, function()))
+        return await result
 
     def _on_membership_applied(self, index: int, membership: Membership | None, outcomes: Outcomes) -> None:
         """Pass on the membership that the applier reports.
@@ -563,19 +616,19 @@ class Consensus:
     async def _install_checkpoint(self, directory: Path, message: bytes, index: int) -> bool:
         """Install a received checkpoint. Return whether the node took it."""
         result: asyncio.Future[bool] = self._loop.create_future()
-
-        def set_result(installed: bool) -> None:
-            if not result.done():
-                result.set_result(installed)
-
-        self._post(
-            lambda: self._node.install_checkpoint(directory, message, index, partial(self._call_on_loop, set_result))
-        )
+        on_done = partial(self._call_on_loop, _resolve_future, result)
+        self._post(lambda: self._node.install_checkpoint(directory, message, index, on_done))
         return await result
 
     def _discard_checkpoint(self, directory: Path) -> None:
         """Remove the remaining files of a received checkpoint."""
         self._loop.run_in_executor(None, partial(shutil.rmtree, directory, ignore_errors=True))
+
+
+def _resolve_future(future: asyncio.Future[Result], result: Result) -> None:
+    """Set the result, unless the caller has stopped waiting."""
+    if not future.done():
+        future.set_result(result)
 
 
 def encode_protobuf_field(field_number: int, data: bytes) -> bytes:

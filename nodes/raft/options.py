@@ -59,8 +59,10 @@ class ConsensusOptions:
     # Above `compact_bytes` the log is compacted. At least `keep_bytes` remain for slow followers.
     compact_bytes: int = 64 * MEBIBYTE
     keep_bytes: int = 16 * MEBIBYTE
-    # Up to this size, the log keeps all entries that live followers still need.
+    # Up to this size, the log keeps all entries that another node still needs, even if that node is down.
     hold_bytes: int = HOLD_BYTES
+    # Whether the disk is nearly full. The log is then not kept for nodes that are down.
+    is_space_low: Callable[[], bool] = lambda: False
 
     # Bytes per second for all checkpoint transfers together. 0: no limit.
     checkpoint_rate: int = DEFAULT_CHECKPOINT_RATE
@@ -78,6 +80,13 @@ class ConsensusOptions:
 
     # A removed node waits at most this long until a majority of the others knows of its removal.
     removal_timeout_s: float = 30.0
+
+    # A node that may have lost the end of its log delays its vote for at most this long.
+    vote_delay_s: float = 30.0
+    # False during a repair: the node stores entries and votes, but applies nothing and never campaigns.
+    has_store: bool = True
+    # Raises an error if this node must not accept a checkpoint from the node with this id.
+    check_store_sender: Callable[[int], None] = lambda _: None
 
     # The highest command level that this node supports. It reports this to the other nodes.
     level: int = 0

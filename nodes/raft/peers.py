@@ -30,6 +30,7 @@ from quiesce.v1.peer_pb2 import (
     PeerHello,
     RaftBatch,
     ReceivedState,
+    ReplicaReport,
     StateChunk,
     StateInstalled,
     StateOffer,
@@ -53,6 +54,8 @@ class DiskState(NamedTuple):
     dropped_databases: int = 0
     reserve_exhausted: bool = False
     change_log_limit: int = 0
+    fsync_ms: int = 0
+    disk_slow: bool = False
 
 
 class Peers:
@@ -71,9 +74,11 @@ class Peers:
         options: ConsensusOptions,
         on_unreachable: Callable[[int], None],
         on_refused: Callable[[int], None],
+        get_first_log_index: Callable[[], int] = lambda: 0,
     ) -> None:
         self._node_id = node_id
         self._members = dict(members)
+        self._get_first_log_index = get_first_log_index
         # How this node introduces itself to the others.
         self.hello = PeerHello(
             cluster_id=cluster_id,
@@ -90,6 +95,9 @@ class Peers:
         self.disk_state = DiskState()
         # What the voters have reported about their disks.
         self._disk_states: dict[int, DiskState] = {}
+        # What this node reports about its store, and the last report of each other node.
+        self.replica_report = ReplicaReport()
+        self.replica_reports: dict[int, ReplicaReport] = {}
         self._clocks = PeerClocks(options.monotonic)
         self._links: dict[int, PeerLink] = {}
         self._non_members: list[int] = []
@@ -158,6 +166,13 @@ class Peers:
         self.disk_state = disk_state
         for link in self._links.values():
             link.disk_state = disk_state
+
+    def report_replica(self, report: ReplicaReport) -> None:
+        """Send a report to all peers, unless it equals the last one."""
+        if report != self.replica_report:
+            self.replica_report = report
+            for link in self._links.values():
+                link.send_replica_report(report)
 
     def get_voter_disk_states(self) -> dict[int, DiskState]:
         """Return what the other voters have reported about their disks. A removed node no longer counts."""
@@ -255,8 +270,10 @@ class Peers:
             disk_state=self.disk_state,
             on_unreachable=self._on_unreachable,
             on_refused=self._on_refused,
+            get_first_log_index=self._get_first_log_index,
         )
         self._links[node] = link
+        link.send_replica_report(self.replica_report)
         link.start()
 
     def _close_link(self, node: int) -> None:
@@ -321,7 +338,9 @@ class PeerService:
         checkpoints: CheckpointReceiver,
         options: ConsensusOptions,
         get_acknowledged_position: Callable[[int], tuple[int, int]],
+        on_replica_report: Callable[[int, ReplicaReport], None],
     ) -> None:
+        self._on_replica_report = on_replica_report
         self._node_id = node_id
         self._cluster_id = cluster_id
         self._cluster_name = cluster_name
@@ -360,12 +379,17 @@ class PeerService:
                     batch.dropped_databases,
                     batch.reserve_exhausted,
                     batch.change_log_limit,
+                    batch.fsync_ms,
+                    batch.disk_slow,
                 )
                 self._peers.record_contact(sender, address, batch.clock_ms, disk_state)
+                if batch.HasField("replica"):
+                    self._peers.replica_reports[sender] = batch.replica
+                    self._on_replica_report(sender, batch.replica)
                 messages = list(batch.messages)
                 size = sum(map(len, messages))
                 self._received_bytes += size
-                self._thread.inbox.put(PeerMessages(sender, messages, size))
+                self._thread.inbox.put(PeerMessages(sender, messages, size, batch.first_log_index))
                 # Poll, because the limit is rarely reached: a notification from the Raft thread would cost more.
                 while self._received_bytes - self._thread.peer_bytes_dequeued > max_bytes:  # noqa: ASYNC110
                     await asyncio.sleep(_BACKPRESSURE_POLL_S)
@@ -442,8 +466,10 @@ class PeerLink:
         disk_state: DiskState,
         on_unreachable: Callable[[int], None],
         on_refused: Callable[[int], None],
+        get_first_log_index: Callable[[], int] = lambda: 0,
     ) -> None:
         self._hello = hello
+        self._get_first_log_index = get_first_log_index
         self.peer_id = peer_id
         self.address = address
         # The address that the peer reports. After each failure the link switches between the two addresses.
@@ -455,6 +481,8 @@ class PeerLink:
         self._on_unreachable = on_unreachable
         self._on_refused = on_refused
         self._probe_pending = False
+        self._replica_report = ReplicaReport()
+        self._is_report_pending = False
         self._queue: deque[bytes] = deque()
         self._queued_bytes = 0
         self._queue_full = False
@@ -490,6 +518,13 @@ class PeerLink:
         self._probe_pending = True
         self._wakeup.set()
 
+    def send_replica_report(self, report: ReplicaReport) -> None:
+        """Send a report now, and again on each new connection. An empty report is not sent."""
+        self._replica_report = report
+        if report.health:
+            self._is_report_pending = True
+            self.send_probe()
+
     async def _run_send_loop(self) -> None:
         clock = asyncio.get_running_loop().time
         backoff_s, last_healthy_at, warned = _MIN_BACKOFF_S, clock(), False
@@ -499,6 +534,7 @@ class PeerLink:
                 address = to_internal_address(self.address)
                 async with open_peer_call(self.peer_id, address, PeerHello.METHOD_SEND_MESSAGES, self._hello) as call:
                     connected_at = clock()
+                    self.send_replica_report(self._replica_report)
                     call.ended.add_done_callback(lambda _: self._wakeup.set())
                     while True:
                         while not self._queue and not self._probe_pending and not call.ended.done():
@@ -532,4 +568,12 @@ class PeerLink:
             messages.append(self._queue.popleft())
             size += len(messages[-1])
         self._queued_bytes -= size
-        return RaftBatch(messages=messages, clock_ms=int(self._clock() * 1000), **self.disk_state._asdict())
+        report = self._replica_report if self._is_report_pending else None
+        self._is_report_pending = False
+        return RaftBatch(
+            replica=report,
+            messages=messages,
+            clock_ms=int(self._clock() * 1000),
+            first_log_index=self._get_first_log_index(),
+            **self.disk_state._asdict(),
+        )

@@ -57,6 +57,7 @@ _HEADER = struct.Struct(">IB")
 _READ_BYTES = 256 << 10
 _LARGE_FRAME_BYTES = MEBIBYTE + (64 << 10)
 _CONNECT_TIMEOUT_S = 5.0
+_STARTING = "the node is still starting"
 _ACCEPT_RETRY_S = 0.1
 # After its answer, a server reads what still arrives. If it closed the connection at once, the caller could lose the
 # answer.
@@ -413,7 +414,7 @@ class PeerServer:
             "internal_connections", PEER_CONNECTIONS, stranger_share=0.5
         )
         self._handlers: PeerHandlers = {}
-        self._refusal_detail = "the node is still starting"
+        self._refusal_detail = _STARTING
         self._calls: set[IncomingCall] = set()
         self._large_frame_slots = asyncio.Semaphore(PEER_LARGE_FRAMES)
         self._listener: socket.socket | None = None
@@ -439,7 +440,8 @@ class PeerServer:
         self._handlers, self._refusal_detail = handlers, refusal_detail
 
     async def stop(self) -> None:
-        """Cancel all calls, and close the port."""
+        """Cancel all calls, and close the port. `start` may follow."""
+        self.set_handlers({}, _STARTING)
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()

@@ -19,6 +19,8 @@ _MAX_FIRST_DELAY_MS = 3_600_000
 # Bytes per second. A worker needs a small part of a processor for them.
 NORMAL_RATE = 16 * MEBIBYTE
 RATE_DURING_BACKUP = MEBIBYTE
+# Every user may read the status of a node, so this text names no file.
+DAMAGED_FILE = "a file of its store is damaged or missing"
 
 
 class ScrubStage(StrEnum):

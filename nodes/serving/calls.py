@@ -47,7 +47,7 @@ class ClientCalls:
         other_addresses: returns the addresses of the other members, for the errors of refused reads.
         gate: the serving gate. It applies to reads but not to changes, because a drained leader must still write.
         has_leader: returns whether this node knows a leader.
-        on_damage: called with disk damage that a read has found. The node must stop then.
+        on_damage: called with disk damage that a read has found. The node must stop serving then.
         admission: gets the pools of the services.
         max_scans: maximum number of running scans and open views.
     """
@@ -152,7 +152,8 @@ class ReadCall:
     """Context manager for a read. Its value is the number of seconds that the read may wait.
 
     The read ends with OutOfService if the gate cuts it off, or if it finds damage on this node's disk. The caller then
-    reads from another node, and after damage this node stops. A scan ends with NodeOverloaded if its slot is evicted.
+    reads from another node, and after damage this node repairs itself. A scan ends with NodeOverloaded if its slot is
+    evicted.
     """
 
     __slots__ = ("_calls", "_cancel_reason", "_context", "_gated", "_scan", "_scope", "_slot")
@@ -215,15 +216,15 @@ class ReadCall:
                 calls.gate.end_read()
 
 
-async def start_rejecting_server(server: RpcServer, error: QuiesceError) -> None:
-    """Start the server of a node that cannot serve clients yet. Calls to services that it does not have get `error`.
+async def start_rejecting_server(server: RpcServer, build_error: Callable[[], QuiesceError]) -> None:
+    """Start the server of a node that cannot serve clients. Calls to services that it does not have get an error.
 
     Raises:
         AddressInUse: the address is in use, or does not belong to this machine.
     """
-    server.grpc.add_generic_rpc_handlers((RejectingRpcHandler(error),))
+    server.grpc.add_generic_rpc_handlers((RejectingRpcHandler(build_error),))
     if server.authorizer is not None:
-        server.authorizer.not_ready_error = error
+        server.authorizer.build_not_ready_error = build_error
     for service in CLIENT_SERVICES:
         await server.set_serving(service, False)
     await server.set_serving("", True)
@@ -233,8 +234,8 @@ async def start_rejecting_server(server: RpcServer, error: QuiesceError) -> None
 class RejectingRpcHandler(grpc.GenericRpcHandler):
     """Answers all calls to the other services of a node with one error. Add the services that the node has first."""
 
-    def __init__(self, error: QuiesceError) -> None:
-        self._error = error
+    def __init__(self, build_error: Callable[[], QuiesceError]) -> None:
+        self._build_error = build_error
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
         """Return the refusal for calls to the services of Quiesce, and None for health and reflection."""
@@ -243,4 +244,4 @@ class RejectingRpcHandler(grpc.GenericRpcHandler):
         return grpc.stream_stream_rpc_method_handler(self._reject_call) if refused else None
 
     async def _reject_call(self, _messages: Any, _context: Context) -> None:
-        raise self._error
+        raise self._build_error()

@@ -15,7 +15,7 @@ import shutil
 import threading
 import zlib
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -154,13 +154,7 @@ class Store:
         old_generation = self._published.generation
         number = int(old_generation.engine.directory.name.removeprefix("store-")) + 1
         new_directory = self.directory / f"store-{number}"
-        files.remove_tree(new_directory)
-        if not files.exists(directory / "CURRENT"):
-            raise DamagedStore(path=directory, detail="it does not contain a store")
-        files.sync_tree(directory)
-        files.move(directory, new_directory)
-        files.sync_tree(new_directory)
-        files.sync_directory(self.directory)
+        _move_checkpoint(directory, new_directory, files)
         generation = _Generation(files.open_engine(new_directory, strict_wal=True))
         with close_on_error(generation.engine.close):
             state = load_state(generation.engine)
@@ -335,6 +329,44 @@ class StoreFileSystem:
     def remove_tree(self, directory: Path) -> None:
         """Remove a directory tree, if it exists."""
         durable_files.remove_tree(directory)
+
+
+def replace_damaged_store(directory: Path, checkpoint: Path, aside: Path, files: StoreFileSystem) -> int:
+    """Replace a store that must not be opened with a checkpoint, and move its files to `aside`.
+
+    Returns the log index of the new store. The replacement is not atomic, so the caller must repeat it after a crash.
+
+    Raises:
+        DamagedStore, NodeBelowLevel: the checkpoint cannot be used. Nothing has changed.
+        DiskFailed: a disk operation failed.
+    """
+    with closing(files.open_engine(checkpoint, strict_wal=True)) as engine:
+        index = load_state(engine).applied[0]
+    if not index:
+        raise DamagedStore(path=checkpoint, detail="it does not contain a store")
+    files.make_directory(directory)
+    files.make_directory(aside)
+    files.sync_directory(directory.parent)
+    for old_directory in files.list_directories(directory):
+        files.remove_tree(aside / old_directory.name)
+        files.move(old_directory, aside / old_directory.name)
+    files.sync_directory(aside)
+    # The name must be new, because this process may still have the old store open, even if its directory was deleted.
+    new_directory = directory / f"store-{index}"
+    _move_checkpoint(checkpoint, new_directory, files)
+    files.write_durably(directory / CURRENT_FILE, encode_current_file(new_directory.name))
+    return index
+
+
+def _move_checkpoint(checkpoint: Path, target: Path, files: StoreFileSystem) -> None:
+    """Move a checkpoint into the directory of the store, durably."""
+    files.remove_tree(target)
+    if not files.exists(checkpoint / "CURRENT"):
+        raise DamagedStore(path=checkpoint, detail="it does not contain a store")
+    files.sync_tree(checkpoint)
+    files.move(checkpoint, target)
+    files.sync_tree(target)
+    files.sync_directory(target.parent)
 
 
 def encode_current_file(name: str) -> bytes:

@@ -309,7 +309,7 @@ class Authorizer:
         self.authenticate_user: Callable[[str, bool], Awaitable[Caller]] | None = None
         self.find_cached_user: Callable[[str, bool], Caller | None] = lambda _, __: None
         # The error for users until then.
-        self.not_ready_error: QuiesceError = NoLeader()
+        self.build_not_ready_error: Callable[[], QuiesceError] = NoLeader
         # Signed tokens that were verified, with the time of their next verification in Unix seconds.
         self._token_cache: dict[str, tuple[Caller, float]] = {}
         self.streams: set[UserStream] = set()
@@ -342,7 +342,7 @@ class Authorizer:
         if token.count(".") == 2:
             return self._authenticate_daemon(token)
         if self.authenticate_user is None:
-            raise self.not_ready_error.kind(**self.not_ready_error.fields)
+            raise self.build_not_ready_error()
         if (caller := self.find_cached_user(token, confirmed)) is not None:
             return caller
         with limit(context):

@@ -68,6 +68,16 @@ def repository_damaged(reader: ProductionReader) -> None:
     reader.run("unset QUIESCE_KEY_FILE")
 
 
+def node_damaged(reader: ProductionReader) -> None:
+    host = get_host(reader, 2)
+    host.daemons["node"].stop()
+    [manifest] = host.data.glob("store/*/MANIFEST-*")
+    manifest.write_bytes(b"")
+    reader.site.start(host.daemons["node"])
+    reader.wait_for("quiesce status", "Node 2 has repaired itself")
+    reader.follow("docs/runbooks/node-damaged.md")
+
+
 def node_lost(reader: ProductionReader) -> None:
     reader.direct("lost", "10.0.0.3")
     reader.direct("on", "10.0.0.3")
@@ -200,7 +210,11 @@ def failover(reader: ProductionReader) -> None:
 # Several incidents share a cluster, because its installation takes longer than most repairs.
 @pytest.mark.parametrize(
     "incidents",
-    [(wrong_data, repository_damaged, node_lost, disk_full), (majority_lost, ransomware), (key_leaked, failover)],
+    [
+        (wrong_data, repository_damaged, node_damaged, node_lost, disk_full),
+        (majority_lost, ransomware),
+        (key_leaked, failover),
+    ],
     ids=lambda incidents: "-".join(incident.__name__ for incident in incidents),
 )
 def test_runbooks(incidents: tuple[Callable[[ProductionReader], None], ...], tmp_path: Path) -> None:

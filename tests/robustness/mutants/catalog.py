@@ -5,6 +5,8 @@ from __future__ import annotations
 from tests.robustness.mutants.mutant import Mutant
 
 _SIMULATION = "tests.robustness.simulation --first 1 --seeds 200 --failures 1"
+_POWER_CUTS = "pytest tests/robustness/power_cuts"
+_SYNC_AUDIT = f"{_POWER_CUTS}/test_commands.py::test_everything_is_synced"
 
 MUTANTS = (
     # Durability: an acknowledged write survives, is applied once, and is seen by later reads.
@@ -26,11 +28,53 @@ MUTANTS = (
         },
     ),
     Mutant(
+        "repair-store-with-a-gap-opens",
+        breaks="a store that has lost one of its WALs serves wrong records",
+        kill="pytest tests/unit/nodes/store/test_write_stamps.py",
+        where="nodes.store.write_stamps:find_last_write_number",
+        changes={"len(rows) != 2": "False", "rows[1]": "rows[-1]"},
+    ),
+    Mutant(
+        "repair-store-with-mixed-families-opens",
+        breaks="a store with a shortened MANIFEST serves wrong records",
+        kill="pytest tests/unit/nodes/store/test_write_stamps.py",
+        where="nodes.store.write_stamps:find_last_write_number",
+        changes={"len(set(write_numbers.values())) > 1": "False"},
+    ),
+    Mutant(
+        "repair-from-unverified-peers",
+        breaks="a repair copies the hidden damage of the leader",
+        kill="pytest tests/unit/nodes/test_repair.py",
+        where="nodes.repair.comparison:ReplicaReports.find_repair_sources",
+        changes={"self._list_voters(ReplicaReport.HEALTH_VERIFIED)": "self._list_voters(*_HEALTHY)"},
+    ),
+    Mutant(
+        "repairing-node-campaigns",
+        breaks="a node without a store becomes the leader",
+        kill=_SIMULATION,
+        where="nodes.raft.node:RaftNode.__init__",
+        changes={"core.forbid_campaigns()": "pass"},
+    ),
+    Mutant(
+        "repaired-log-drops-unapplied-entries",
+        breaks="the rewrite of a damaged log loses acknowledged entries",
+        kill=_SIMULATION,
+        where="nodes.raft.startup:rewrite_log",
+        changes={"min(durable_index, status.applied)": "status.last_index"},
+    ),
+    Mutant(
+        "cut-log-votes-at-once",
+        breaks="a node that has lost the end of its log elects a leader without an acknowledged write",
+        kill="pytest tests/e2e/cluster/test_self_repair.py -k cut_log",
+        where="nodes.raft.node:RaftNode.__init__",
+        changes={"core.set_vote_delayed(True)": "pass"},
+    ),
+    Mutant(
         "torn-tail-is-kept",
         breaks="records after a torn record cannot be read",
         kill=_SIMULATION,
         where="nodes.raft.startup:recover_log",
-        changes={"disk.truncate(path, segment.length)": "pass"},
+        changes={"disk.truncate(path, length)": "pass"},
     ),
     Mutant(
         "recovery-trusts-the-page-cache",
@@ -89,9 +133,9 @@ self._applier.install_checkpoint(directory, lambda: self._post(finish_installati
         kill=_SIMULATION,
         where="nodes.store.store:Store.replace_with_checkpoint",
         changes={
-            "files.move(directory, new_directory)": """
+            "_move_checkpoint(directory, new_directory, files)": """
 files.write_durably(self.directory / CURRENT_FILE, encode_current_file(new_directory.name))
-files.move(directory, new_directory)
+_move_checkpoint(directory, new_directory, files)
 """
         },
     ),
@@ -122,6 +166,98 @@ self.store.commit(self.pending.drain_to_batch(), state)
         kill="pytest tests/unit/nodes/state/test_sessions.py -k retry_gets_the_first",
         where="nodes.state.sessions:Sessions.find_earlier_outcome",
         changes={"request.sequence in session.outcome_sizes": "False"},
+    ),
+    # Power cuts. The simulation replaces these functions. Only the tests of `_SYNC_AUDIT` run without root.
+    Mutant(
+        "log-is-never-synced",
+        breaks="a power cut loses acknowledged writes",
+        kill=f"{_POWER_CUTS}/test_cluster.py",
+        where="nodes.raft.disk:Disk.sync",
+        changes={"os.fdatasync(descriptor)": "pass"},
+    ),
+    Mutant(
+        "log-truncation-is-never-synced",
+        breaks="a torn tail returns after a power cut",
+        kill=f"{_POWER_CUTS}/test_files.py",
+        where="nodes.raft.disk:Disk.truncate",
+        changes={"call_with_disk_errors('fsync', path, os.fsync, descriptor)": "pass"},
+    ),
+    Mutant(
+        "node-directory-is-never-synced",
+        breaks="a power cut loses a new segment of the log",
+        kill=f"{_POWER_CUTS}/test_files.py",
+        where="quiesce_core.base.durable_files:sync_directory",
+        changes={"sync_path(directory)": "pass"},
+    ),
+    Mutant(
+        "store-wal-is-never-synced",
+        breaks="a power cut loses writes that the compacted log no longer contains",
+        kill=f"{_POWER_CUTS}/test_files.py",
+        where="nodes.store.engine:Engine.sync",
+        changes={"self._db.flush_wal(True)": "self._db.flush_wal(False)"},
+    ),
+    Mutant(
+        "restored-copy-is-never-synced",
+        breaks="a power cut empties the stores of all restored nodes but the first",
+        kill=f"{_SYNC_AUDIT}[restore]",
+        where="nodes.offline.restore:copy_directory_durably",
+        changes={"sync_path(target_directory / name)": "pass"},
+    ),
+    Mutant(
+        "salvaged-copy-is-never-synced",
+        breaks="a power cut empties the copied files of a salvaged store",
+        kill=f"{_SYNC_AUDIT}[salvage]",
+        where="nodes.offline.salvage:clone_store_directory",
+        changes={"durable_files.sync_tree(target)": "pass"},
+    ),
+    Mutant(
+        "new-directory-is-never-synced",
+        breaks="a power cut loses a new repository or data directory with all its files",
+        kill=f"{_SYNC_AUDIT}[copy]",
+        where="quiesce_core.base.durable_files:make_directories",
+        changes={"fsync(directory.parent)": "pass"},
+    ),
+    Mutant(
+        "repository-folder-is-never-synced",
+        breaks="a power cut loses a folder with the packs of a reported snapshot",
+        kill=f"{_SYNC_AUDIT}[copy]",
+        where="quiesce_core.repository.storage.storage:DirectoryStore._make_directory",
+        changes={"fsync(directory.parent)": "pass"},
+    ),
+    Mutant(
+        "deletion-is-never-synced",
+        breaks="a deleted snapshot returns after a power cut, perhaps without its packs",
+        kill=f"{_SYNC_AUDIT}[delete]",
+        where="quiesce_core.repository.storage.storage:DirectoryStore.delete",
+        changes={"os.fsync(descriptor)": "pass"},
+    ),
+    Mutant(
+        "parquet-part-is-never-synced",
+        breaks="after a power cut, an export has its manifest and empty parts",
+        kill=f"{_SYNC_AUDIT}[parquet]",
+        where="quiesce_tools.parquet.destination:_Directory.replace",
+        changes={"fsync(synced)": "pass"},
+    ),
+    Mutant(
+        "file-content-is-never-synced",
+        breaks="a power cut empties contexts, keys and the files of hosts",
+        kill=f"{_POWER_CUTS}/test_commands.py::test_cut_leaves_no_dead_end[ext4-init]",
+        where="quiesce_core.base.durable_files:AtomicFile.publish",
+        changes={"os.fsync(self.file.fileno())": "pass"},
+    ),
+    Mutant(
+        "file-name-is-never-synced",
+        breaks="a power cut loses a new context, key or export",
+        kill=f"{_SYNC_AUDIT}[context]",
+        where="quiesce_core.base.durable_files:AtomicFile.publish",
+        changes={"fsync(self.path.parent)": "pass"},
+    ),
+    Mutant(
+        "half-created-authority-is-refused",
+        breaks="after a power cut in its first start, `quiesce up` never starts again",
+        kill=f"{_POWER_CUTS}/test_up.py",
+        where="quiesce_core.server.certificates:_read_or_create_key",
+        changes={"not os.path.lexists(path)": "True"},
     ),
     # P1: Consistent.
     Mutant(
@@ -636,6 +772,20 @@ self.store.commit(self.pending.drain_to_batch(), state)
         kill="pytest tests/integration/quiesce_core/repository/test_copying.py -k concurrent_copy",
         where="quiesce_core.repository.upkeep.copying:copy_snapshot",
         changes={"writer_lease.abandon()": "writer_lease.release()"},
+    ),
+    Mutant(
+        "follower-keeps-no-log-for-absent-node",
+        breaks="a short absence costs a state transfer after a change of leader",
+        kill="pytest tests/integration/nodes/raft/test_state_transfer.py -k absent_node",
+        where="nodes.raft.node:RaftNode._find_compaction_index",
+        changes={"[self._first_log_indexes.get(status.leader, 0) - 1]": "[]"},
+    ),
+    Mutant(
+        "slow-leader-chooses-slow-successor",
+        breaks="leadership moves between slow disks",
+        kill="pytest tests/unit/nodes/disk/test_latency.py -k gives_way",
+        where="nodes.serving.leadership:NodeLeadership._get_handicap",
+        changes={"disk.disk_slow or is_equally_slow": "disk.disk_slow"},
     ),
     Mutant(
         "copy-ignores-slow-source",

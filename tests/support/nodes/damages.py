@@ -7,6 +7,9 @@ from pathlib import Path
 
 from nodes.store import keys
 from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Batch, Engine
+from quiesce import RID
+from quiesce_core._native import checksum_changes
+from quiesce_core.snapshot.checksums import add_to_checksum
 
 
 def alter_store(node: Path, alter: Callable[[Engine, Batch], None]) -> None:
@@ -32,6 +35,21 @@ def set_row(family: str, key: bytes, value: bytes | None) -> Callable[[Engine, B
             batch[key] = value
 
     return alter
+
+
+def change_record_with_checksum(database_id: int, rid: RID) -> Callable[[Engine, Batch], None]:
+    """Change a record together with its rolling checksum, as a bug in the apply would. No scrub can find that."""
+
+    def change_record(engine: Engine, batch: Batch) -> None:
+        key = keys.RECORD.pack(database_id, rid.cluster, rid.position)
+        old_value = engine.get(RECORDS, key) or b""
+        records: dict[bytes, bytes | None] = {key: old_value.replace(b"erson ", b"ersom ")}
+        [(_, change)] = checksum_changes(records, {key: old_value}, b"")
+        checksum_key = keys.checksum_key(database_id, rid.cluster)
+        checksum = add_to_checksum(engine.get(META, checksum_key) or b"", change)
+        engine.add_changes(batch, {RECORDS: records, META: {checksum_key: checksum}})
+
+    return change_record
 
 
 def lost_record(engine: Engine, batch: Batch) -> None:
