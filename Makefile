@@ -104,6 +104,12 @@ undos: $(TEST_GROUP) ## Compare generated undos and recoveries with a model: UND
 networks: tools ## Back up, copy, archive, prune and restore over SEEDS generated links (200) that are slow or interrupted; SEED=7
 	@$(BIN)/python -m tests.robustness.networks --count $(SEEDS) $(if $(SEED),--seed $(SEED))
 
+DAMAGES ?= 500
+.PHONY: damage
+damage: $(TEST_GROUP) ## Damage the files of one node of three under load, in DAMAGES generated cases (500); SEED=7
+	$(call say,damaged files: $(DAMAGES) cases)
+	@$(BIN)/python -m tests.robustness.damage --count $(DAMAGES) $(if $(SEED),--seed $(SEED))
+
 .PHONY: costs
 costs: $(TEST_GROUP) ## Search for the requests that take the most processor time; MINUTES=10, SEED=7
 	@$(BIN)/python -m tests.robustness.costs --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))

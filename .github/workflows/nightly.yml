@@ -29,6 +29,7 @@ jobs:
           - histories
           - undos
           - networks
+          - damage
           - costs MINUTES=10
           - fuzz
           - nemesis MINUTES=30

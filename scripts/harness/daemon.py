@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -111,6 +112,14 @@ class Daemon:
     def pause(self) -> None:
         """Stop it in its tracks: it keeps its sockets and answers nothing."""
         os.kill(self.pid, signal.SIGSTOP)
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether `pause` has taken effect. The threads of a process stop one by one."""
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            stats = [path.read_text() for path in Path(f"/proc/{self.pid}/task").glob("*/stat")]
+            return {stat.rpartition(")")[2].split()[0] for stat in stats} == {"T"}
+        return False
 
     def resume(self) -> None:
         os.kill(self.pid, signal.SIGCONT)

@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import IO, Any
 
 import quiesce_tools.cli.commands
+from nodes.store import engine
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce_core.daemon import child_main
 from quiesce_tools.__main__ import main
@@ -39,7 +40,14 @@ KEEP_PRIORITY_VARIABLE = "TEST_KEEP_PRIORITY"
 # If the launcher starts with this variable, the children of its daemons are forked, too. That is no default, because
 # other tests find these children by their command lines.
 FORK_CHILDREN_VARIABLE = "TEST_FORK_CHILDREN"
-_CHILD_MODULES = ("nodes.worker.programs", "coordinator.upkeep.archiver", "quiesce_core.repository.storage.bucket")
+# The total size of a forked node's memtables in bytes. No setting makes them small on a large disk.
+MEMTABLE_VARIABLE = "TEST_MEMTABLE_BYTES"
+_CHILD_MODULES = (
+    "nodes.worker.programs",
+    "nodes.scrub.worker",
+    "coordinator.upkeep.archiver",
+    "quiesce_core.repository.storage.bucket",
+)
 _REQUEST_BYTES = 1 << 20
 _PR_SET_PDEATHSIG = 1
 
@@ -215,6 +223,8 @@ if __name__ == "__main__":
         sys.argv = ["quiesce", *command]
         if KEEP_PRIORITY_VARIABLE in os.environ:
             _ignore_priority_changes()
+        if MEMTABLE_VARIABLE in os.environ:
+            engine.MEMTABLE_BYTES = int(os.environ[MEMTABLE_VARIABLE])
         if FORK_CHILDREN_VARIABLE in os.environ and command[0] in ("node", "coordinator"):
             _start_child_launcher()
         main()

@@ -21,6 +21,12 @@ class FaultIneffective(Exception):
     """A fault had no effect, so the run does not test it."""
 
 
+@dataclass(frozen=True, slots=True)
+class DamagedNode:
+    node: int
+    since_s: float
+
+
 @dataclass(slots=True)
 class FaultContext:
     nodes: Nodes
@@ -28,6 +34,8 @@ class FaultContext:
     watch: NodeMonitor
     recorder: Recorder
     site: BackupSite
+    # The node that may still be repairing its store. A repair outlasts the step that caused it.
+    damaged: DamagedNode | None = None
 
     async def leader(self) -> int:
         """Return the current leader. If other faults prevent an election, return the last leader.

@@ -63,13 +63,15 @@ class Nemesis:
     async def _step(self, step: FaultStep) -> None:
         field, recorder = self._field, self._field.recorder
         rng = Random(f"{self._seed} step {step.number}")
+        faults = [FAULTS[name]() for name in step.faults]
+        for fault in faults:
+            await fault.prepare(field)
         measured = StepMeasurement(step.faults, recorder.seconds())
         self.steps.append(measured)
         before = _done(field)
         begun: list[Fault] = []
         try:
-            for name in step.faults:
-                fault = FAULTS[name]()
+            for fault in faults:
                 begun.append(fault)
                 recorder.note(f"step {step.number}: {await fault.begin(field, rng)}")
             for name, fault in zip(step.faults, begun, strict=True):
@@ -102,6 +104,9 @@ class Nemesis:
         while measured.written_s < 0 or measured.read_s < 0:
             now = recorder.seconds()
             behind = [node for node, at in field.watch.read_at.items() if at < measured.healed_s]
+            # The next faults should meet a repair in progress, so the step of the damage does not wait for it.
+            if field.damaged and field.damaged.since_s >= measured.begun_s:
+                behind = [node for node in behind if node != field.damaged.node]
             if measured.read_s < 0 and not behind:
                 measured.read_s = now - measured.healed_s
             if measured.written_s < 0 and (later := _since(recorder.acknowledged, measured.healed_s)):

@@ -57,6 +57,9 @@ class Nodes:
         self._leaving: set[int] = set()
         self.stopped: set[int] = set()
 
+    def get_data(self, node: int) -> Path:
+        return self._cluster.data(node)
+
     def new(self) -> int:
         """Return a new node at a free place. It joins the cluster when it is started."""
         node = max(self.addresses) + 1
@@ -126,8 +129,7 @@ class Nodes:
 
     def is_stopped(self, node: int) -> bool:
         """Return whether the kernel reports the process as stopped."""
-        stat = Path(f"/proc/{self.daemons[node].pid}/stat").read_text()
-        return stat.rpartition(")")[2].split()[0] == "T"
+        return self.daemons[node].is_paused
 
     def surprises(self) -> list[str]:
         """Return the last output of each node that ended unexpectedly."""

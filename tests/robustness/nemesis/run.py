@@ -15,6 +15,7 @@ from tests.robustness.nemesis.backup_site import BackupSite, FailingBucket, buil
 from tests.robustness.nemesis.convergence import agreed_contents
 from tests.robustness.nemesis.fault_context import FaultContext
 from tests.robustness.nemesis.faults.schedule import steps
+from tests.robustness.nemesis.faults.stores import wait_for_repair
 from tests.robustness.nemesis.history import Operation
 from tests.robustness.nemesis.monitor import NodeMonitor
 from tests.robustness.nemesis.nemesis import Nemesis
@@ -78,7 +79,8 @@ async def run(
         BankWorkload(world),
         PaymentWorkload(world, directory, site.repository),
     ]
-    conductor = Nemesis(FaultContext(cluster, network, watch, recorder, site), seed)
+    field = FaultContext(cluster, network, watch, recorder, site)
+    conductor = Nemesis(field, seed)
     background: list[asyncio.Task[None]] = []
     try:
         await cluster.start(cluster.ids)
@@ -97,6 +99,7 @@ async def run(
         schedule = steps(Random(f"{seed} steps"), names)
         faults = asyncio.create_task(conductor.run(schedule, recorder.seconds() + 60 * minutes, names))
         await asyncio.gather(faults, *((standby.disturb(names, faults), operator.operate(faults)) if standby else ()))
+        await wait_for_repair(field)
         recorder.note("the end: everything is healed")
         await _wait_for_enough_operations(recorder, minutes)
         world.over.set()

@@ -26,7 +26,7 @@ from scripts.harness.standby import seed_standby, wait_for_indexes, wait_for_sta
 from scripts.harness.waiting import async_until
 from tests.robustness.nemesis.backup_site import BackupSite, FailingBucket
 from tests.robustness.nemesis.fault_context import FaultContext
-from tests.robustness.nemesis.faults.schedule import BUCKET_FAULTS, steps
+from tests.robustness.nemesis.faults.schedule import BUCKET_FAULTS, STORE_FAULTS, steps
 from tests.robustness.nemesis.monitor import NodeMonitor
 from tests.robustness.nemesis.nemesis import Nemesis
 from tests.robustness.nemesis.nodes import NamespacedCluster, Nodes
@@ -75,7 +75,9 @@ class StandbySite:
 
     async def disturb(self, names: list[str], primary_faults: asyncio.Task[None]) -> None:
         """Cause faults as long as the primary has some, and each one at least once."""
-        names, rng = [name for name in names if name not in BUCKET_FAULTS], Random(f"{self._seed} standby")
+        # The stores are copied and checked between the steps, so they must be intact.
+        names = [name for name in names if name not in BUCKET_FAULTS | STORE_FAULTS]
+        rng = Random(f"{self._seed} standby")
         for step in steps(rng, names) if names else ():
             if self.recorder.violated.is_set() or (primary_faults.done() and step.number > len(names)):
                 return

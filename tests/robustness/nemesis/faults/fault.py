@@ -10,6 +10,9 @@ from tests.robustness.nemesis.fault_context import FaultContext
 class Fault:
     """One fault: it begins, is confirmed to be in force, and is healed. Each object is used once."""
 
+    async def prepare(self, field: FaultContext) -> None:
+        """Wait until the fault may begin. No fault of its step is in force yet."""
+
     async def begin(self, field: FaultContext, rng: Random) -> str:
         """Begin the fault, and return a description for the log."""
         raise NotImplementedError

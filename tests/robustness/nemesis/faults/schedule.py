@@ -17,6 +17,7 @@ from tests.robustness.nemesis.faults.partitions import (
     SlowNetwork,
 )
 from tests.robustness.nemesis.faults.processes import Kill, LeaderTransfer, Pause, Restart
+from tests.robustness.nemesis.faults.stores import DamageStore
 
 BUCKET_FAULTS: dict[str, Callable[[], Fault]] = {
     "bucket fails": lambda: BucketFault(kill=False),
@@ -27,6 +28,10 @@ ARCHIVE_FAULTS: dict[str, Callable[[], Fault]] = {
     **BUCKET_FAULTS,
     "kill the archiver": lambda: KillArchiver(coordinator=False),
     "kill the coordinator": lambda: KillArchiver(coordinator=True),
+}
+STORE_FAULTS: dict[str, Callable[[], Fault]] = {
+    "destroy a store": lambda: DamageStore(is_fatal=True),
+    "damage a store": lambda: DamageStore(is_fatal=False),
 }
 FAULTS: dict[str, Callable[[], Fault]] = {
     "kill one": lambda: Kill("one"),
@@ -49,6 +54,7 @@ FAULTS: dict[str, Callable[[], Fault]] = {
     "transfer leadership": LeaderTransfer,
     "replace one": lambda: ReplaceNode("one"),
     "replace the leader": lambda: ReplaceNode("leader"),
+    **STORE_FAULTS,
     **ARCHIVE_FAULTS,
 }
 _SECOND = 0.25
@@ -71,10 +77,11 @@ class FaultStep:
 def _fitting(first: str, names: Iterable[str]) -> list[str]:
     """Return the faults that can happen together with `first`.
 
-    Two replacements cannot, because only one place is free.
+    Two replacements cannot, because only one place is free. Only one store is damaged at a time.
     """
-    one = [name for name in FAULTS if name.startswith("replace")]
-    return [name for name in names if name != first and not (name in one and first in one)]
+    replacements = [name for name in FAULTS if name.startswith("replace")]
+    excluded = next((group for group in (replacements, list(STORE_FAULTS)) if first in group), [first])
+    return [name for name in names if name not in excluded]
 
 
 def steps(rng: Random, names: list[str] | None = None) -> Iterator[FaultStep]:
