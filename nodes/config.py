@@ -94,6 +94,7 @@ class NodeConfig:
     change_log_limit: int | None
     # Milliseconds.
     scrub_period: int
+    self_repair: bool
     drain_grace: float
     stop_grace: float
 
@@ -211,7 +212,8 @@ KEYS = (
     ),
     ConfigKey(
         "log_retention", _parse_log_retention, "",
-        "Size of the log that is kept for nodes that are behind.  [default: 256MiB, or less on a small disk]",
+        "Size of the log that is kept, on disk and in memory, for nodes that are behind or down.  "
+        "[default: 256MiB, or less on a small disk]",
         SIZE, rare=True,
     ),
     ConfigKey("cache_size", _parse_memory_size, "64MiB", "Memory for blocks of the store.", SIZE, rare=True),
@@ -236,6 +238,8 @@ KEYS = (
         "Time within which the scrub finds damage in the store. It reads the store twice in this time.", DURATION,
         rare=True,
     ),
+    ConfigKey("self_repair", parse_boolean, True,
+        "Replace a damaged or diverged store with a copy from the other nodes.", FLAG, rare=True),
     ConfigKey("drain_grace", parse_seconds, "5s", "Time for running reads after `quiesce nodes drain`.", DURATION,
         rare=True),
     ConfigKey("stop_grace", parse_seconds, "5s", "Time for running calls if the node stops.", DURATION, rare=True),

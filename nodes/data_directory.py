@@ -21,7 +21,7 @@ from quiesce import reasons
 from quiesce.addresses import parse_members, parse_node_id
 from quiesce.errors import DamagedStore, DiskFailed, FileUnusable, InvalidConfiguration
 from quiesce.v1 import node_pb2
-from quiesce_core.base.durable_files import remove_tree, sync_directory, write_durably
+from quiesce_core.base.durable_files import make_directories, remove_tree, sync_directory, write_durably
 from quiesce_core.base.file_locks import lock_directory
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json, unseal_json_as
 from quiesce_core.snapshot.lineage import Lineage
@@ -49,6 +49,9 @@ _NODE_FILES = (
     "ballast",
     "scrub",
     "index-build",
+    "damaged",
+    "damaged-store",
+    "repair.json",
     "log_position",
     "log_position.part",
     BOOTSTRAP_FILE,
@@ -80,6 +83,9 @@ class DataDirectory:
         self.incoming_checkpoints = self.raft / "incoming"
         self.ballast = path / "ballast"
         self.index_build = path / "index-build"
+        self.damage_marker = path / "damaged"
+        self.damaged_store = path / "damaged-store"
+        self.repairs = path / "repair.json"
         self.scrub = path / "scrub"
         # Its parent has all files of the running step of the scrub.
         self.scrub_checkpoint = self.scrub / "step" / "checkpoint"
@@ -100,6 +106,7 @@ class DataDirectory:
         with suppress(DamagedStore, DiskFailed):
             read_identity(self.path)
         try:
+            make_directories(self.path)
             self._lock_descriptor = lock_directory(self.path, _LOCK_FILE)
         except OSError as error:
             raise reasons.build_disk_error("open", self.path, error) from error

@@ -109,7 +109,7 @@ async def serve_until_restored(
     """Serve until a snapshot is restored. Return the node's new identity, or None if the daemon is stopped first."""
     service = RestoringService(config, _build_snapshot_loader(config, data), server.authorizer)
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
-    await start_rejecting_server(server, reasons.awaiting_restore(node_id=config.node_id))
+    await start_rejecting_server(server, lambda: reasons.awaiting_restore(node_id=config.node_id))
     _log.info("waiting for a snapshot to be restored", address=server.address)
     stopped = asyncio.ensure_future(stop.wait())
     stop_conditions: list[asyncio.Future[Any]] = [stopped, service.restored]

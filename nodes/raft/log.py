@@ -5,6 +5,7 @@ Each append is one record and one fdatasync, and makes the entries and the hard 
 
 from __future__ import annotations
 
+import copy
 import struct
 import zlib
 from collections.abc import Mapping, Sequence
@@ -18,9 +19,12 @@ from msgspec.structs import replace
 from nodes.raft.disk import Disk
 from nodes.raft.options import SEGMENT_BYTES, ConsensusOptions, SaltGenerator, generate_salt
 from quiesce import reasons
+from quiesce.errors import DiskFailed
 
 FORMAT_VERSION = 1
 SECTOR_BYTES = 512
+_LOST_TAIL_SUFFIX = ".lost"
+LOST_TAIL_FILE = f"tail{_LOST_TAIL_SUFFIX}"
 
 _SEGMENT_MAGIC = b"QSCRAFT\n"
 # magic, format version, segment number, sequence of the first record, salt. A CRC-32 of these fields follows.
@@ -80,25 +84,33 @@ class LogState(Struct, frozen=True):
     learners: tuple[int, ...] = ()
     # The entries before this record are no longer valid: a state transfer has replaced them.
     discard: bool = False
+    # The last Membership that the store has applied, encoded. A node without a store needs it. Empty: none yet.
+    membership: bytes = b""
 
     def encode(self) -> bytes:
         """Return the payload of a STATE record."""
         nodes = (*self.voters, *self.learners)
         base, flags = self.base, _DISCARD_FLAG if self.discard else 0
         fixed = _STATE.pack(*self.hard_state, base.index, base.term, flags, len(self.voters), len(self.learners))
-        return fixed + struct.pack(f"<{len(nodes)}Q", *nodes)
+        return fixed + struct.pack(f"<{len(nodes)}Q", *nodes) + self.membership
 
     @classmethod
     def decode(cls, payload: bytes) -> LogState:
         """Decode the payload of a STATE record. Raises ValueError."""
         try:
             term, vote, commit, index, base_term, flags, voters, learners = _STATE.unpack_from(payload)
-            nodes = struct.unpack(f"<{voters + learners}Q", payload[_STATE.size :])
+            node_ids = struct.Struct(f"<{voters + learners}Q")
+            nodes = node_ids.unpack_from(payload, _STATE.size)
         except struct.error as error:
             raise ValueError(str(error)) from error
         hard_state = HardState(term, vote, commit)
         return cls(
-            hard_state, LogPosition(index, base_term), nodes[:voters], nodes[voters:], bool(flags & _DISCARD_FLAG)
+            hard_state,
+            LogPosition(index, base_term),
+            nodes[:voters],
+            nodes[voters:],
+            discard=bool(flags & _DISCARD_FLAG),
+            membership=payload[_STATE.size + node_ids.size :],
         )
 
 
@@ -207,6 +219,15 @@ class SegmentFile:
     path: Path
     size: int
     last_index: int
+    # The CRC-32 of the first `size` bytes, as they were written or recovered.
+    crc: int
+
+    def is_intact(self, disk: Disk) -> bool:
+        """Read the file from the disk, and return whether it still has its content. It may have grown."""
+        try:
+            return zlib.crc32(memoryview(disk.read(self.path))[: self.size]) == self.crc
+        except DiskFailed:
+            return False
 
 
 def get_segment_path(directory: Path, number: int) -> Path:
@@ -224,12 +245,17 @@ def invalidate_entries_from(index: int, segments: Sequence[SegmentFile]) -> bool
     return any_replaced
 
 
-def write_segment(directory: Path, header: SegmentHeader, state: LogState, disk: Disk) -> SegmentFile:
-    """Create a segment that starts with `state`. After a crash it is complete or absent."""
+def write_segment(
+    directory: Path, header: SegmentHeader, state: LogState, disk: Disk, entries: Sequence[StoredEntry] = ()
+) -> SegmentFile:
+    """Create a segment that starts with `state` and `entries`. After a crash it is complete or absent."""
     path = get_segment_path(directory, header.number)
     temporary_path = path.with_suffix(".new")
     disk.remove(temporary_path)
     data = header.encode() + encode_record(STATE_RECORD, header.first_sequence, state.encode(), header.salt)
+    if entries:
+        payload = encode_append(state.hard_state, entries)
+        data += encode_record(APPEND_RECORD, header.first_sequence + 1, payload, header.salt)
     descriptor = disk.create(temporary_path)
     try:
         disk.write(descriptor, data, temporary_path)
@@ -237,7 +263,14 @@ def write_segment(directory: Path, header: SegmentHeader, state: LogState, disk:
     finally:
         disk.close(descriptor)
     disk.rename(temporary_path, path)
-    return SegmentFile(header.number, path, len(data), 0)
+    return SegmentFile(header.number, path, len(data), entries[-1].index if entries else 0, zlib.crc32(data))
+
+
+def mark_tail_lost(directory: Path, disk: Disk) -> None:
+    """Record durably that the log may lack entries which the node has acknowledged. It then delays its vote."""
+    if not disk.list(directory, _LOST_TAIL_SUFFIX):
+        disk.close(disk.create(directory / LOST_TAIL_FILE))
+    disk.sync_directory(directory)
 
 
 def initialise_log(
@@ -293,6 +326,8 @@ class DurableLog:
         self._descriptor = disk.open(segments[-1].path)
         # Total size of all segments in bytes.
         self.size = sum(segment.size for segment in segments)
+        # Whether the log was rewritten because of damage, and this is not reported yet.
+        self.was_repaired = False
 
     @property
     def active_path(self) -> Path:
@@ -313,9 +348,18 @@ class DurableLog:
                 self.remove_compacted_segments()
             self._segments[-1].last_index = entries[-1].index
 
-    def reset(self, state: LogState) -> None:
-        """Restart the log after a state transfer: `state` replaces everything before it."""
-        self._start_new_segment(replace(state, discard=True))
+    def record_membership(self, hard_state: HardState, membership: bytes) -> None:
+        """Write an encoded Membership that the store has applied, together with the hard state."""
+        self.state = replace(self.state, hard_state=hard_state, membership=membership)
+        self._write_record(STATE_RECORD, self.state.encode())
+
+    def list_segments(self) -> list[SegmentFile]:
+        """Return copies of the segments' descriptions, oldest first. Another thread may check them."""
+        return [copy.copy(segment) for segment in self._segments]
+
+    def reset(self, state: LogState, entries: Sequence[StoredEntry] = ()) -> None:
+        """Replace the whole log with `state` and `entries`, atomically. It no longer depends on any existing file."""
+        self._start_new_segment(replace(state, discard=True), entries)
         self.state = replace(state, discard=False)
         self._remove_oldest_segments(len(self._segments) - 1)
 
@@ -350,6 +394,14 @@ class DurableLog:
             count += 1
         self._remove_oldest_segments(count)
 
+    def is_tail_lost(self) -> bool:
+        """Return whether `mark_tail_lost` was called, also by an earlier process."""
+        return bool(self._disk.list(self._directory, _LOST_TAIL_SUFFIX))
+
+    def clear_tail_lost(self) -> None:
+        """Undo `mark_tail_lost`. If a crash brings the mark back, the node only delays its vote once more."""
+        self._disk.remove(self._directory / LOST_TAIL_FILE)
+
     def sync(self) -> None:
         """Make the last segment and all file names durable."""
         self._disk.sync(self._descriptor, self.active_path)
@@ -366,17 +418,18 @@ class DurableLog:
         self._disk.sync(self._descriptor, active.path)
         self._sequence += 1
         active.size += len(data)
+        active.crc = zlib.crc32(data, active.crc)
         self.size += len(data)
 
-    def _start_new_segment(self, state: LogState) -> None:
+    def _start_new_segment(self, state: LogState, entries: Sequence[StoredEntry] = ()) -> None:
         salt = self._new_salt()
         header = SegmentHeader(self._segments[-1].number + 1, self._sequence, salt)
-        segment = write_segment(self._directory, header, state, self._disk)
+        segment = write_segment(self._directory, header, state, self._disk, entries)
         self._disk.close(self._descriptor)
         self._descriptor = self._disk.open(segment.path)
         self._segments.append(segment)
         self.size += segment.size
-        self._sequence += 1
+        self._sequence += 2 if entries else 1
         self._salt = salt
 
     def _remove_oldest_segments(self, count: int) -> None:
@@ -394,7 +447,7 @@ class LogRetention:
 
     If the log were kept without a limit, it would fill the disk. If it were not kept for followers, constant writes
     would make each checkpoint outdated before it arrives, and the follower would never catch up. So `hold_bytes` limits
-    the log: three quarters are for checkpoints in transfer, and all of it is for followers that catch up.
+    the log: three quarters are for checkpoints in transfer, and all of it is for followers that catch up or are down.
     """
 
     def __init__(self, options: ConsensusOptions) -> None:
@@ -423,8 +476,24 @@ class LogRetention:
         if (index := self._sent.get(peer)) is not None:
             self._installed[peer] = index
 
+    def list_resume_indexes(self, first_index: int, match_indexes: Mapping[int, int]) -> list[int]:
+        """Return the last index of each member that may still catch up from this leader's log, even if it is down.
+
+        A leader has the index 0 for a member that has not answered it yet. Such a member may need any entry.
+        """
+        return [
+            match_index
+            for peer, match_index in match_indexes.items()
+            if (match_index == 0 or match_index >= first_index - 1) and self._sent.get(peer) not in self._checkpoints
+        ]
+
     def compute_compaction_limits(
-        self, *, durable_index: int, first_index: int, match_indexes: Mapping[int, int]
+        self,
+        *,
+        durable_index: int,
+        first_index: int,
+        match_indexes: Mapping[int, int],
+        resume_indexes: Sequence[int] = (),
     ) -> Sequence[tuple[int, int]]:
         """Return pairs: an index up to which entries may be dropped, and how many bytes of log must then remain.
 
@@ -432,7 +501,10 @@ class LogRetention:
             durable_index: the last index that is durable in the store of this node.
             first_index: the index of the first entry in the log.
             match_indexes: the last index of each follower that is heard from.
+            resume_indexes: the indexes after which other nodes may need the log when they return.
         """
+        if self._options.is_space_low():
+            resume_indexes = ()
         self._installed = {
             peer: index
             for peer, index in self._installed.items()
@@ -443,6 +515,7 @@ class LogRetention:
         catch_up_index = min(
             [
                 durable_index,
+                *resume_indexes,
                 *self._installed.values(),
                 *(match_index for match_index in match_indexes.values() if match_index >= first_index - 1),
             ]

@@ -35,6 +35,18 @@ def to_raft_configuration(membership: Membership) -> RaftConfiguration:
     )
 
 
+def record_membership(log: DurableLog, membership: Membership, hard_state: HardState) -> None:
+    """Keep a copy of an applied membership in the log, where it survives the loss of the store."""
+    encoded = membership.SerializeToString(deterministic=True)
+    if encoded != log.state.membership:
+        log.record_membership(hard_state, encoded)
+
+
+def read_logged_membership(log: DurableLog) -> Membership | None:
+    """Return the copy that `record_membership` has written, or None."""
+    return Membership.FromString(log.state.membership) if log.state.membership else None
+
+
 def parse_membership_change(change: MembershipChange) -> tuple[str, int]:
     """Return the kind of a change, as the core names it, and the node that it affects.
 
@@ -91,6 +103,7 @@ class CoreMembership:
         self._reported_index = max(self._reported_index, index)
         if membership is not None:
             self._reported_configuration = to_raft_configuration(membership)
+            record_membership(self._log, membership, hard_state)
             self._reconfigure_core(hard_state)
 
     def reconfigure_after_state_transfer(self, index: int, hard_state: HardState) -> None:

@@ -14,17 +14,23 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple, cast
 
+import structlog
+from msgspec.structs import replace
+
 from nodes.raft.applier import Applier, CheckpointMetadata, CommittedEntry
 from nodes.raft.log import DurableLog, HardState, LogPosition, LogRetention, LogState, StoredEntry
 from nodes.raft.membership import CoreMembership
 from nodes.raft.options import ConsensusOptions
 from nodes.raft.read_barriers import ReadBarriers
+from nodes.raft.startup import rewrite_log
 from quiesce import reasons
 from quiesce.errors import OutcomeUnknown, QuiesceError
 from quiesce.limits import MEBIBYTE
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NODE_ROLE_UNSPECIFIED, NodeRole
-from quiesce.v1.peer_pb2 import Membership
+from quiesce.v1.peer_pb2 import Membership, ReplicaReport
 from quiesce_core._native import LightReady, RaftCore, Ready, Status, snapshot_members
+
+_log = structlog.get_logger(__name__)
 
 
 class Proposal(NamedTuple):
@@ -41,6 +47,8 @@ class PeerMessages(NamedTuple):
     sender: int
     messages: list[bytes]
     size: int
+    # The first entry in the sender's log. 0: unknown.
+    first_log_index: int = 0
 
 
 class WaitingReader(NamedTuple):
@@ -91,6 +99,8 @@ class PeerProgress:
     learner: bool = False
     # The tick of the last message from the node. -1: none.
     last_contact_tick: int = -1
+    # The node has no store, so it can neither serve nor lead.
+    repairing: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,6 +179,18 @@ class RaftNode:
         self._size_check_threshold = options.compact_bytes
         # The tick of the last message from each node.
         self._last_contact_ticks: dict[int, int] = {}
+        # The first entry in the log of each node, according to its last message.
+        self._first_log_indexes: dict[int, int] = {}
+        # The last report of each node that waits for a new store.
+        self._repair_requests: dict[int, ReplicaReport] = {}
+        # The nodes to which a checkpoint is being sent.
+        self._checkpoint_receivers: set[int] = set()
+        self._is_vote_delayed = log.is_tail_lost()
+        if self._is_vote_delayed:
+            _log.warning("this node delays its vote, because its log may lack entries", max_s=options.vote_delay_s)
+            core.set_vote_delayed(True)
+        if not options.has_store:
+            core.forbid_campaigns()
         # The status of the core for other threads. It is replaced as a whole.
         self.status: Status = core.status()
 
@@ -183,6 +205,7 @@ class RaftNode:
                     self._waiting_bytes += len(event.data)
                 case PeerMessages():
                     self._last_contact_ticks[event.sender] = self._ticks
+                    self._first_log_indexes[event.sender] = event.first_log_index
                     self._step_peer_messages(event.sender, event.messages)
                 case WaitingReader():
                     barriers.append(self._barriers.begin_round(event.reader, self._ticks))
@@ -211,6 +234,8 @@ class RaftNode:
         if overdue := self._barriers.renew_overdue_rounds(self._ticks):
             self.core.read_index(overdue)
         self.process_events(())
+        self._end_vote_delay_if_due()
+        self._send_requested_stores()
         self._fail_orphaned_proposals()
         if self._ticks % self._options.election_ticks == 0 or self.log.size > self._size_check_threshold:
             self._check_log_size()
@@ -264,7 +289,7 @@ class RaftNode:
             self._handle_ready(ready)
         if leader_changed:
             self._on_leader_changed()
-        if self._delivered < self._committed:
+        if self._delivered < self._committed and self._options.has_store:
             self._deliver_committed_entries()
 
     def _handle_ready(self, ready: Ready) -> None:
@@ -301,7 +326,8 @@ class RaftNode:
             self._hard_state = HardState(*ready.hard_state)
         if ready.snapshot is not None:
             index, term, _, voters, learners = ready.snapshot
-            self.log.reset(LogState(self._hard_state, LogPosition(index, term), tuple(voters), tuple(learners)))
+            state = LogState(self._hard_state, LogPosition(index, term), tuple(voters), tuple(learners))
+            self.log.reset(replace(state, membership=self.log.state.membership))
         if ready.entries or ((ready.must_sync or ready.commit_first) and ready.snapshot is None):
             self.log.append(self._hard_state, [StoredEntry(*entry) for entry in ready.entries])
 
@@ -309,8 +335,12 @@ class RaftNode:
         if ready.messages:
             self._effects.send(ready.messages)
         for peer_id, index, message in ready.snapshots:
-            self._retention.record_checkpoint_sent(peer_id, index)
-            self._effects.send_checkpoint(peer_id, index, message)
+            self._send_checkpoint(peer_id, index, message)
+
+    def _send_checkpoint(self, peer_id: int, index: int, message: bytes) -> None:
+        self._checkpoint_receivers.add(peer_id)
+        self._retention.record_checkpoint_sent(peer_id, index)
+        self._effects.send_checkpoint(peer_id, index, message)
 
     def _deliver_committed_entries(self) -> None:
         """Pass committed entries to the applier, as far as its queue allows."""
@@ -379,7 +409,9 @@ class RaftNode:
 
     def on_checkpoint_sent(self, peer: int, installed: bool) -> None:
         """Process the result of sending a checkpoint."""
+        self._checkpoint_receivers.discard(peer)
         if installed:
+            self._repair_requests.pop(peer, None)
             self._retention.record_checkpoint_installed(peer)
         self.core.report_snapshot(peer, installed)
 
@@ -402,13 +434,16 @@ class RaftNode:
         """Replace the state with a complete checkpoint that was received, then inform the core.
 
         The store comes first, the log second. After a crash in between, the store is ahead of its log. The next start
-        handles that (`recovery.align_log_with_store`).
+        handles that (`startup.align_log_with_store`).
         """
         if self._installing or self.node_id not in snapshot_members(message):
             # The core refuses a checkpoint whose members do not include this node. So the state must not be replaced
             # either.
             self._effects.discard_checkpoint(directory)
             on_done(False)
+            return
+        if not self._options.has_store:
+            self._install_replacement_store(directory, index, on_done)
             return
         if index <= max(self._committed, self._applier.applied):
             self.core.restore(message)
@@ -458,6 +493,56 @@ class RaftNode:
             raise reasons.log_rolled_back(node_id=self.node_id, last=last_index, acknowledged=index, leader_id=leader)
         self._claimed = [0, 0]
 
+    # --- damaged disks: see docs/decisions/0190-a-node-repairs-its-store.md
+
+    def on_replica_report(self, peer: int, report: ReplicaReport) -> None:
+        """Process what another node reports about its store."""
+        if report.health == ReplicaReport.HEALTH_REPAIRING:
+            self._repair_requests[peer] = report
+        else:
+            self._repair_requests.pop(peer, None)
+
+    def _send_requested_stores(self) -> None:
+        """As the leader, send a checkpoint to each member that asks this node for one, even if its log is complete."""
+        for peer, request in self._repair_requests.items():
+            if (
+                self.node_id in request.repair_sources
+                and self.status.role == NODE_ROLE_LEADER
+                and peer in (*self.status.voters, *self.status.learners)
+                and self._is_peer_active(peer)
+                and peer not in self._checkpoint_receivers
+                and request.min_index <= self._applier.applied
+                and (snapshot := self.core.build_snapshot_message(peer, request.min_index)) is not None
+            ):
+                self._send_checkpoint(peer, *snapshot)
+
+    def _install_replacement_store(self, directory: Path, index: int, on_done: Callable[[bool], None]) -> None:
+        """Install a checkpoint on a node without a store. The log stays as it is, and the next start aligns the two."""
+        if index < self.log.state.base.index:
+            self._effects.discard_checkpoint(directory)
+            on_done(False)
+            return
+        self._installing = True
+        self._applier.install_checkpoint(directory, lambda: self._post(lambda: on_done(True)))
+
+    def repair_log(self, damaged_path: Path, durable_index: int) -> None:
+        """Rewrite the log from memory, unless a compaction has removed the damaged segment meanwhile."""
+        self._advance_core()
+        if any(segment.path == damaged_path for segment in self.log.list_segments()):
+            _log.error("a file of the Raft log is damaged or missing", file=str(damaged_path))
+            self._report_applied_index()
+            rewrite_log(self.core, self.log, durable_index, self._options)
+
+    def _end_vote_delay_if_due(self) -> None:
+        is_overdue = self._ticks * self._options.tick_ms >= self._options.vote_delay_s * 1000
+        if not self._is_vote_delayed or not (self.status.leader or is_overdue):
+            return
+        if not self.status.leader:
+            _log.warning("this node votes although a voter is missing. Writes that only that voter has may be lost")
+        self._is_vote_delayed = False
+        self.core.set_vote_delayed(False)
+        self.log.clear_tail_lost()
+
     # --- regular checks
 
     def _on_leader_changed(self) -> None:
@@ -489,7 +574,9 @@ class RaftNode:
 
     def _check_log_size(self) -> None:
         self._size_check_threshold = max(self._size_check_threshold, self.log.size + self._options.segment_bytes)
-        if self.log.size > self._options.compact_bytes and not self._sync_requested:
+        is_due = self.log.size > self._options.compact_bytes and not self._sync_requested
+        # A log may be retained for days. The store is synced only if that allows a compaction.
+        if is_due and self._find_compaction_index(self._committed):
             self._sync_requested = True
             self._applier.request_sync(lambda index: self._post(lambda: self._compact_log(index)))
 
@@ -504,16 +591,27 @@ class RaftNode:
         ):
             self._effects.probe_peers()
 
+    def _find_compaction_index(self, durable_index: int) -> int:
+        """Return the index up to which the log can be dropped if the store is durable up to `durable_index`, or 0."""
+        status = self.core.status()
+        match_indexes = {node: match for node, match, _, _ in status.progress}
+        if status.role == NODE_ROLE_LEADER:
+            resume_indexes = self._retention.list_resume_indexes(status.first_index, match_indexes)
+        else:
+            # Only the leader knows what the members need. A follower keeps the same entries, because it may lead next.
+            resume_indexes = [self._first_log_indexes.get(status.leader, 0) - 1]
+        limits = self._retention.compute_compaction_limits(
+            durable_index=durable_index,
+            first_index=status.first_index,
+            match_indexes={node: match for node, match in match_indexes.items() if self._is_peer_active(node)},
+            resume_indexes=resume_indexes,
+        )
+        return max(self.log.find_compaction_index(max_index, keep_bytes) for max_index, keep_bytes in limits)
+
     def _compact_log(self, durable_index: int) -> None:
         self._sync_requested = False
         self._report_applied_index()
-        status = self.core.status()
-        match_indexes = {node: match for node, match, _, _ in status.progress if self._is_peer_active(node)}
-        durable_index = min(durable_index, status.applied)
-        limits = self._retention.compute_compaction_limits(
-            durable_index=durable_index, first_index=status.first_index, match_indexes=match_indexes
-        )
-        index = max(self.log.find_compaction_index(max_index, keep_bytes) for max_index, keep_bytes in limits)
+        index = self._find_compaction_index(min(durable_index, self.core.status().applied))
         term = self.core.term_at(index) if index else None
         if term is not None:
             self.log.compact(LogPosition(index, term))
@@ -547,6 +645,7 @@ class RaftNode:
                 active=node == self.node_id or self._is_peer_active(node),
                 learner=node in status.learners,
                 last_contact_tick=self._last_contact_ticks.get(node, -1),
+                repairing=node in self._repair_requests,
             )
             for node, match, _, _ in status.progress
         }

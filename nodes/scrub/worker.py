@@ -12,7 +12,7 @@ from pathlib import Path
 
 from nodes.offline.check_content import ContentCheck
 from nodes.offline.check_files import Findings
-from nodes.scrub.progress import ScrubPosition, ScrubReport, ScrubStage, ScrubTask
+from nodes.scrub.progress import DAMAGED_FILE, ScrubPosition, ScrubReport, ScrubStage, ScrubTask
 from nodes.store import keys
 from nodes.store.engine import CHANGES, META, Engine
 from nodes.store.metadata import load_state
@@ -32,7 +32,6 @@ _DAMAGE_BY_STAGE = {
     ScrubStage.INDEXED_RECORDS: "an index lacks the entry of a record",
     ScrubStage.INDEX_ENTRIES: "an index has an entry that belongs to no record",
 }
-_DAMAGED_FILE = "a file of its store is damaged or missing"
 
 
 class MeteredEngine(Engine):
@@ -127,5 +126,5 @@ def scrub_checkpoint(task: ScrubTask, parent: Parent[ScrubReport]) -> None:
         except DamagedStore as error:
             # Not DiskFailed: the system may only lack memory, space or file descriptors. The daemon repeats the step.
             parent.warn(error.message())
-            report = ScrubReport(None, _DAMAGED_FILE)
+            report = ScrubReport(None, DAMAGED_FILE)
     parent.report(report)

@@ -111,7 +111,8 @@ class NodeLeadership:
 
     def _get_handicap(self, node_id: int) -> Handicap:
         applied, peers = self._state.store.state, self._consensus.peers
-        if node_id in applied.diverged.named_at:
+        progress = self._consensus.get_status().peers.get(node_id)
+        if node_id in applied.diverged.named_at or (progress is not None and progress.repairing):
             return Handicap.DIVERGED
         if node_id == get_drained_node_id(applied.lease):
             return Handicap.DRAINED

@@ -90,7 +90,9 @@ class NodeEffects:
                 _nothing,
             )
         elif group:
-            node.post(PeerMessages(sender, group, sum(map(len, group))))
+            peer = world.nodes[sender]
+            first_log_index = peer.replica.status.first_index if peer.up else 0
+            node.post(PeerMessages(sender, group, sum(map(len, group)), first_log_index))
 
     def send_checkpoint(self, to: int, index: int, message: bytes) -> None:
         self._node.checkpoints.start_transfer(to, index, message)
@@ -223,8 +225,8 @@ class NodeEffects:
 
 
 def ask(node: SimulatedNode, call: Callable[[NodeEffects], None], answer: Callable[[QuiesceError], None]) -> None:
-    """Call a node. If the node is down, the answer is Unavailable, as for a refused connection."""
-    if node.up:
+    """Call a node. If the node is down or has no store, the answer is Unavailable, as for a refused connection."""
+    if node.up and node.has_store:
         call(node.effects)
     else:
         answer(Unavailable(addresses=node.id, seconds=0, detail="down"))
