@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 
 from nodes.raft.log import APPEND_RECORD, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, decode_append
-from nodes.raft.startup import parse_segment
+from nodes.raft.segment_parser import parse_segment
 
 
 class Target(StrEnum):

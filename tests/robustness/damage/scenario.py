@@ -1,7 +1,7 @@
 """Runs cases one after the other on one cluster, and then checks its archive.
 
-All cases damage the same node, the victim. Each case ends with a restart and a scrub pass without findings, so that no
-hidden damage is left for the next case.
+All cases damage the same node, the victim. Each case ends with a new store, or with a restart and a scrub pass without
+findings, so that no hidden damage is left for the next case.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import TypeVar
 
 from quiesce import AsyncClient, reasons
 from quiesce.client.connections import ConnectionPool
-from quiesce.errors import QuiesceError, is_error
+from quiesce.errors import QuiesceError
 from quiesce.records.changes import ChangePosition
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.text import clock_ms
@@ -48,6 +48,7 @@ from tests.support.e2e.replicas import read_restored_records
 Result = TypeVar("Result")
 STEPS_FILE = "steps.txt"
 _SHORT_SCRUB_PERIOD = "2s"
+_LONG_SCRUB_PERIOD = "7d"
 _TIMEOUT_S = 15
 _POLL_S = 0.1
 _DAMAGE_ATTEMPTS = 10
@@ -101,6 +102,8 @@ class Scenario:
         self._older_data = cluster.directory / "older-data"
         # Whether the current case has hit the term, the vote or an unapplied entry.
         self._may_refuse = False
+        self._case_began_ms = 0
+        self._scrub_period = _LONG_SCRUB_PERIOD
         # For each case, a log index after its damage.
         self._recovery_indexes: list[int] = []
 
@@ -126,6 +129,7 @@ class Scenario:
         self._log(f"Seed {case.seed}: {case}")
         self._random = Random(case.seed)
         self._may_refuse = False
+        self._case_began_ms = clock_ms()
         async with self._application.keep_working(self._address):
             await self._cause_damage(case)
             first_write = len(self._application.log_indexes) - 1
@@ -144,6 +148,8 @@ class Scenario:
     # --- the damage
 
     async def _cause_damage(self, case: Case) -> None:
+        if case.state is NodeState.RUNNING and self._scrub_period != _SHORT_SCRUB_PERIOD:
+            await self._restart_and_scrub()
         if case.damage is Damage.OLDER:
             await self._copy_data(case)
         # A flush or a compaction can remove the last file of a kind at any time.
@@ -192,7 +198,7 @@ class Scenario:
             await self._wait_for_scrub(clock_ms())
         else:
             # A quick scrub would hide that the node serves from a store which it should have refused at the start.
-            await self._start_victim(scrub_period="7d")
+            await self._start_victim(scrub_period=_LONG_SCRUB_PERIOD)
         await self._check_node(self._victim)
         if case.sequel is Sequel.BACKUP:
             await asyncio.to_thread(self._run_command, "backup", "--coordinator", self._cluster.coordinator_address)
@@ -201,10 +207,15 @@ class Scenario:
         await self._assign_role(is_leader=True)
         await self._application.check_constraints()
         await self._application.write(5)
-        await self._restart_and_scrub(NodeState.KILLED if self._random.random() < 0.2 else NodeState.STOPPED)
+        # A new store has no hidden damage, so most of these cases save the restart.
+        if not await self._has_new_store() or self._random.random() < 0.2:
+            await self._restart_and_scrub(NodeState.KILLED if self._random.random() < 0.2 else NodeState.STOPPED)
         await self._check_node(self._victim)
+        return Outcome.REPAIRED if await self._has_new_store() else Outcome.SERVED
+
+    async def _has_new_store(self) -> bool:
         status = await self._wait_until_serving(self._victim)
-        return Outcome.REPAIRED if hasattr(status, "repair") and status.repair.repairs else Outcome.SERVED
+        return status.repair.store_replaced_ms >= self._case_began_ms
 
     async def _damage_second_log(self, case: Case) -> None:
         """Damage applied entries of another node, too, and restart both nodes together."""
@@ -217,7 +228,7 @@ class Scenario:
         await self._end_victim(NodeState.STOPPED)
         await asyncio.to_thread(daemon.stop)
         daemon.start()
-        await self._start_victim(scrub_period="7d")
+        await self._start_victim(scrub_period=_LONG_SCRUB_PERIOD)
         await self._check_node(node)
 
     async def _restart_other_nodes(self) -> None:
@@ -281,6 +292,7 @@ class Scenario:
             # nodes, so they have every acknowledged write before the victim returns with a shorter log.
             await self._application.write(1)
         self._log(f"node {self._victim} starts")
+        self._scrub_period = scrub_period
         with set_variables(QUIESCE_NODE_SCRUB_PERIOD=scrub_period, QUIESCE_NODE_BACKUP_PRIORITY="1"):
             self._daemon.start()
 
@@ -336,7 +348,7 @@ class Scenario:
             try:
                 result = await attempt()
             except (QuiesceError, _NotYet) as error:
-                if any(is_error(error, kind) for kind in _LOST_LOG_ERRORS):
+                if isinstance(error, QuiesceError) and _reports_lost_log(error):
                     raise _LogLost(error) from None
                 obstacle = str(error)
             else:
@@ -362,6 +374,11 @@ class Scenario:
     def _log(self, text: str) -> None:
         with (self._cluster.directory / STEPS_FILE).open("a") as steps:
             print(f"{datetime.now(UTC):%H:%M:%S.%f} {text}", file=steps)
+
+
+def _reports_lost_log(error: QuiesceError) -> bool:
+    """Return whether the error comes from a node that waits for its replacement because of its Raft log."""
+    return error.fields.get("cause") in {kind.name for kind in _LOST_LOG_ERRORS}
 
 
 @contextlib.contextmanager
