@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from nodes.raft.disk import Disk
 from nodes.raft.options import SEGMENT_BYTES, ConsensusOptions, SaltGenerator, generate_salt
+from nodes.raft.timing import OperationTimer
 from quiesce import reasons
 from quiesce.errors import DiskFailed
 
@@ -324,6 +325,7 @@ class DurableLog:
         self._segment_bytes = segment_bytes
         self._new_salt = new_salt
         self._descriptor = disk.open(segments[-1].path)
+        self.timer = OperationTimer()
         # Total size of all segments in bytes.
         self.size = sum(segment.size for segment in segments)
         # Whether the log was rewritten because of damage, and this is not reported yet.
@@ -414,8 +416,9 @@ class DurableLog:
     def _write_record(self, record_type: int, payload: bytes) -> None:
         active = self._segments[-1]
         data = encode_record(record_type, self._sequence, payload, self._salt)
-        self._disk.write(self._descriptor, data, active.path)
-        self._disk.sync(self._descriptor, active.path)
+        with self.timer.measure(len(data)):
+            self._disk.write(self._descriptor, data, active.path)
+            self._disk.sync(self._descriptor, active.path)
         self._sequence += 1
         active.size += len(data)
         active.crc = zlib.crc32(data, active.crc)
@@ -424,7 +427,8 @@ class DurableLog:
     def _start_new_segment(self, state: LogState, entries: Sequence[StoredEntry] = ()) -> None:
         salt = self._new_salt()
         header = SegmentHeader(self._segments[-1].number + 1, self._sequence, salt)
-        segment = write_segment(self._directory, header, state, self._disk, entries)
+        with self.timer.measure():
+            segment = write_segment(self._directory, header, state, self._disk, entries)
         self._disk.close(self._descriptor)
         self._descriptor = self._disk.open(segment.path)
         self._segments.append(segment)

@@ -23,7 +23,7 @@ class Repair(msgspec.Struct, frozen=True):
 
     finished_ms: int
     cause: str
-    # The log index of the new store. 0: the Raft log was repaired.
+    # The log index of the new store. 0: the Raft log or the identity was repaired.
     store_index: int = 0
 
 

@@ -64,6 +64,8 @@ class ReplicatedState:
         # Whether there is enough free space for a checkpoint that verifies another node's snapshot. A checkpoint for
         # the node's own lease is always taken.
         self.may_verify: Callable[[], bool] = lambda: True
+        # Called before applied entries are written to the store. It may block.
+        self.before_write: Callable[[], None] = lambda: None
         # The digests at the latest comparisons, by log index. It is replaced as a whole, so any thread may read it.
         self.digests: Mapping[int, bytes] = {}
         # The log index of the last checkpoint that was installed since the start.
@@ -150,9 +152,11 @@ class ReplicatedState:
                     self._create_checkpoint()
                     unflushed_bytes = 0
                 elif unflushed_bytes >= FLUSH_BYTES:
+                    self.before_write()
                     self._working.flush()
                     unflushed_bytes = 0
             if self._working.state is not self.store.state:
+                self.before_write()
                 self._working.flush()
             self.stopwatch.switch_user(None)
         if self._unsynced_entries >= SYNC_ENTRIES or self._unsynced_bytes >= SYNC_BYTES:

@@ -55,6 +55,9 @@ class Databases:
 class Changes:
     Watch = RpcMethod("Changes.Watch", change_pb2.WatchRequest, change_pb2.WatchResponse)
     WatchAll = RpcMethod("Changes.WatchAll", change_pb2.WatchRequest, change_pb2.WatchResponse)
+    ConfirmChanges = RpcMethod("Changes.ConfirmChanges", change_pb2.ConfirmChangesRequest, change_pb2.ConfirmChangesResponse)
+    GetChangeLog = RpcMethod("Changes.GetChangeLog", change_pb2.GetChangeLogRequest, change_pb2.GetChangeLogResponse)
+    GetDocumentsDigest = RpcMethod("Changes.GetDocumentsDigest", change_pb2.GetDocumentsDigestRequest, change_pb2.GetDocumentsDigestResponse)
     SetChangeLog = RpcMethod("Changes.SetChangeLog", change_pb2.SetChangeLogRequest, change_pb2.ChangeLogStatus)
     ReportArchived = RpcMethod("Changes.ReportArchived", change_pb2.ReportArchivedRequest, change_pb2.ChangeLogStatus)
     GetReplication = RpcMethod("Changes.GetReplication", change_pb2.GetReplicationRequest, change_pb2.Replication)
@@ -70,6 +73,7 @@ class Node:
     AddNode = RpcMethod("Node.AddNode", node_pb2.AddNodeRequest, node_pb2.MemberList)
     PromoteNode = RpcMethod("Node.PromoteNode", node_pb2.PromoteNodeRequest, node_pb2.MemberList)
     RemoveNode = RpcMethod("Node.RemoveNode", node_pb2.RemoveNodeRequest, node_pb2.MemberList)
+    ReplaceNode = RpcMethod("Node.ReplaceNode", node_pb2.ReplaceNodeRequest, node_pb2.MemberList)
     ChangeNodeAddress = RpcMethod("Node.ChangeNodeAddress", node_pb2.ChangeNodeAddressRequest, node_pb2.MemberList)
     HoldLevel = RpcMethod("Node.HoldLevel", node_pb2.HoldLevelRequest, node_pb2.ClusterLevel)
     AcquireLease = RpcMethod("Node.AcquireLease", node_pb2.AcquireLeaseRequest, node_pb2.ReplicaLease)

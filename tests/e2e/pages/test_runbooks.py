@@ -68,15 +68,23 @@ def repository_damaged(reader: ProductionReader) -> None:
     reader.run("unset QUIESCE_KEY_FILE")
 
 
+def node_damaged(reader: ProductionReader) -> None:
+    host = get_host(reader, 2)
+    host.daemons["node"].stop()
+    [manifest] = host.data.glob("store/*/MANIFEST-*")
+    manifest.write_bytes(b"")
+    reader.site.start(host.daemons["node"])
+    reader.wait_for("quiesce status", "Node 2 has repaired itself")
+    reader.follow("docs/runbooks/node-damaged.md")
+
+
 def node_lost(reader: ProductionReader) -> None:
-    page, host = "docs/runbooks/node-lost.md", get_host(reader, 3)
     reader.direct("lost", "10.0.0.3")
-    # The leader counts a node as dead only after a second of silence.
-    time.sleep(2)
-    with reader.open(page) as follow_up_to:
-        follow_up_to("nodes add")
-        shutil.copytree(reader.site.operator / "shop/certs/node-4", host.config / "certs/node-4")
-        start_joining_node(reader, host, page)
+    reader.direct("on", "10.0.0.3")
+    with reader.open("docs/runbooks/node-lost.md") as follow_up_to:
+        follow_up_to("nodes replace")
+        reader.direct("on", "operator")
+        reader.wait_for("quiesce status", "quiesce nodes replace 3")
 
 
 def disk_full(reader: ProductionReader) -> None:
@@ -202,7 +210,11 @@ def failover(reader: ProductionReader) -> None:
 # Several incidents share a cluster, because its installation takes longer than most repairs.
 @pytest.mark.parametrize(
     "incidents",
-    [(wrong_data, repository_damaged, node_lost, disk_full), (majority_lost, ransomware), (key_leaked, failover)],
+    [
+        (wrong_data, repository_damaged, node_damaged, node_lost, disk_full),
+        (majority_lost, ransomware),
+        (key_leaked, failover),
+    ],
     ids=lambda incidents: "-".join(incident.__name__ for incident in incidents),
 )
 def test_runbooks(incidents: tuple[Callable[[ProductionReader], None], ...], tmp_path: Path) -> None:
