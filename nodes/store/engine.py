@@ -59,6 +59,7 @@ FULL_WORKSPACE_BYTES = 1 << 30
 _LEVEL_0_SLOWDOWN_TABLES, _LEVEL_0_STOP_TABLES = 20, 36
 # The minimum is a part of RESERVED_FILES.
 _MIN_OPEN_FILES, _MAX_OPEN_FILES = 512, 16_384
+_INFO_LOG_BYTES = 4 * MEBIBYTE
 _LINK_ATTEMPTS = 5
 # A table is compacted if so many of so many neighbouring entries are tombstones. A seek steps over them in about 20 ms.
 _DENSE_TOMBSTONES, _TOMBSTONE_WINDOW = 36_000, 40_000
@@ -676,7 +677,9 @@ def _build_options(cache: Cache | None, workspace_bytes: int, *, large_memtable:
     options.set_max_open_files(_compute_max_open_files())
     options.set_bytes_per_sync(MEBIBYTE)
     options.set_keep_log_file_num(2)
-    options.set_max_log_file_size(memtable_bytes // 8)
+    # RocksDB crashes if it begins a new LOG file just after its directory was deleted. The next start repairs the
+    # store, whereas a LOG without a limit would fill the disk.
+    options.set_max_log_file_size(min(_INFO_LOG_BYTES, workspace_bytes // 32))
     table = BlockBasedOptions()
     table.set_block_size(16 << 10)
     table.set_bloom_filter(10, False)
