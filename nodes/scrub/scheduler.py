@@ -177,6 +177,8 @@ class Scrubber:
                 node_id=self._identity.node_id,
                 choose_order=lambda: self._choose_order(store_id),
                 silence_s=max(self._period_ms, DAY_MS) / 1000,
+                # A repair waits for the verification, and the remaining nodes are busier than usual meanwhile.
+                idle=self._verification is not _Verification.RUNNING,
             )
         except _StepGivenUp:
             return

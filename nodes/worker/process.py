@@ -58,6 +58,7 @@ async def run_worker(
     choose_order: Callable[[], WorkerOrder],
     on_report: Callable[[Report], None] = lambda _: None,
     silence_s: float = _SILENCE_S,
+    idle: bool = True,
     early_start: Awaitable[tuple[Child[Report], bool]] | None = None,
 ) -> Report:
     """Run a worker, and return its result. It is dead afterwards.
@@ -69,6 +70,7 @@ async def run_worker(
         choose_order: is called ten times per second. To stop the worker, it raises the reason.
         on_report: gets each report. A worker that replaces another one counts from 0 again.
         silence_s: is long, because a page takes hours at a low rate. A coordinator has its own, shorter timeout.
+        idle: try idle priority first. Otherwise the worker begins at the nice value `NICE`.
         early_start: a call of `start_worker` that was made before the task was known.
 
     Raises:
@@ -83,7 +85,7 @@ async def run_worker(
                 return report
         raise ChildFailed("its process sent no result")
 
-    start = early_start or start_worker(program, silence_s=silence_s)
+    start = early_start or start_worker(program, idle=idle, silence_s=silence_s)
     try:
         while True:
             child, idle = await start
