@@ -25,7 +25,7 @@ _INDEX = "Item.key"
 # The first records never change, so that a lost old table is not hidden by later writes.
 _CONSTANT_RECORDS = 20
 _CHANGING_RECORDS = 40
-_TEXT_BYTES = 2_000
+_TEXT_BYTES = 1_400
 _PAUSE_S = 0.3
 _READ_TIMEOUT_S = 2.0
 

@@ -26,7 +26,7 @@ from tests.robustness.damage.scenario import STEPS_FILE, Outcome, start_scenario
 # The cases of a series share a cluster, whose start costs as much as several cases.
 _MAX_SERIES_CASES = 25
 # A few transactions fill a memtable, so that a small store has flushes, compactions and several WALs.
-_MEMTABLE_BYTES = 512 << 10
+_MEMTABLE_BYTES = 256 << 10
 _SHOWN_STEPS = 12
 
 Outcomes = dict[Case, Outcome]

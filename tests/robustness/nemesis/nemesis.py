@@ -104,8 +104,8 @@ class Nemesis:
         while measured.written_s < 0 or measured.read_s < 0:
             now = recorder.seconds()
             behind = [node for node, at in field.watch.read_at.items() if at < measured.healed_s]
-            # The next faults should meet a repair in progress, so the step of the damage does not wait for it.
-            if field.damaged and field.damaged.since_s >= measured.begun_s:
+            # The next faults should meet a repair in progress, so only `wait_for_repair` waits for it.
+            if field.damaged and field.watch.read_at.get(field.damaged.node, 0) < field.damaged.since_s:
                 behind = [node for node in behind if node != field.damaged.node]
             if measured.read_s < 0 and not behind:
                 measured.read_s = now - measured.healed_s

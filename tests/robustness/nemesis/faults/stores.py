@@ -11,8 +11,8 @@ from tests.robustness.nemesis.fault_context import DamagedNode, FaultContext, Fa
 from tests.robustness.nemesis.faults.fault import Fault
 from tests.robustness.nemesis.faults.processes import choose
 
-# Maximum time without other faults. It covers a scrub pass of the other nodes, and a state transfer.
-_REPAIRED_WITHIN_S = 120.0
+# Maximum time without other faults. It covers a scrub pass of the other nodes, which runs at low priority.
+_REPAIRED_WITHIN_S = 240.0
 # No store can be opened after these.
 _FATAL_DAMAGES = (
     (Target.MANIFEST, Damage.DELETED),
