@@ -23,7 +23,8 @@ TIMESTAMP_FIELDS = frozenset(
         "created_ms", "deadline_ms", "delete_before_ms", "end_ms", "ended_ms", "expires_ms", "first_ms", "last_ms",
         "last_success_ms", "last_verified_ms", "log_time_ms", "next_ms", "recorded_ms", "since_ms", "sole_base_end_ms",
         "start_ms", "started_ms", "time_ms", "until_ms", "verified_ms", "written_ms",
-        "checkpoint_log_time_ms", "clock_after_ms", "clock_before_ms", "sas_token_expires_ms",
+        "checkpoint_log_time_ms", "clock_after_ms", "clock_before_ms", "sas_token_expires_ms", "finished_ms",
+        "store_replaced_ms",
     )
 )  # fmt: skip
 

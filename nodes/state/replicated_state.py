@@ -241,9 +241,11 @@ class ReplicatedState:
         if any(command.write.database not in ("", SYSTEM) for command in commands):
             self.last_client_write_s = time.monotonic()
         after_drain = False
+        has_comparison = False
         for number, command in enumerate(commands):
             position = CommandPosition(entry.index, entry.term, number, after_drain)
             after_drain = after_drain or command.HasField("acquire_lease")
+            has_comparison = has_comparison or command.HasField("compare_replicas")
             # If a crash interrupted the entry, the store has the effects of its first commands already.
             if number < commands_done:
                 continue
@@ -262,7 +264,7 @@ class ReplicatedState:
         working.set_applied(entry.index, entry.term)
         if self._log_position is not None and self._get_lease_epoch() != self._log_position.epoch:
             self._log_position = None
-        if any(command.HasField("compare_replicas") for command in commands):
+        if has_comparison:
             self._record_digest(entry.index)
 
     def _record_digest(self, index: int) -> None:

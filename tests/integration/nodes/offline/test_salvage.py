@@ -248,7 +248,7 @@ def test_torn_tail_is_ignored_and_left_unchanged(old: Path) -> None:
 def test_damaged_log_is_reported(old: Path) -> None:
     log = next((old / "raft").glob("*.log"))
     content = bytearray(log.read_bytes())
-    content[60] ^= 1
+    content[-1] ^= 1
     log.write_bytes(content)
     with raises_error(reasons.damaged_log, match=log.name):
         read_survivor(old)
