@@ -80,10 +80,10 @@ def test_node_waits_until_leader_lists_it(tmp_path):
         (build_member_list(removed_node_ids=[4]), reasons.node_removed, "Node 4 was removed from cluster x"),
         (
             build_member_list(member(4, "d:4", match_index=0)),
-            reasons.node_id_taken,
-            "was already part of the cluster",
+            reasons.directory_lost,
+            "has no data of node 4",
         ),
-        (build_member_list(learner(match=7)), reasons.node_id_taken, "was already part of the cluster"),
+        (build_member_list(learner(match=7)), reasons.directory_lost, "has no data of node 4"),
         # Not even if it was not added yet: it would receive a store that it must not use.
         (
             build_member_list(level=node_pb2.ClusterLevel(level=99, version="9.9")),
