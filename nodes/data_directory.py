@@ -174,7 +174,7 @@ class DataDirectory:
     def set_aside_contents(self, successor_id: int) -> Path | None:
         """Move all files of a replaced node into a subdirectory, and return it. None: there were no files.
 
-        The identity moves first. After a crash, the rest is therefore a damaged node, whose replacement continues.
+        The Raft log moves first. After a crash, the rest can therefore never start, and the replacement continues.
 
         Raises:
             DiskFailed: the disk reported an error.
@@ -186,7 +186,7 @@ class DataDirectory:
             if self.raft.is_dir():
                 (self.raft / IDENTITY_FILE).unlink(missing_ok=True)
                 sync_directory(self.raft)
-            names = sorted(self._list_contents(), key=lambda name: name != IDENTITY_FILE)
+            names = sorted(self._list_contents(), key=lambda name: name != self.raft.name)
             if not names:
                 return None
             while any((target / name).exists() for name in names):
