@@ -183,9 +183,6 @@ class DataDirectory:
         try:
             # The ballast contains no data, and the successor needs its space.
             self.ballast.unlink(missing_ok=True)
-            if self.raft.is_dir():
-                (self.raft / IDENTITY_FILE).unlink(missing_ok=True)
-                sync_directory(self.raft)
             names = sorted(self._list_contents(), key=lambda name: name != self.raft.name)
             if not names:
                 return None

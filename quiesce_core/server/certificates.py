@@ -174,7 +174,7 @@ def _read_or_create_key(path: Path) -> ec.EllipticCurvePrivateKey:
         key = serialization.load_pem_private_key(read_file(path), None)
         if isinstance(key, ec.EllipticCurvePrivateKey):
             return key
-    raise FileUnusable(file=path, detail="it already exists, and is not a key of `quiesce certs`. Move it away")
+    raise FileUnusable(file=path, detail="it already exists, and is not a key that Quiesce has created. Move it away")
 
 
 def _sign_authority(key: ec.EllipticCurvePrivateKey) -> bytes:

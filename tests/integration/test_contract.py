@@ -96,6 +96,8 @@ LIMITS = {
     "MemberList.ancestors": MAX_ANCESTORS,
     "MemberList.members": NODES,
     "GetDocumentsDigestResponse.digest": 32,
+    "RepairStatus.repairs": 13,
+    "RepairStatus.tied_nodes": 7,
     "MemberList.replacements": 500,
     "MemberList.removed_node_ids": 10_000,
     # The file ca.crt of the node. A bundle of all public authorities has about 150.
