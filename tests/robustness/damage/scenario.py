@@ -378,7 +378,8 @@ class Scenario:
 
 def _reports_lost_log(error: QuiesceError) -> bool:
     """Return whether the error comes from a node that waits for its replacement because of its Raft log."""
-    return error.kind is reasons.awaiting_replacement and error.fields["cause"] in {kind.name for kind in _LOST_LOG_ERRORS}
+    causes = [kind.name for kind in _LOST_LOG_ERRORS]
+    return error.kind is reasons.awaiting_replacement and error.fields["cause"] in causes
 
 
 @contextlib.contextmanager
