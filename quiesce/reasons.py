@@ -1530,7 +1530,7 @@ def replica_diverged(*, node_id: object, detail: object) -> None:
     """Node {node_id} had different data from the other replicas at the same log position: {detail}. Its snapshot was
     rejected.
 
-    docs/how-backups-work.md explains how to repair the node.
+    docs/runbooks/node-damaged.md explains how the node is repaired.
     """
 
 
@@ -1546,9 +1546,9 @@ def checksum_mismatch(*, node_id: object, detail: object, path: object) -> None:
 @_row(QuiesceError, Status.DATA_LOSS, exit_code=ExitCode.ATTENTION)
 def nodes_diverged(*, snapshot_id: object, nodes: object) -> None:
     """Snapshot {snapshot_id} is complete and published, but node {nodes} had different data from the majority at its
-    log position.
+    log position, or a damaged store.
 
-    Replace the node: add a new one, then remove this one. See docs/runbooks/node-lost.md.
+    `quiesce status` shows whether the node is repairing itself. See docs/runbooks/node-damaged.md.
     """
 
 

@@ -100,7 +100,7 @@ def _check_cluster(state: HealthState) -> Iterator[Condition]:
     elif not state.has_leader:
         yield Condition(
             Kind.NO_LEADER, "", _ERROR, "No node is the leader, so the cluster accepts no writes.",
-            "Start a majority of the nodes, and open their internal ports. If they are lost: "
+            "Start a majority of the nodes, and open their internal ports. If they are lost or damaged: "
             "docs/runbooks/majority-lost.md",
         )  # fmt: skip
 

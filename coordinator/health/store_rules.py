@@ -13,7 +13,7 @@ from quiesce.text import format_duration, format_time
 from quiesce.v1.node_pb2 import NodeStatus
 
 _RUNBOOK = "docs/runbooks/node-damaged.md"
-_REPAIR_REMEDY = f"Check its disk. The node repairs itself, unless an obstacle remains: {_RUNBOOK}"
+_REPAIR_REMEDY = f"Check its disk. If its repair does not proceed, remove the obstacle or replace the node: {_RUNBOOK}"
 
 
 def list_diverged_nodes(state: HealthState) -> set[int]:

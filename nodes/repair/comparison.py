@@ -52,7 +52,7 @@ class ReplicaReports:
         """Return why `find_repair_sources` finds none."""
         healthy_voters = self._list_voters(*_HEALTHY)
         if not self._is_majority(healthy_voters):
-            return f"only {len(healthy_voters)} of the {len(self.voters)} voters reported a healthy store"
+            return f"too few voters reported a healthy store ({len(healthy_voters)} of {len(self.voters)})"
         if not self._find_agreeing_majority(healthy_voters, 0):
             return "no majority of the voters has reported equal checksums yet"
         return "the other nodes are still verifying their stores"

@@ -156,6 +156,7 @@ class MajorityReader:
             f"the changes after log index {request.after.position.index}",
             lambda answer: answer.confirmed or None,
             self._calls.timeout_s,
+            min_answers=0,
         )
 
     async def _collect_agreement(
@@ -166,8 +167,14 @@ class MajorityReader:
         subject: str,
         get_key: Callable[[ResponseT], object],
         timeout_s: float,
+        *,
+        min_answers: int = 1,
     ) -> list[ResponseT]:
-        """Ask each node at most once, until `required` answers have the same key. The key None agrees with nothing."""
+        """Ask each node at most once, until `required` answers have the same key. The key None agrees with nothing.
+
+        A node that repairs its store abstains. If nobody disagrees, each such node lowers the required number by one,
+        down to `min_answers`.
+        """
 
         async def ask(address: str) -> _VoterAnswer[ResponseT] | QuiesceError:
             try:
@@ -197,6 +204,12 @@ class MajorityReader:
         finally:
             for task in pending:
                 task.cancel()
+        # Such nodes still acknowledge writes. Backups must not stop just when the fewest stores have those writes.
+        abstentions = sum(is_error(error, reasons.node_repairing) for error in errors)
+        keys = [get_key(answer.response) for answer in answers]
+        is_undisputed = all(key is not None and key == keys[0] for key in keys)
+        if is_undisputed and len(answers) >= max(required - abstentions, min_answers):
+            return [answer.response for answer in answers]
         # Some of these nodes may have been replaced.
         self._voters_expire_s = -math.inf
         if len(answers) >= required:

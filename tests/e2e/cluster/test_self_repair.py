@@ -15,11 +15,11 @@ from quiesce.errors import QuiesceError
 from quiesce.records import create, update
 from quiesce.v1.health_pb2 import HealthReport
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
-from scripts.harness.archiving import wait_for_report
+from scripts.harness.archiving import turn_on, wait_for_report, wait_until_restorable
 from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, make_database, person
-from tests.support.e2e.replicas import flip_silently
+from tests.support.e2e.replicas import backup, flip_silently, restored_contents
 from tests.support.nodes.damages import alter_store, change_record_with_checksum, flip_bit
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.promise("P24", fault="the files of a node are damaged")]
@@ -108,13 +108,28 @@ def test_node_without_a_store_keeps_the_quorum_and_remembers_its_damage(cluster:
     cluster.nodes[1].start()
     cluster.nodes[3].start()
     advanced(writers)
-    wait_for_step(cluster, client, 3, "only 1 of the 3 voters")
+    wait_for_step(cluster, client, 3, "healthy store (1 of 3)")
 
     cluster.nodes[2].start()
     wait_for_repair(cluster, client, 3)
     writers[0].end()
     client.admin.transfer_leadership(3)
     check_all(writers, contents(client))
+
+
+def test_last_healthy_store_is_still_archived_and_backed_up(cluster: Cluster, client: Client) -> None:
+    turn_on(cluster)
+    client.admin.transfer_leadership(1)
+    for node in (2, 3):
+        delete_tables(cluster, node)
+    for node in (2, 3):
+        cluster.nodes[node].start()
+        wait_for_step(cluster, client, node, "healthy store (1 of 3)")
+    client.write(DATABASE, [create(person(_PEOPLE), class_name="Person")])
+    wait_until_restorable(cluster)
+    answer, job = backup(cluster)
+    assert answer.code == 0, answer.error
+    assert restored_contents(cluster, job["snapshot_id"]) == contents(client)
 
 
 def test_hidden_damage_of_a_peer_is_not_copied(cluster: Cluster, client: Client) -> None:
@@ -124,7 +139,7 @@ def test_hidden_damage_of_a_peer_is_not_copied(cluster: Cluster, client: Client)
     delete_tables(cluster, 3)
     cluster.nodes[3].start()
     until(lambda: client.admin.status(1).serving == SERVING_STATE_DRAINED, 120, "node 1 finds its damage")
-    wait_for_step(cluster, client, 3, "only 1 of the 3 voters")
+    wait_for_step(cluster, client, 3, "healthy store (1 of 3)")
     assert b"Qerson" not in contents(client)[_FIRST_PERSON][1]
 
 

@@ -325,7 +325,14 @@ def replace_node(output: Output, node_id: int, address: str, wait_ms: int, clust
             f"Node {successor.node_id} replaces node {node_id} at {successor.address}. "
             "Start its daemon, unless it runs already."
         )
-        _promote_when_caught_up(output, client, successor.node_id, time.monotonic() + wait_ms / 1000)
+        try:
+            _promote_when_caught_up(output, client, successor.node_id, time.monotonic() + wait_ms / 1000)
+        except QuiesceError:
+            output.print_message(
+                f"Node {node_id} is removed, but the promotion of node {successor.node_id} has not finished. "
+                "Repeat this command to continue."
+            )
+            raise
     elif not _is_node_running(client, successor.node_id):
         raise reasons.membership_change_refused(
             detail=f"node {node_id} was already replaced by node {successor.node_id}, which does not answer. If that "
