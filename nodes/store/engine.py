@@ -34,7 +34,8 @@ from rocksdict import (
     WriteOptions,
 )
 
-from nodes.store.rocksdb_files import check_manifest, find_manifest
+from nodes.store.keys import APPLIED
+from nodes.store.rocksdb_files import check_manifest, check_wal_order, find_manifest
 from nodes.store.write_stamps import ANCHOR_KEY, STAMPS_END, encode_stamp_key, find_last_write_number
 from quiesce import reasons
 from quiesce.errors import DamagedStore, DiskFailed
@@ -160,6 +161,7 @@ class Engine:
         if read_only:
             _replace_wal_link_with_copy(directory)
         is_new = check_manifest(directory) is None
+        check_wal_order(directory)
         options = _build_options(self._cache, workspace_bytes, large_memtable=False)
         if read_only:
             # By default, RocksDB starts 16 threads for each column family. This takes longer than opening the tables.
@@ -173,12 +175,18 @@ class Engine:
             self._families = {name: self._db.get_column_family(name) for name in families}
             self._handles = {name: self._db.get_column_family_handle(name) for name in families}
         with close_on_error(self.close):
+            self._check_wal_is_newer_than_tables()
             stamps = {name: list(self._scan_stamps(name)) for name in families}
             try:
                 self._write_number = find_last_write_number(stamps)
             except ValueError as error:
                 raise DamagedStore(path=directory, detail=str(error)) from error
         self._unstamped_families = {name for name in families if not stamps[name]}
+
+    def _check_wal_is_newer_than_tables(self) -> None:
+        # A lookup stops at the newest file that has its key, whereas a scan compares the sequence numbers in all files.
+        if self.get(META, APPLIED) != dict(self.scan(META, APPLIED, APPLIED + b"\x00")).get(APPLIED):
+            raise DamagedStore(path=self.directory, detail="its write-ahead log is older than its tables")
 
     def _scan_stamps(self, family: str) -> Iterator[tuple[bytes, bytes]]:
         return scan_range(self.open_cursor(family, STAMPS_END), ANCHOR_KEY, STAMPS_END, self.directory)

@@ -21,6 +21,8 @@ from quiesce.errors import DamagedStore
 _BLOCK_BYTES = 32_768
 # Masked CRC-32C of type and data, length of the data, type.
 _HEADER = struct.Struct("<IHB")
+# The start of a write batch: its first sequence number, and the number of its changes.
+_BATCH_HEADER = struct.Struct("<QI")
 # Recyclable record types have the log's number in their header. This store does not recycle logs.
 _MAX_TYPE = 11
 _MASK_DELTA = 0xA282EAD8
@@ -46,6 +48,40 @@ def check_manifest(directory: Path) -> LogEnd | None:
     if end.damage is not None:
         raise DamagedStore(path=manifest, detail=f"at byte {end.offset}: {end.damage}")
     return end
+
+
+def check_wal_order(directory: Path) -> None:
+    """Check that each write-ahead log begins at a higher sequence number than the one before it.
+
+    RocksDB would replay a stale file, and continue from its sequence numbers. Old writes would then hide new ones.
+
+    Raises:
+        DamagedStore: a file has the content of an older one.
+        DiskFailed: a disk operation failed.
+    """
+    previous_sequence = 0
+    for path in sorted(directory.glob("*.log"), key=lambda path: (len(path.name), path.name)):
+        if sequence := _read_first_sequence(path):
+            if sequence <= previous_sequence:
+                raise DamagedStore(path=path, detail="it has the content of an older write-ahead log")
+            previous_sequence = sequence
+
+
+def _read_first_sequence(wal: Path) -> int:
+    """Return the sequence number of the first write, or 0 if the file does not begin with an intact write."""
+    try:
+        with wal.open("rb") as file:
+            block = file.read(_BLOCK_BYTES)
+    except FileNotFoundError:
+        # Another process has the store open. RocksDB's lock reports that.
+        return 0
+    except OSError as error:
+        raise reasons.build_disk_error("read", wal, error) from error
+    if len(block) < _HEADER.size + _BATCH_HEADER.size or not validate_log(block).records:
+        return 0
+    sequence, change_count = _BATCH_HEADER.unpack_from(block, _HEADER.size)
+    # After the recovery of a torn log, RocksDB begins the next one with an empty batch, which may repeat a number.
+    return int(sequence) if change_count else 0
 
 
 def find_manifest(directory: Path) -> Path | None:

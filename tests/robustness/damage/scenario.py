@@ -368,7 +368,8 @@ class Scenario:
 
     def _run_command(self, *arguments: str) -> None:
         answer = quiesce(*arguments)
-        assert answer.code == 0, answer.error
+        # A backup that meets the damaged node publishes its snapshot, and then names the node.
+        assert answer.code == 0 or answer.failure is reasons.nodes_diverged, answer.error
         self._log(f"quiesce {arguments[0]} has succeeded")
 
     def _log(self, text: str) -> None:

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from nodes.store.engine import FAMILIES, RECORDS, Engine, KeyRange
-from nodes.store.keys import get_prefix_end
+from nodes.store.engine import FAMILIES, META, RECORDS, Engine, KeyRange
+from nodes.store.keys import APPLIED, get_prefix_end
 from nodes.store.rocksdb_files import validate_log
 from quiesce.errors import DamagedStore
 
@@ -72,3 +72,23 @@ def test_shortened_file_never_gives_a_mixed_state(stores: Path, tmp_path: Path, 
 def test_unsynced_tail_is_no_damage(stores: Path, tmp_path: Path) -> None:
     store = shutil.copytree(stores / "killed", tmp_path / "store")
     assert [count_writes(store) for _ in shorten_record_by_record(max(store.glob("*.log")))] == [11, 10, 9]
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+@pytest.mark.parametrize("read_only", [False, True])
+def test_wal_with_the_content_of_an_older_one_is_refused(tmp_path: Path, is_flushed: bool, read_only: bool) -> None:
+    with closing(Engine(tmp_path / "running")) as engine:
+        for number in range(4):
+            batch = engine.create_batch()
+            engine.add_changes(batch, {RECORDS: {b"key": bytes([number])}, META: {APPLIED: bytes([number])}})
+            engine.write(batch)
+            if number == 0:
+                stale_content = max(engine.directory.glob("*.log")).read_bytes()
+            elif number == 2 and is_flushed:
+                engine.flush()
+            elif number == 2:
+                engine.compact_range(KeyRange(RECORDS, b"", b"\xff"))
+        store = shutil.copytree(engine.directory, tmp_path / "killed")
+    max(store.glob("*.log")).write_bytes(stale_content)
+    with pytest.raises(DamagedStore, match="older"):
+        Engine(store, read_only=read_only)
