@@ -44,7 +44,9 @@ APPEND_RECORD = 2
 _STATE = struct.Struct("<QQQQQBHH")
 _APPEND = struct.Struct("<QQQI")
 _ENTRY = struct.Struct("<QQI")
+_LAST_INDEX = struct.Struct("<Q")
 _DISCARD_FLAG = 1
+_LAST_INDEX_FLAG = 2
 
 
 class HardState(NamedTuple):
@@ -87,13 +89,19 @@ class LogState(Struct, frozen=True):
     discard: bool = False
     # The last Membership that the store has applied, encoded. A node without a store needs it. Empty: none yet.
     membership: bytes = b""
+    # Only in a record: the index of the last entry, in case the record with that entry gets damaged. 0: not recorded.
+    last_index: int = 0
 
     def encode(self) -> bytes:
         """Return the payload of a STATE record."""
         nodes = (*self.voters, *self.learners)
         base, flags = self.base, _DISCARD_FLAG if self.discard else 0
+        last_index = b""
+        if self.last_index:
+            flags |= _LAST_INDEX_FLAG
+            last_index = _LAST_INDEX.pack(self.last_index)
         fixed = _STATE.pack(*self.hard_state, base.index, base.term, flags, len(self.voters), len(self.learners))
-        return fixed + struct.pack(f"<{len(nodes)}Q", *nodes) + self.membership
+        return fixed + struct.pack(f"<{len(nodes)}Q", *nodes) + last_index + self.membership
 
     @classmethod
     def decode(cls, payload: bytes) -> LogState:
@@ -102,6 +110,11 @@ class LogState(Struct, frozen=True):
             term, vote, commit, index, base_term, flags, voters, learners = _STATE.unpack_from(payload)
             node_ids = struct.Struct(f"<{voters + learners}Q")
             nodes = node_ids.unpack_from(payload, _STATE.size)
+            rest = payload[_STATE.size + node_ids.size :]
+            last_index = 0
+            if flags & _LAST_INDEX_FLAG:
+                (last_index,) = _LAST_INDEX.unpack_from(rest)
+                rest = rest[_LAST_INDEX.size :]
         except struct.error as error:
             raise ValueError(str(error)) from error
         hard_state = HardState(term, vote, commit)
@@ -111,7 +124,8 @@ class LogState(Struct, frozen=True):
             nodes[:voters],
             nodes[voters:],
             discard=bool(flags & _DISCARD_FLAG),
-            membership=payload[_STATE.size + node_ids.size :],
+            membership=rest,
+            last_index=last_index,
         )
 
 
@@ -343,17 +357,19 @@ class DurableLog:
         """
         if self._segments[-1].size >= self._segment_bytes:
             self._start_new_segment(self.state)
-        self._write_record(APPEND_RECORD, encode_append(hard_state, entries))
         self.state = replace(self.state, hard_state=hard_state)
-        if entries:
-            if invalidate_entries_from(entries[0].index, self._segments):
-                self.remove_compacted_segments()
-            self._segments[-1].last_index = entries[-1].index
+        if not entries:
+            self._write_state()
+            return
+        self._write_record(APPEND_RECORD, encode_append(hard_state, entries))
+        if invalidate_entries_from(entries[0].index, self._segments):
+            self.remove_compacted_segments()
+        self._segments[-1].last_index = entries[-1].index
 
     def record_membership(self, hard_state: HardState, membership: bytes) -> None:
         """Write an encoded Membership that the store has applied, together with the hard state."""
         self.state = replace(self.state, hard_state=hard_state, membership=membership)
-        self._write_record(STATE_RECORD, self.state.encode())
+        self._write_state()
 
     def list_segments(self) -> list[SegmentFile]:
         """Return copies of the segments' descriptions, oldest first. Another thread may check them."""
@@ -384,7 +400,7 @@ class DurableLog:
         # The stored commit index may be outdated. Entries that are dropped were committed.
         hard_state = hard_state._replace(commit=max(hard_state.commit, base.index))
         self.state = replace(self.state, base=base, hard_state=hard_state)
-        self._write_record(STATE_RECORD, self.state.encode())
+        self._write_state()
         self.remove_compacted_segments()
 
     def remove_compacted_segments(self) -> None:
@@ -412,6 +428,10 @@ class DurableLog:
     def close(self) -> None:
         """Close the file. Everything is on disk already."""
         self._disk.close(self._descriptor)
+
+    def _write_state(self) -> None:
+        last_index = max(self.state.base.index, *(segment.last_index for segment in self._segments))
+        self._write_record(STATE_RECORD, replace(self.state, last_index=last_index).encode())
 
     def _write_record(self, record_type: int, payload: bytes) -> None:
         active = self._segments[-1]

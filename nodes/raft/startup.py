@@ -335,6 +335,7 @@ class _LogReplay:
             raise damage
         self.damage = damage
         self.is_end_unknown = True
+        self.state = replace(self.state, last_index=0)
         self.entries.clear()
 
     def _replay_records(self, path: Path, segment: ParsedSegment) -> None:
@@ -390,9 +391,13 @@ class _LogReplay:
             del self.entries[: base_index - self.entries[0].index + 1]
 
     def validate_final_state(self, path: Path, offset: int) -> LogState:
+        state = replace(self.state, hard_state=self.hard_state, last_index=0)
         if self.damage is not None and self.is_end_unknown:
-            raise self.damage
-        state = replace(self.state, hard_state=self.hard_state)
+            # No entry follows the damage. It is harmless only if the store has applied the whole log.
+            applied = self.applied
+            if applied is None or not 0 < applied.index == self.state.last_index or applied.term > self.hard_state.term:
+                raise self.damage
+            return replace(state, base=applied, hard_state=self.hard_state._replace(commit=applied.index))
         self._drop_entries_through(state.base.index)
         if self.entries and self.entries[0].index != state.base.index + 1:
             detail = f"entries {state.base.index + 1} to {self.entries[0].index - 1} are missing"

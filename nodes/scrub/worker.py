@@ -38,9 +38,9 @@ class MeteredEngine(Engine):
     """Opens a checkpoint, and calls `on_read` with the size of each batch that is read from it."""
 
     def __init__(self, checkpoint: Path, on_read: Callable[[int], None]) -> None:
-        super().__init__(checkpoint, read_only=True, strict_wal=True)
         self._on_read = on_read
         self._unreported_bytes = 0
+        super().__init__(checkpoint, read_only=True, strict_wal=True)
 
     def get(self, family: str, key: bytes) -> bytes | None:
         """Return the value of a key, or None."""

@@ -23,8 +23,8 @@ MUTANTS = (
         kill=_SIMULATION,
         where="nodes.raft.log:DurableLog.compact",
         changes={
-            "self._write_record(STATE_RECORD, self.state.encode())": "self.remove_compacted_segments()",
-            "self.remove_compacted_segments()": "self._write_record(STATE_RECORD, self.state.encode())",
+            "self._write_state()": "self.remove_compacted_segments()",
+            "self.remove_compacted_segments()": "self._write_state()",
         },
     ),
     Mutant(

@@ -14,6 +14,8 @@ from quiesce import reasons
 from quiesce.errors import QuiesceError
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from quiesce_core._native import RaftCore
+from tests.support.errors import raises_error
+from tests.support.nodes.damages import flip_bit
 from tests.support.nodes.durable_logs import entry, recover, write
 from tests.support.nodes.raft_messages import VOTERS, create_core, exchange_messages
 
@@ -73,6 +75,19 @@ def test_any_flipped_bit_in_uncommitted_entries_is_refused(tmp_path: Path) -> No
             recover(tmp_path, applied=_APPLIED)
         assert refusal.value.kind is reasons.damaged_log
         assert path.read_bytes() == damaged
+
+
+def test_damage_in_the_last_entry_is_skipped_if_it_is_applied_and_a_vote_follows(tmp_path: Path) -> None:
+    path, _ = create_log(tmp_path, 1 << 20)
+    last_entry_end = path.stat().st_size
+    log = recover_log(tmp_path).log
+    log.append(HardState(4, 1, 30), [])
+    log.close()
+    flip_bit(path, 8 * last_entry_end - 1)
+    with raises_error(reasons.damaged_log):
+        recover(tmp_path, applied=LogPosition(32, 3))
+    recovered = recover(tmp_path, applied=LogPosition(33, 3))
+    assert (recovered.last_position, recovered.log.state.hard_state) == (LogPosition(33, 3), HardState(4, 1, 33))
 
 
 def test_cut_tail_is_remembered_across_restarts(tmp_path: Path) -> None:
