@@ -158,9 +158,6 @@ class Scrubber:
         return False
 
     def _begin_verification(self, now_ms: int) -> None:
-        if self._progress.damage:
-            self._verification = _Verification.FINISHED
-            return
         self._verification = _Verification.RUNNING
         self._progress = replace(self._progress, started_ms=now_ms, position=ScrubPosition())
         _log.info("scrub started, because a replica is faulty or differs")

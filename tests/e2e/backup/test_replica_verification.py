@@ -181,6 +181,8 @@ def test_diverged_replica_stays_out_of_service_until_it_agrees(cluster: Cluster,
     # The byte is as it was: the node attests the same as the others, and all is well.
     flip_silently(cluster, chosen, database_id, people[7])
     until(lambda: refuses_reads(cluster, chosen), 30, "the node is back")
+    with cluster.client() as client:
+        until(lambda: not client.admin.status(chosen).scrub.damage, 120, "its verification finds no damage any more")
     reconnect_coordinator(cluster)
     touch(cluster, people[8], 4)
     answer, _ = backup(cluster)

@@ -233,9 +233,9 @@ def turn_on_in_production(site: Production) -> None:
     wait_for_site_archive(site)
 
 
-def has_window(archive: dict[str, Any]) -> bool:
+def has_window(archive: dict[str, Any] | None) -> bool:
     """Return whether an archive in the JSON of `quiesce status` has times that can be restored."""
-    return any(not period["gap"] for period in archive["periods"])
+    return archive is not None and any(not period["gap"] for period in archive["periods"])
 
 
 def wait_for_site_archive(site: Production) -> None:
