@@ -128,7 +128,7 @@ class ClientCalls:
     def report_damage(self, error: QuiesceError) -> QuiesceError:
         """Record disk damage found by a read, and return the error that sends the client to another node."""
         self._on_damage(error)
-        detail = f"disk error in {error.fields['path']}: {error.fields['detail']}"
+        detail = f"disk error: {error.fields.get('path')}: {error.fields.get('detail', error.name)}"
         return OutOfService(node_id=self._node_id, detail=detail, others=self._other_addresses())
 
     def create_pool(self, name: str, capacity: int) -> Pool:
