@@ -448,6 +448,7 @@ class RunningNode:
             scrubber=self._scrubber,
             history=RepairHistory(data, is_enabled=self._config.self_repair),
             list_addresses=self._list_client_addresses,
+            refuse_reads=lambda fault: self._serving_control.set_obstacle("store", fault),
             begin_repair=self._set_store_aside,
         )
         self._workers = CheckpointWorkers(

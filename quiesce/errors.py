@@ -477,8 +477,8 @@ class DiskFailed(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
 
 
 class DamagedStore(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
-    """The store in {path} is damaged: {detail}. Replace the node: see `quiesce nodes replace --help`, and
-    docs/runbooks/node-lost.md.
+    """The store in {path} is damaged: {detail}. A node with a healthy majority repairs its store by itself.
+    If it cannot, replace the node: see `quiesce nodes replace --help`, and docs/runbooks/node-lost.md.
     In a container, see docs/guide/kubernetes.md#a-volume-is-lost instead.
     """
 

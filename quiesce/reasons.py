@@ -876,6 +876,14 @@ def staging_shares_authority(*, node_id: object, cluster: object) -> None:
 
 
 @_row(OutOfService)
+def node_abstains(*, node_id: object) -> None:
+    """Node {node_id} has diverged from the other replicas, so it cannot confirm their answers.
+
+    Ask another node. See docs/runbooks/node-damaged.md.
+    """
+
+
+@_row(OutOfService)
 def node_repairing(*, node_id: object, cause: object, step: object) -> None:
     """Node {node_id} is repairing its store, because {cause}. At the moment, {step}.
 

@@ -25,6 +25,7 @@ from nodes.serving.proposals import Proposer
 from nodes.state import ReplicatedState
 from nodes.store.change_log import ChangeLogView, build_change_log_status
 from nodes.store.store import Store
+from quiesce import reasons
 from quiesce.errors import (
     DamagedStore,
     DiskFailed,
@@ -125,6 +126,7 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
     ) -> change_pb2.ConfirmChangesResponse:
         """Compare an answer of another replica with the change log of this one."""
         self._check_token(request.after)
+        self._abstain_if_diverged()
         state = self._state.store.state
         time_ms = state.change_log.time_ms if state.change_log else 0
         if state.position < ChangePosition.from_message(request.until) or time_ms < request.time_ms:
@@ -184,6 +186,11 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
         if self._calls.gate.stopping:
             raise self._calls.build_not_serving_error()
         await self._consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
+        self._abstain_if_diverged()
+
+    def _abstain_if_diverged(self) -> None:
+        if self._state.node_id in self._state.store.state.diverged.named_at:
+            raise reasons.node_abstains(node_id=self._state.node_id)
 
     async def _read_store(self, read: Callable[[], Result]) -> Result:
         """Run a read in a thread. Raises OutOfService if it finds damage."""

@@ -120,7 +120,7 @@ class DiskLatencyMonitor:
 
         self._report_to_peers(status.fsync_ms)
         self._consensus.is_disk_hanging = self._hanging.is_set
-        self._serving_control.set_obstacle(self._describe_serving_obstacle())
+        self._serving_control.set_obstacle("disk", self._describe_serving_obstacle())
         _log_change(status, self.get_status())
 
     def _list_peer_latencies_ms(self) -> list[int]:

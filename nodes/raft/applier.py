@@ -12,9 +12,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+import structlog
 from msgspec import Struct
 
 from nodes.raft.timing import OperationTimer
+from quiesce.errors import DamagedStore
 from quiesce.v1.peer_pb2 import Membership, Outcome
 
 
@@ -70,7 +72,11 @@ class StateMachine(Protocol):
         ...
 
     def install_checkpoint(self, directory: Path) -> None:
-        """Replace the whole state with a checkpoint. The change is durable and atomic, even through a crash."""
+        """Replace the whole state with a checkpoint. The change is durable and atomic, even through a crash.
+
+        Raises:
+            DamagedStore: the checkpoint is not valid. The state is unchanged.
+        """
         ...
 
     def sync_applied_entries(self) -> int:
@@ -85,6 +91,7 @@ _NEVER = 1 << 64
 # Waiting batches are merged up to this size: a store write costs more per batch than per byte.
 MERGED_BYTES = 1 << 20
 _STOP_TIMEOUT_S = 10.0
+_log = structlog.get_logger("raft")
 
 
 class _EntryBatch(NamedTuple):
@@ -160,14 +167,20 @@ class Applier:
         self._submitted_bytes += size_bytes
         self._queue.put(_EntryBatch(entries, size_bytes))
 
-    def install_checkpoint(self, directory: Path, on_installed: Callable[[], None]) -> None:
-        """Queue a checkpoint that replaces the state. `on_installed` is called on the applier's thread."""
+    def install_checkpoint(self, directory: Path, on_done: Callable[[bool], None]) -> None:
+        """Queue a checkpoint that replaces the state. `on_done` learns on the applier's thread whether it was valid."""
 
         def install_and_report() -> None:
-            self._state.install_checkpoint(directory)
+            try:
+                self._state.install_checkpoint(directory)
+            except DamagedStore as error:
+                # The damage probably comes from the sender's disk, which must not take a second store out of service.
+                _log.error("a received checkpoint is damaged, and was not installed", detail=error.fields["detail"])
+                on_done(False)
+                return
             self.applied = max(self.applied, self._state.applied[0])
             self._report_membership(())
-            on_installed()
+            on_done(True)
 
         self._queue.put(install_and_report)
 

@@ -29,6 +29,7 @@ from quiesce_core._native import describe_snapshot
 
 _log = structlog.get_logger(__name__)
 _BUSY = "it is busy with another state transfer"
+_SPACE_CHECK_TTL_S = 300.0
 _RETRY_MS = 1000
 _PART_SUFFIX = ".part"
 _CHECKPOINT_ID = re.compile(r"[0-9a-f]{32}")
@@ -68,8 +69,17 @@ class CheckpointReceiver:
         self._installing: asyncio.Task[bool] | None = None
         self._expiry: asyncio.TimerHandle | None = None
         self._running = False
-        # The free space that the last refused checkpoint would have needed, with the reserve. 0: none was refused.
-        self.needed_free_bytes = 0
+        self._needed_free_bytes = 0
+        self._space_checked_at_s = 0.0
+
+    @property
+    def needed_free_bytes(self) -> int:
+        """The free space that a recently refused checkpoint needs, with the reserve; or 0.
+
+        The number expires, because the next checkpoint is smaller if an operator has dropped a database.
+        """
+        is_recent = self._options.monotonic() - self._space_checked_at_s < _SPACE_CHECK_TTL_S
+        return self._needed_free_bytes if is_recent else 0
 
     def start(self) -> None:
         """Accept checkpoints. Files from before a restart are kept as long as the sender may resume."""
@@ -208,9 +218,10 @@ class CheckpointReceiver:
         """Raise DiskFull if `needed_bytes` more bytes would use the disk's reserve. Runs on the checkpoint thread."""
         stat = os.statvfs(self._directory.parent)
         free, reserve = stat.f_bavail * stat.f_frsize, self._options.get_reserve_bytes()
-        self.needed_free_bytes = 0
+        self._needed_free_bytes = 0
+        self._space_checked_at_s = self._options.monotonic()
         if free - needed_bytes < reserve:
-            self.needed_free_bytes = reserve + needed_bytes
+            self._needed_free_bytes = reserve + needed_bytes
             _log.warning("not enough free space for a checkpoint", free=free, needed=reserve + needed_bytes)
             raise reasons.disk_full(
                 node_id=self._node_id, path=self._directory, free=free, reserve=reserve + needed_bytes

@@ -101,9 +101,10 @@ class CheckpointSender:
         """
         if (previous := self._transfers.pop(peer_id, None)) is not None:
             previous.task.cancel()
-        self._transfers[peer_id] = _OutgoingTransfer(
-            index, self._spawn_task(self._send_and_report(peer_id, index, message))
-        )
+        task = self._spawn_task(self._send_and_report(peer_id, index, message))
+        self._transfers[peer_id] = _OutgoingTransfer(index, task)
+        # A task that is cancelled before its first step runs no `finally` clause.
+        task.add_done_callback(lambda _: self._report_result(peer_id, task, installed=False))
 
     def supersede_checkpoint(self, index: int) -> None:
         """Stop sending a checkpoint, because the log no longer reaches back to it."""
@@ -183,17 +184,17 @@ class CheckpointSender:
         self._on_created(checkpoint.metadata)
 
     async def _send_and_report(self, peer_id: int, index: int, message: bytes) -> None:
-        installed = False
-        try:
-            if (checkpoint := self._checkpoints.get(index)) is not None:
-                installed = await self._try_transfer(peer_id, checkpoint, message)
-        finally:
-            # Otherwise a newer attempt has replaced this one.
-            if peer_id in self._transfers and self._transfers[peer_id].task is asyncio.current_task():
-                del self._transfers[peer_id]
-                self._on_sent(peer_id, installed)
-        if installed and checkpoint is not None and not checkpoint.active_transfers:
-            await self._remove_checkpoint(checkpoint)
+        checkpoint = self._checkpoints.get(index)
+        if checkpoint is not None and await self._try_transfer(peer_id, checkpoint, message):
+            self._report_result(peer_id, asyncio.current_task(), installed=True)
+            if not checkpoint.active_transfers:
+                await self._remove_checkpoint(checkpoint)
+
+    def _report_result(self, peer_id: int, task: asyncio.Task[None] | None, *, installed: bool) -> None:
+        """Report the end of a transfer, unless it was reported already, or a newer attempt has replaced it."""
+        if peer_id in self._transfers and self._transfers[peer_id].task is task:
+            del self._transfers[peer_id]
+            self._on_sent(peer_id, installed)
 
     async def _try_transfer(self, peer_id: int, checkpoint: OutgoingCheckpoint, message: bytes) -> bool:
         """Send a checkpoint, and return whether the follower has installed it."""
@@ -210,7 +211,9 @@ class CheckpointSender:
 
     async def _stream_checkpoint(self, peer_id: int, checkpoint: OutgoingCheckpoint, message: bytes) -> bool:
         """Send the parts of a checkpoint that the follower lacks, and wait until it is installed."""
-        stall_s, sent_bytes = self._options.checkpoint_stall_s, 0
+        stall_s = self._options.checkpoint_stall_s
+        sent_bytes = 0
+        is_delivered = False
         try:
             address = self._get_address(peer_id)
             received = await call_peer(
@@ -239,6 +242,7 @@ class CheckpointSender:
                     await call.send(chunk, timeout_s=stall_s)
                     sent_bytes += len(chunk.data)
                     self.pacer.record_sent(peer_id, len(chunk.data))
+                is_delivered = True
                 self._on_delivered(peer_id)
                 self.pacer.begin_installation(peer_id)
                 try:
@@ -252,6 +256,9 @@ class CheckpointSender:
                 # It would hold old tables for ever. A later checkpoint may be smaller, because of a drop.
                 await self._remove_checkpoint(checkpoint)
                 await asyncio.sleep(PAUSE_AFTER_DISK_FULL_S)
+            elif is_delivered and is_error(error, reasons.node_overloaded) and checkpoint.active_transfers == 1:
+                # The follower has rejected the complete checkpoint, which may be damaged.
+                await self._remove_checkpoint(checkpoint)
             return False
         self.pacer.record_installed(peer_id, self._get_match_index(self._hello.from_node_id))
         _log.info("checkpoint sent", to=peer_id, **checkpoint.log_fields, sent=sent_bytes)

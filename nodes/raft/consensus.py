@@ -523,12 +523,13 @@ class Consensus:
 
     # --- damage in the log
 
-    async def scrub_log(self, *, only_last_segment: bool = False) -> None:
+    async def scrub_log(self, *, only_last_segment: bool = False, is_store_damaged: bool = False) -> None:
         """Read the files of the log from the disk. If one is damaged, rewrite the log from memory."""
         segments = await self._run_on_raft_thread(self._node.log.list_segments)
         for segment in segments[-1:] if only_last_segment else segments:
             if not await asyncio.to_thread(segment.is_intact, self._options.disk):
-                durable_index = await self.await_progress()
+                # Damage in the store may have ended the applier. The log must then keep all its entries anyway.
+                durable_index = 0 if is_store_damaged else await self.await_progress()
                 await self._run_on_raft_thread(partial(self._node.repair_log, segment.path, durable_index))
 
     def take_log_repair(self) -> bool:

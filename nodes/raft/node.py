@@ -452,18 +452,23 @@ class RaftNode:
             return
         self._installing = True
 
-        def finish_installation() -> None:
+        def finish_installation(is_installed: bool) -> None:
             self._installing = False
-            self._delivered = max(self._delivered, index)
-            self._fail_proposals(
-                self._appended.pop_proposals_through(index),
-                OutcomeUnknown(detail="the node received a newer state before it saw the result"),
-            )
-            self.core.restore(message)
+            if is_installed:
+                self._delivered = max(self._delivered, index)
+                self._fail_proposals(
+                    self._appended.pop_proposals_through(index),
+                    OutcomeUnknown(detail="the node received a newer state before it saw the result"),
+                )
+                self.core.restore(message)
             self._effects.discard_checkpoint(directory)
-            on_done(True)
+            on_done(is_installed)
 
-        self._applier.install_checkpoint(directory, lambda: self._post(finish_installation))
+        self._submit_checkpoint(directory, finish_installation)
+
+    def _submit_checkpoint(self, directory: Path, finish: Callable[[bool], None]) -> None:
+        """Let the applier install a checkpoint, and then call `finish` on the Raft thread."""
+        self._applier.install_checkpoint(directory, lambda is_installed: self._post(lambda: finish(is_installed)))
 
     def on_membership_applied(self, index: int, membership: Membership | None) -> None:
         """Process the membership as of the applied `index`.
@@ -523,7 +528,13 @@ class RaftNode:
             on_done(False)
             return
         self._installing = True
-        self._applier.install_checkpoint(directory, lambda: self._post(lambda: on_done(True)))
+
+        def finish_installation(is_installed: bool) -> None:
+            # After a success the node restarts, and must accept no second store until then.
+            self._installing = is_installed
+            on_done(is_installed)
+
+        self._submit_checkpoint(directory, finish_installation)
 
     def repair_log(self, damaged_path: Path, durable_index: int) -> None:
         """Rewrite the log from memory, unless a compaction has removed the damaged segment meanwhile."""

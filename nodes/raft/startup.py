@@ -6,6 +6,7 @@ damage stops the node. See docs/decisions/0190-a-node-repairs-its-store.md.
 
 from __future__ import annotations
 
+import errno
 import gc
 import zlib
 from collections.abc import Iterator
@@ -36,7 +37,7 @@ from nodes.raft.membership import RaftConfiguration, read_logged_membership, rec
 from nodes.raft.options import SEGMENT_BYTES, ConsensusOptions, SaltGenerator, generate_salt
 from nodes.raft.segment_parser import LogRecord, ParsedSegment, SegmentCorruption, parse_segment, salvage_segment
 from quiesce import reasons
-from quiesce.errors import DamagedStore, QuiesceError
+from quiesce.errors import DamagedStore, DiskFailed, QuiesceError
 from quiesce_core._native import RaftCore
 
 _log = structlog.get_logger(__name__)
@@ -208,7 +209,7 @@ def recover_log(
     replay = _LogReplay(applied)
     files: list[SegmentFile] = []
     for path in paths:
-        data = disk.read(path)
+        data = disk.read(path) if path is paths[-1] else _read_old_segment(path, disk)
         length = replay.replay_file(path, data, is_last=path is paths[-1])
         if replay.replaced_from is not None:
             invalidate_entries_from(replay.replaced_from, files)
@@ -233,6 +234,16 @@ def recover_log(
     if replay.damage is None:
         log.remove_compacted_segments()
     return RecoveredLog(log, replay.entries, replay.damage, cut_bytes=len(data) - length)
+
+
+def _read_old_segment(path: Path, disk: Disk) -> bytes:
+    """Return the content of a segment. One with a bad sector counts as empty, which the replay treats as damage."""
+    try:
+        return disk.read(path)
+    except DiskFailed as error:
+        if isinstance(error.__cause__, OSError) and error.__cause__.errno == errno.EIO:
+            return b""
+        raise
 
 
 def align_log_with_store(recovered: RecoveredLog, applied: tuple[int, int], store_path: str) -> int:

@@ -31,7 +31,7 @@ class ReplicaReports:
         return self._is_majority([voter for voter in self.voters if self._compare(node_id, voter, index)])
 
     def is_outvoted(self, node_id: int) -> bool:
-        """Return whether a majority of the voters agrees on other checksums than those of a node."""
+        """Return whether a majority of the voters agrees on checksums that differ from the checksums of a node."""
         return bool(self._find_agreeing_majority(self._list_differing_voters(node_id), 0))
 
     def is_in_doubt(self, node_id: int) -> bool:

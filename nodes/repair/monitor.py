@@ -46,6 +46,7 @@ class ReplicaMonitor:
 
     Args:
         list_addresses: returns the addresses of the members, for clients.
+        refuse_reads: is called with the reason why this node must serve no reads, or with an empty string.
         begin_repair: is called when the store is faulty, and a healthy majority can replace it.
     """
 
@@ -55,6 +56,7 @@ class ReplicaMonitor:
     scrubber: Scrubber
     history: RepairHistory
     list_addresses: Callable[[], list[str]]
+    refuse_reads: Callable[[str], None]
     begin_repair: Callable[[StoreDamage], None]
     _report: ReplicaReport = field(default_factory=ReplicaReport)
     # What is wrong with the store, and why its repair has not begun.
@@ -94,6 +96,8 @@ class ReplicaMonitor:
         self._report = self._build_report()
         self.consensus.peers.report_replica(self._report)
         replicas = self._collect_reports()
+        # The cluster records only voters as diverged (see `_record_verdicts`), so a learner withdraws by itself.
+        self.refuse_reads("" if self.state.node_id in replicas.voters else fault)
         self.scrubber.set_verification_wanted(replicas.has_fault())
         self._obstacle = self._find_obstacle(replicas) if fault else ""
         if fault and not self._obstacle:
@@ -173,6 +177,7 @@ class ReplicaMonitor:
         diverged_nodes = list_diverged_members(applied)
         replicas = self._collect_reports()
         if node_id in diverged_nodes:
+            # `_fault` may be older than the entry that has named this node.
             if self._find_fault() or not replicas.agrees_with_majority(node_id):
                 return None
             return RecordVerificationRequest(index=applied.applied[0], cleared_nodes=[node_id])
@@ -196,7 +201,9 @@ class ReplicaMonitor:
         """Scrub the segment that has the term and the vote. This is the last chance to rewrite it from memory."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                await self.consensus.scrub_log(only_last_segment=True)
+                await self.consensus.scrub_log(
+                    only_last_segment=True, is_store_damaged=self.data.damage_marker.exists()
+                )
                 await self._record_log_repair()
 
     async def _record_log_repair(self) -> None:

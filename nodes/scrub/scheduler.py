@@ -86,6 +86,7 @@ class Scrubber:
         self._saved_progress = self._load_progress()
         self._progress = self._saved_progress or self._build_first_progress()
         self._verification = _Verification.UNWANTED
+        self._verified_ms = 0
         # Why no step runs now, and why the last one has no result.
         self._obstacle = self._failure = ""
 
@@ -103,10 +104,11 @@ class Scrubber:
         )
 
     def set_verification_wanted(self, is_wanted: bool) -> None:
-        """Begin a whole pass at once, without a rate limit. There is one such pass until `is_wanted` is False again."""
+        """Begin a whole pass at once, without a rate limit. Its result counts for a day, while `is_wanted` stays."""
+        has_expired = self._verification is _Verification.FINISHED and clock_ms() - self._verified_ms > DAY_MS
         if not is_wanted:
             self._verification = _Verification.UNWANTED
-        elif self._verification is _Verification.UNWANTED:
+        elif self._verification is _Verification.UNWANTED or has_expired:
             self._verification = _Verification.WANTED
 
     def is_verified(self) -> bool:
@@ -186,6 +188,7 @@ class Scrubber:
             return
         if report.position is None and self._verification is _Verification.RUNNING:
             self._verification = _Verification.FINISHED
+            self._verified_ms = clock_ms()
         self._failure = ""
         self._progress = self._progress.apply_report(report, clock_ms())
         if report.damage:

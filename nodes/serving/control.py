@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
+from typing import Literal
 
 import structlog
 
@@ -83,7 +84,7 @@ class ServingControl:
         self._catch_up_task: asyncio.Task[None] | None = None
         self._epoch: int | None = None
         self._stall_detector = ApplyStallDetector()
-        self._obstacle = ""
+        self._obstacles: dict[str, str] = {}
 
     async def run(self) -> None:
         """Follow the lease, advance log time and hand over leadership when necessary.
@@ -120,9 +121,9 @@ class ServingControl:
         """Serve no reads until this node has caught up again."""
         self._step_gate(FellBehind(reason))
 
-    def set_obstacle(self, obstacle: str) -> None:
+    def set_obstacle(self, component: Literal["disk", "store"], obstacle: str) -> None:
         """Serve no reads because of `obstacle`, even after catching up. An empty string removes the obstacle."""
-        self._obstacle = obstacle
+        self._obstacles[component] = obstacle
         if obstacle:
             self.suspend_until_caught_up(obstacle)
 
@@ -210,7 +211,7 @@ class ServingControl:
 
     async def _catch_up(self, attempt: int) -> None:
         while True:
-            if self._obstacle:
+            if any(self._obstacles.values()):
                 await asyncio.sleep(_POLL_INTERVAL_S)
                 continue
             try:

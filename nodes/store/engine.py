@@ -69,6 +69,8 @@ _READ_AHEAD_BYTES = 128 << 10
 _WAL_LENGTH_INFIX = ".first-"
 
 Batch = WriteBatch
+# A bad sector, or a flipped bit on a file system with checksums, makes the read of a table fail with EIO.
+_LOST_DATA = re.compile(r"No such file|While pread.*Input/output error")
 _NO_SPACE = re.compile(r"No space left on device|Disk quota exceeded|NoSpace")
 # The lines of the property `rocksdb.sstables`. `live_files` does not tell the column family of a table.
 _TABLE_LISTING = re.compile(r"^--- level (\d+) |^ \d+:(\d+)\[[^]]*\]\['([0-9A-F]*)'[^']*'([0-9A-F]*)'", re.MULTILINE)
@@ -632,7 +634,7 @@ def translate_rocksdb_error(error: Exception, operation: str, path: Path) -> Exc
     if "lock hold by current process" in text or "While lock file" in text:
         return reasons.directory_in_use(path=path, lock=path / "LOCK")
     # RocksDB reports some failures of the system as "Corruption: … IO error: …".
-    if "IO error" in text and "No such file" not in text:
+    if "IO error" in text and not _LOST_DATA.search(text):
         kind = reasons.no_space_on_device if _NO_SPACE.search(text) else DiskFailed
         return kind(operation=operation, path=path, detail=text)
     return DamagedStore(path=path, detail=text or type(error).__name__)

@@ -52,6 +52,8 @@ from quiesce.v1 import node_pb2
 if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
 ATTEMPT_TIMEOUT_S = 2.0
+# A call avoids a failed leader for this long, because the other nodes probably elect a new one.
+ELECTION_WAIT_S = 5.0
 # The refusal of a retry says nothing about the attempts before it.
 LOST_ATTEMPT = "An attempt got no answer, and may have been applied"
 
@@ -168,12 +170,23 @@ class CallDispatcher:
             if is_first_read
             else self.router.choose_node(target, time.monotonic(), attempts.tried_in_round)
         )
+        if address is None and target is RoutingTarget.LEADER and self._should_retry_failed_leader(attempts):
+            address = self.router.leader
         while address is None:
             await attempts.back_off()
             address = self.router.choose_node(target, time.monotonic())
         attempts.tried_in_round.add(address)
         attempts.address = address
         return address
+
+    def _should_retry_failed_leader(self, attempts: RetryState) -> bool:
+        """Return whether to ask the leader that the other nodes name, although no probe has reached it.
+
+        A leader that hangs is replaced within seconds. One that is still named after that may only be too slow for the
+        probes, and no other node can answer the call.
+        """
+        has_waited = time.monotonic() - attempts.started_s >= ELECTION_WAIT_S
+        return has_waited and bool(self.router.leader) and self.router.leader not in attempts.tried_in_round
 
     def _choose_node_for_read_batch(self) -> str | None:
         """Return the node for a read. Reads that leave together share one, and so a call."""

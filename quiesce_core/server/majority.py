@@ -76,7 +76,15 @@ class MajorityReader:
             voters = await self._list_voters()
             timeout_s = attempts.start_attempt(time.monotonic())
             try:
-                return await self._collect_agreement(voters, len(voters) // 2 + 1, call, subject, get_key, timeout_s)
+                return await self._collect_agreement(
+                    voters,
+                    len(voters) // 2 + 1,
+                    call,
+                    subject,
+                    get_key,
+                    timeout_s,
+                    tiebreak_s=_HEDGE_DELAY_S * 2**comparisons,
+                )
             except QuiesceError as error:
                 if is_error(error, reasons.no_majority_agrees) and comparisons < MAX_COMPARISONS:
                     comparisons += 1
@@ -169,11 +177,15 @@ class MajorityReader:
         timeout_s: float,
         *,
         min_answers: int = 1,
+        tiebreak_s: float = math.inf,
     ) -> list[ResponseT]:
         """Ask each node at most once, until `required` answers have the same key. The key None agrees with nothing.
 
-        A node that repairs its store abstains. If nobody disagrees, each such node lowers the required number by one,
-        down to `min_answers`.
+        A node that knows that its store is faulty abstains. If all other reachable nodes agree, each such node lowers
+        the required number by one, down to `min_answers`.
+
+        If enough nodes have answered, but differently, the remaining nodes get `tiebreak_s` to decide. The usual cause
+        is a write between two answers, and asking again is then faster than waiting for a node that hangs.
         """
 
         async def ask(address: str) -> _VoterAnswer[ResponseT] | QuiesceError:
@@ -186,8 +198,9 @@ class MajorityReader:
         spare_addresses = list(addresses[required:])
         answers: list[_VoterAnswer[ResponseT]] = []
         errors: list[QuiesceError] = []
+        deadline_s = math.inf
         try:
-            while pending:
+            while pending and time.monotonic() < deadline_s:
                 done, pending = await asyncio.wait(pending, timeout=_HEDGE_DELAY_S, return_when=asyncio.FIRST_COMPLETED)
                 for answer in (task.result() for task in done):
                     if isinstance(answer, QuiesceError):
@@ -199,13 +212,15 @@ class MajorityReader:
                     if key is not None and len(agreeing) >= required:
                         self._prefer_voters([other.address for other in agreeing])
                         return [other.response for other in agreeing]
+                if len(answers) >= required:
+                    deadline_s = min(deadline_s, time.monotonic() + tiebreak_s)
                 if spare_addresses and not (done and pending):
                     pending.add(asyncio.create_task(ask(spare_addresses.pop(0))))
         finally:
             for task in pending:
                 task.cancel()
         # Such nodes still acknowledge writes. Backups must not stop just when the fewest stores have those writes.
-        abstentions = sum(is_error(error, reasons.node_repairing) for error in errors)
+        abstentions = _count_abstentions(errors)
         keys = [get_key(answer.response) for answer in answers]
         is_undisputed = all(key is not None and key == keys[0] for key in keys)
         if is_undisputed and len(answers) >= max(required - abstentions, min_answers):
@@ -241,6 +256,15 @@ class MajorityReader:
     def _prefer_voters(self, addresses: Sequence[str]) -> None:
         preferred = [address for address in addresses if address in self._voters]
         self._voters = preferred + [address for address in self._voters if address not in preferred]
+
+
+def _count_abstentions(errors: Sequence[QuiesceError]) -> int:
+    """Return how many nodes abstain. Return 0 if a node with a healthy store has refused, because it may disagree."""
+    refusals = [
+        error for error in errors if not (is_unanswered(error) or is_error(error, reasons.awaiting_replacement))
+    ]
+    all_abstain = all(is_error(error, reasons.node_repairing, reasons.node_abstains) for error in refusals)
+    return len(refusals) if all_abstain else 0
 
 
 def _is_temporary(error: QuiesceError) -> bool:

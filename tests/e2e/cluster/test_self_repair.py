@@ -14,12 +14,15 @@ from quiesce import RID, Client, reasons
 from quiesce.errors import QuiesceError
 from quiesce.records import create, update
 from quiesce.v1.health_pb2 import HealthReport
-from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
+from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED, SERVING_STATE_SERVING
 from scripts.harness.archiving import turn_on, wait_for_report, wait_until_restorable
-from scripts.harness.cluster import Cluster
+from scripts.harness.cluster import Cluster, RunningCluster, set_variables
+from scripts.harness.s3_proxy import running_proxy
+from scripts.harness.s3_server import LOCKED_BUCKET
 from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, make_database, person
-from tests.support.e2e.replicas import backup, flip_silently, restored_contents
+from tests.support.e2e.production import DATABASES, NAME, open_empty_site, turn_on_in_production, wait_for_site_archive
+from tests.support.e2e.replicas import backup, flip_silently, read_restored_records, restored_contents
 from tests.support.nodes.damages import alter_store, change_record_with_checksum, flip_bit
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.promise("P24", fault="the files of a node are damaged")]
@@ -46,7 +49,7 @@ def wait_until_applied(cluster: Cluster, client: Client) -> None:
     until(lambda: all(client.admin.status(node).applied_index >= index for node in cluster.nodes), 60, "applied")
 
 
-def wait_for_repair(cluster: Cluster, client: Client, node: int) -> None:
+def wait_for_repair(cluster: RunningCluster, client: Client, node: int) -> None:
     until(lambda: (status := cluster.status(node, client)) and status.repair.repairs, 200, f"node {node} is repaired")
     cluster.wait_until_serving()
 
@@ -200,3 +203,50 @@ def test_cut_log_does_not_elect_a_leader_that_lacks_an_acknowledged_write(cluste
     cluster.nodes[1].start()
     assert rid in contents(client)
     assert "end of the Raft log was cut off" in cluster.nodes[2].log.read_text()
+
+
+def test_diverged_learner_refuses_reads_without_a_repair(tmp_path: Path) -> None:
+    with (
+        set_variables(QUIESCE_NODE_SELF_REPAIR="false"),
+        Cluster(tmp_path, size=1, spare=1) as cluster,
+        cluster.client() as client,
+    ):
+        make_database(client, 10)
+        learner = cluster.joiner(2)
+        client.admin.add_node(2, cluster.members[2])
+        learner.start()
+        cluster.wait_until_serving()
+        learner.stop()
+        alter_store(cluster.data(2), change_record_with_checksum(client.database(DATABASE).id, _FIRST_PERSON))
+        learner.start()
+        until(
+            lambda: (status := cluster.status(2, client)) and status.repair.obstacle, 60, "the learner knows its fault"
+        )
+        assert client.admin.status(2).serving != SERVING_STATE_SERVING
+
+
+@pytest.mark.long
+def test_repair_keeps_the_archive_exact_behind_a_slow_link(tmp_path: Path) -> None:
+    with open_empty_site(tmp_path) as site, running_proxy(site.s3.endpoint) as proxy:
+        site.repository = site.s3.address(NAME, proxy.endpoint, LOCKED_BUCKET)
+        site.create()
+        turn_on_in_production(site)
+        proxy.delay_s = 0.08
+        proxy.bytes_per_s = 250_000
+        with site.connect_application() as application, site.client() as client:
+            writers = hammer(application, count=1)
+            site.nodes[3].stop()
+            for table in list(site.hosts.values())[2].data.glob("store/*/*.sst"):
+                table.unlink()
+            site.nodes[3].start()
+            wait_for_repair(site, client, 3)
+            writers[0].end()
+            client.admin.transfer_leadership(3)
+            check_all(writers, contents(client))
+            expected = {client.database(name).id: contents(client, name) for name in DATABASES}
+        wait_for_site_archive(site)
+        key_file = next(next(iter(site.hosts.values())).config.glob("*.key"))
+        target = ("--data", str(tmp_path / "restored"), "--nodes", "1")
+        site.run("restore", "--at", "end", "--repository", site.repository, *target, QUIESCE_KEY_FILE=str(key_file))
+        for database_id, records in expected.items():
+            assert read_restored_records(tmp_path / "restored", database_id) == records

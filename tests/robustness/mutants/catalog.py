@@ -114,9 +114,9 @@ self._effects.send(ready.persisted_messages) or ready.commit_first or new_term
         kill=_SIMULATION,
         where="nodes.raft.node:RaftNode.install_checkpoint",
         changes={
-            "self._applier.install_checkpoint(directory, lambda: self._post(finish_installation))": """
+            "self._submit_checkpoint(directory, finish_installation)": """
 self.core.restore(message)
-self._applier.install_checkpoint(directory, lambda: self._post(finish_installation))
+self._submit_checkpoint(directory, finish_installation)
 """
         },
     ),

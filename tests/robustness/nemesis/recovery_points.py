@@ -41,7 +41,9 @@ from scripts.harness.waiting import until
 from tests.robustness.nemesis.backup_site import ARCHIVE_REPOSITORY, COORDINATOR, USUAL_FAILURE_SHARE, FailingBucket
 from tests.robustness.nemesis.workload_context import Contents, HistoryCut, Workload, WorkloadContext
 
-_SNAPSHOT_INTERVAL_MS = 60_000
+# A backup into the failing bucket can take a minute, and no other backup runs meanwhile. If the policy ran each minute
+# of a long run, the workloads could hardly take the snapshots that they check.
+_MAX_SCHEDULED_SNAPSHOTS = 6
 _ARCHIVED_WITHIN_S = 180.0
 # One point of so many is also restored into a cluster of three nodes.
 _POINTS_PER_RESTORE = 20
@@ -65,12 +67,13 @@ class RecoveryPointCheck:
         self._directory = directory
         self._count = count
 
-    async def turn_on(self) -> None:
+    async def turn_on(self, run_minutes: float) -> None:
         """Create the policy, and wait until the recovery window has begun. From then on, the bucket fails."""
+        interval_ms = 60_000 * max(1, round(run_minutes / _MAX_SCHEDULED_SNAPSHOTS))
         # A drain would move the leadership, and disturb the faults that aim at the leader.
         spec = PolicySpec(
             name="continuous",
-            schedule=Schedule(every_ms=_SNAPSHOT_INTERVAL_MS, retry_pause_ms=1000),
+            schedule=Schedule(every_ms=interval_ms, retry_pause_ms=1000),
             repository=ARCHIVE_REPOSITORY,
             continuous_ms=DAY_MS,
             drain=DRAIN_NEVER,

@@ -87,7 +87,7 @@ async def run(
         await _prepare(world, [*workloads, operator] if standby else workloads)
         background.append(coordinating := asyncio.create_task(site.keep_running(), name="coordinator"))
         if archive:
-            await archive.turn_on()
+            await archive.turn_on(minutes)
         if standby:
             background.append(asyncio.create_task(standby.keep_running(), name="standby"))
             await standby.seed()

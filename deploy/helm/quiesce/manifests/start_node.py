@@ -26,7 +26,11 @@ SALVAGE_REQUEST_TTL_S = 600
 
 def find_node_id(prefix: str) -> str | None:
     """Return the id in the name of a complete data directory, such as `node-7`."""
-    return next((file.parent.name.removeprefix(prefix) for file in VOLUME.glob(f"{prefix}*/identity.json")), None)
+    for directory in VOLUME.glob(f"{prefix}*"):
+        # The daemon restores a lost identity from its copy.
+        if (directory / "identity.json").exists() or DataDirectory(directory).read_identity_copy() is not None:
+            return directory.name.removeprefix(prefix)
+    return None
 
 
 def consume_salvage_request() -> bool:

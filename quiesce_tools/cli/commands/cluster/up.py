@@ -359,9 +359,11 @@ async def _wait_for_nodes(layout: ClusterLayout) -> int:
                 leaders = [node for node, status in serving.items() if status.role == NodeRole.NODE_ROLE_LEADER]
                 # Some of the nodes that `quiesce up` started may have been removed from the cluster since.
                 removed_ids = (await client.admin.members()).removed_node_ids
-                # The cluster must keep running, so that the user can replace a lost node.
+                # The cluster must keep running, so that a damaged node can be repaired or replaced.
                 lost_ids = {
-                    member.node_id for member, status in statuses if is_error(status, reasons.awaiting_replacement)
+                    member.node_id
+                    for member, status in statuses
+                    if is_error(status, reasons.awaiting_replacement, reasons.node_repairing)
                 }
                 if leaders and layout.members.keys() - {*removed_ids, *lost_ids} <= serving.keys():
                     return leaders[0]
@@ -370,7 +372,9 @@ async def _wait_for_nodes(layout: ClusterLayout) -> int:
 
 def _is_node_ready(status: NodeStatus) -> bool:
     # A replica may start drained, under a lease from before the restart. It is ready, because the lease will end.
-    return status.serving == ServingState.SERVING_STATE_SERVING or status.HasField("lease")
+    # A diverged replica is drained until its repair, which needs the running cluster.
+    is_drained = status.HasField("lease") or status.serving == ServingState.SERVING_STATE_DRAINED
+    return status.serving == ServingState.SERVING_STATE_SERVING or is_drained
 
 
 async def _wait_for_coordinator(layout: ClusterLayout) -> None:

@@ -16,7 +16,7 @@ from nodes.raft.applier import CheckpointMetadata
 from nodes.raft.checkpoint_receiver import CheckpointWriter
 from nodes.serving.pacing import ProposalPacer
 from quiesce import reasons
-from quiesce.errors import is_error, suppress_errors
+from quiesce.errors import DamagedStore, is_error, suppress_errors
 from quiesce.v1.peer_pb2 import StateChunk
 from scripts.harness.waiting import async_until
 from tests.support.nodes.raft_group import DictStateMachine, RaftGroup, command
@@ -358,3 +358,22 @@ async def test_leader_with_stalled_store_respects_log_limit(tmp_path):
         )
         await group.write("k0")
         await group.wait_until_settled()
+
+
+async def test_damaged_checkpoint_is_rejected_and_a_new_one_is_made(tmp_path, logged):
+    rejected_directories: list[Path] = []
+
+    class RejectingStateMachine(TableStateMachine):
+        def install_checkpoint(self, directory: Path) -> None:
+            if not rejected_directories:
+                rejected_directories.append(directory)
+                raise DamagedStore(path=directory, detail="block checksum mismatch")
+            assert directory not in rejected_directories
+            super().install_checkpoint(directory)
+
+    async with RaftGroup(tmp_path, state=RejectingStateMachine, late=[LATE], **OPTIONS) as group:
+        leader = await fill_and_compact_leader(group)
+        node = await group.start(LATE)
+        await async_until(lambda: logged.of("checkpoint sent"))
+        await group.wait_until_settled()
+        assert node.state.tables() == group.nodes[leader].state.tables()

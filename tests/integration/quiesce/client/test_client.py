@@ -744,3 +744,15 @@ def test_finished_coroutine_drops_the_late_result_of_a_cancelled_call() -> None:
     results = list[str]()
     run_coroutine(get_loop()).call_soon_threadsafe(results.append, "late")
     assert not results
+
+
+async def test_leader_whose_probes_fail_still_gets_writes(
+    cluster: ScriptedServers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(calls_module, "ELECTION_WAIT_S", 0.1)
+    leader = cluster.nodes[0]
+    leader.before["Write"] = [drop_response()]
+    leader.before["GetStatus"] = [drop_response()] * 1_000
+    async with AsyncClient(cluster.addresses, timeout_s=10) as client:
+        await client.write("d", [create({}, class_name="P")])
+    assert len(cluster.applied) == 1

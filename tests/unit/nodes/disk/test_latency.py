@@ -47,7 +47,7 @@ class MonitoredNode(ScriptedConsensus):
         with self.fsync_timer.measure():
             await asyncio.sleep(fsync_ms / 1000)
 
-    def set_obstacle(self, obstacle: str) -> None:
+    def set_obstacle(self, _component: str, obstacle: str) -> None:
         self.obstacle = obstacle
 
     async def run_for(self, seconds: float) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from nodes.offline.check_files import ReadOnlyDisk
+from nodes.raft.disk import call_with_disk_errors
 from nodes.raft.log import HardState, LogPosition, initialise_log
 from nodes.raft.startup import recover_log
 from quiesce import reasons
@@ -125,3 +126,21 @@ def test_cold_start_works_if_every_vote_is_delayed() -> None:
     for core in cores.values():
         core.set_vote_delayed(True)
     assert run_elections(cores)
+
+
+def test_bad_sector_in_applied_entries_is_skipped(tmp_path: Path) -> None:
+    create_log(tmp_path, 300)
+    first_segment = min(tmp_path.glob("*.log"))
+
+    class DiskWithBadSector(ReadOnlyDisk):
+        def read(self, path: Path) -> bytes:
+            # No process has memory at address 0, so the kernel answers this read with a real EIO.
+            return (
+                super().read(path)
+                if path != first_segment
+                else call_with_disk_errors("read", path, Path("/proc/self/mem").read_bytes)
+            )
+
+    recovered = recover(tmp_path, applied=_APPLIED, disk=DiskWithBadSector())
+    assert recovered.damage is not None
+    assert recovered.entries[-len(_UNAPPLIED) :] == _UNAPPLIED
