@@ -14,7 +14,8 @@ from quiesce_core.snapshot.checksums import add_to_checksum
 
 def alter_store(node: Path, alter: Callable[[Engine, Batch], None]) -> None:
     """Write to a store behind the back of its state: RocksDB will find nothing wrong."""
-    engine = Engine(node / "store" / "store-1")
+    [directory] = node.glob("store/store-*")
+    engine = Engine(directory)
     batch = engine.create_batch()
     alter(engine, batch)
     engine.write(batch)
