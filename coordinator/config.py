@@ -57,6 +57,8 @@ class CoordinatorConfig:
     webhook: str
     # The address that is called after each snapshot, by the name of the policy. It may contain a secret.
     heartbeats: Mapping[str, str]
+    # The address that a healthy standby calls regularly. It may contain a secret. Empty: none.
+    standby_heartbeat: str
     external_alarms: bool
     databases_without_backup: Sequence[str]
     # The addresses of all repositories that this coordinator and its nodes use, by name. They have no profiles.
@@ -179,6 +181,8 @@ KEYS = (
     ConfigKey("webhook", parse_secret_url, "",
         "URL for alerts, such as missed backups, or a file with it.", "URL"),
     ConfigKey("heartbeats", parse_heartbeats, "", "URLs to call after each snapshot: POLICY=URL,…", "LIST"),
+    ConfigKey("standby_heartbeat", parse_secret_url, "",
+        "URL that a healthy standby calls every 30 s, or a file with it.", "URL", rare=True),
     ConfigKey("external_alarms", parse_boolean, False,
         "No webhook or heartbeat is needed, for example with Prometheus.", FLAG, rare=True),
     ConfigKey("databases_without_backup", _parse_list, "", "Databases that need no policy.", "NAME,…", rare=True),
@@ -235,6 +239,7 @@ def parse_coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
         metrics=parsed["metrics"],
         webhook=parsed["webhook"],
         heartbeats=parsed["heartbeats"],
+        standby_heartbeat=parsed["standby_heartbeat"],
         external_alarms=parsed["external_alarms"],
         databases_without_backup=parsed["databases_without_backup"],
         cluster=parsed["cluster"],

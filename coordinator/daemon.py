@@ -45,6 +45,7 @@ from coordinator.repositories.access import Repositories
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.repositories.statements import StatementSearch
 from coordinator.standby.fencing import Fencing
+from coordinator.standby.reporting import StandbyReporter, StandbyWatcher
 from coordinator.standby.supervisor import StandbySupervisor
 from coordinator.standby.switchover import STANDBY_SERVICE, StandbyService
 from coordinator.state.cluster_watch import translate_wrong_cluster, watch_cluster_members
@@ -117,7 +118,7 @@ async def serve(config: CoordinatorConfig) -> None:
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, stop.set)
-    heartbeats = Heartbeats(config.heartbeats)
+    heartbeats = Heartbeats(config.heartbeats, config.standby_heartbeat)
     heartbeats_task = asyncio.create_task(heartbeats.run())
     webhook = Webhook(config.webhook, coordinator=config.own_name, clock=read_clocks) if config.webhook else None
     try:
@@ -204,6 +205,9 @@ class RunningCoordinator:
         self._archive = ArchiveSupervisor(context, self._queue, self._leadership, self._checks, settings)
         self._standby = StandbySupervisor(context, self._queue, config.cluster)
         self._fencing = Fencing(context)
+        send_heartbeat = heartbeats.report_standby if config.standby_heartbeat else None
+        self._reporter = StandbyReporter(context, self._queue, send_heartbeat)
+        self._watcher = StandbyWatcher(context)
 
     def _add_services(self, context: UpkeepContext) -> None:
         config, server, admission, jobs = self._config, self._server.grpc, self._server.admission, self._jobs
@@ -228,7 +232,8 @@ class RunningCoordinator:
         retention_pb2_grpc.add_RetentionServicer_to_server(RetentionService(pruner=self._pruner), server)
         snapshot_pb2_grpc.add_SnapshotsServicer_to_server(self._snapshots, server)
         snapshot_records_pb2_grpc.add_SnapshotRecordsServicer_to_server(records, server)
-        standby_pb2_grpc.add_StandbyServicer_to_server(StandbyService(context, self._queue), server)
+        standby = StandbyService(context, self._queue, self._copier, jobs.check_no_other_leader)
+        standby_pb2_grpc.add_StandbyServicer_to_server(standby, server)
         health_pb2_grpc.add_ConditionsServicer_to_server(self._monitor, server)
         orientdb_pb2_grpc.add_OrientDbFilesServicer_to_server(self._orientdb_files, server)
 
@@ -287,7 +292,16 @@ class RunningCoordinator:
     async def _run_upkeep(self) -> None:
         # No retention or copy runs before this coordinator knows which repositories to expect.
         await self._jobs.ready.wait()
-        parts = self._archive, self._copier, self._pruner, self._checks, self._standby, self._fencing
+        parts = (
+            self._archive,
+            self._copier,
+            self._pruner,
+            self._checks,
+            self._standby,
+            self._fencing,
+            self._reporter,
+            self._watcher,
+        )
         await self._queue.run([part.plan for part in parts])
 
     async def _write_audit_log(self) -> None:

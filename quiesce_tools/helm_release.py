@@ -92,7 +92,11 @@ def write_release_files(directory: Path, plan: ClusterPlan, source_repository: s
         values["keySecret"] = ""
     # A comma in a URL would end its entry in the list.
     heartbeats = ",".join(f"{policy}={url.replace(',', '%2C')}" for policy, url in plan.alarms.heartbeats.items())
-    alarms = {"QUIESCE_COORDINATOR_WEBHOOK": plan.alarms.webhook, "QUIESCE_COORDINATOR_HEARTBEATS": heartbeats}
+    alarms = {
+        "QUIESCE_COORDINATOR_WEBHOOK": plan.alarms.webhook,
+        "QUIESCE_COORDINATOR_HEARTBEATS": heartbeats,
+        "QUIESCE_COORDINATOR_STANDBY_HEARTBEAT": plan.standby_heartbeat,
+    }
     if variables := {name: value for name, value in alarms.items() if value}:
         secrets.append(_build_secret("quiesce-alarms", variables))
     if plan.staging:

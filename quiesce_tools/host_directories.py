@@ -90,6 +90,7 @@ class ClusterPlan:
         await_restore: the nodes get their data from a snapshot.
         staging: a restore leaves out the users.
         standby: after the restore, the cluster follows the archive.
+        standby_heartbeat: the coordinators' setting of this name.
         helm_values: the operator's values for the chart, as YAML.
     """
 
@@ -101,6 +102,7 @@ class ClusterPlan:
     await_restore: bool = False
     staging: bool = False
     standby: bool = False
+    standby_heartbeat: str = ""
     helm_values: str = ""
 
     @property
@@ -174,6 +176,8 @@ def _format_coordinator_config(plan: ClusterPlan, host: Host) -> str:
     default_repository = other_repositories.pop(DEFAULT_REPOSITORY)
     alarms = {"webhook": plan.alarms.webhook} if plan.alarms.webhook else {}
     alarms |= {f"heartbeats.{policy}": url for policy, url in plan.alarms.heartbeats.items()}
+    if plan.standby_heartbeat:
+        alarms["standby_heartbeat"] = plan.standby_heartbeat
     return "\n".join(
         (
             f"# A coordinator of cluster {plan.name}, from `quiesce init`. All keys: docs/reference/settings.md",

@@ -146,11 +146,16 @@ class ConditionKind(StrEnum):
     # A scheduled drill is a day late. Without a schedule: none has succeeded for 35 days. Severity: warning. Subject:
     # policy. See docs/guide/backups.md.
     DRILL_OVERDUE = "drill-overdue", Topic.BACKUPS
-    # The state of a standby is older than five minutes. Severity: error. See docs/guide/standby.md.
+    # The state of a standby is older than five minutes. Severity: error. Subject: on the primary, the standby's cluster
+    # id. See docs/guide/standby.md.
     STANDBY_BEHIND = "standby-behind", Topic.BACKUPS
     # A standby cannot follow the archive, or could not build an index. Severity: error; warning at the first failure.
-    # Subject: none, or an index. See docs/guide/standby.md.
+    # Subject: none, or an index; on the primary, the standby's cluster id. See docs/guide/standby.md.
     STANDBY_STOPPED = "standby-stopped", Topic.BACKUPS
+    # A standby that the primary expects has not reported for a minute. Severity: error; warning in the first minute
+    # after `quiesce standby expect`. Subject: its cluster id, if it has ever reported. See
+    # docs/guide/standby.md#monitor.
+    STANDBY_SILENT = "standby-silent", Topic.BACKUPS
     # The cluster refuses writes, because it was demoted or its standby was promoted. Severity: error. See
     # docs/guide/standby.md.
     CLUSTER_DEMOTED = "cluster-demoted", Topic.MEMBERS

@@ -1,4 +1,4 @@
-"""Calls the heartbeat URL of a policy after each of its snapshots.
+"""Calls the heartbeat URL of a policy after each of its snapshots, and the URL of a standby while it follows.
 
 The receiver, such as Healthchecks or Uptime Kuma, raises an alarm if the calls stop. So that alarm also comes if all
 daemons are dead.
@@ -20,10 +20,12 @@ _ATTEMPT_PAUSES_S = (0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0)
 
 
 class Heartbeats:
-    """Sends the heartbeats. `urls` has the addresses by the name of the policy; they may contain secrets."""
+    """Sends the heartbeats. `urls` has the addresses by the name of the policy. All URLs may contain secrets."""
 
-    def __init__(self, urls: Mapping[str, str]) -> None:
+    def __init__(self, urls: Mapping[str, str], standby_url: str = "") -> None:
         self._urls = urls
+        self._standby_url = standby_url
+        self._is_standby_due = asyncio.Event()
         self._last_snapshot_ids: dict[str, str] = {}
         self._due_events = {policy_name: asyncio.Event() for policy_name in urls}
 
@@ -34,22 +36,30 @@ class Heartbeats:
             self._last_snapshot_ids[policy_name] = snapshot_id
             self._due_events[policy_name].set()
 
-    async def run(self) -> None:
-        """Send heartbeats until cancelled. A receiver that hangs delays only its own policy."""
-        await asyncio.gather(*map(self._run_for_policy, self._urls))
+    def report_standby(self) -> None:
+        """Start the heartbeat of a healthy standby. This does not wait."""
+        self._is_standby_due.set()
 
-    async def _run_for_policy(self, policy_name: str) -> None:
-        receiver, is_due = AlarmReceiver(self._urls[policy_name]), self._due_events[policy_name]
-        policy_log = log.bind(policy=policy_name, host=receiver.host)
-        while True:
-            await is_due.wait()
-            for pause_s in _ATTEMPT_PAUSES_S:
-                await asyncio.sleep(pause_s)
-                is_due.clear()
-                try:
-                    await receiver.send()
-                except OSError as error:
-                    policy_log.warning("heartbeat failed", error=str(error))
-                else:
-                    policy_log.info("heartbeat sent")
-                    break
+    async def run(self) -> None:
+        """Send heartbeats until cancelled. A receiver that hangs delays only its own heartbeat."""
+        senders = [_send_when_due(url, self._due_events[name], policy=name) for name, url in self._urls.items()]
+        if self._standby_url:
+            senders.append(_send_when_due(self._standby_url, self._is_standby_due, role="standby"))
+        await asyncio.gather(*senders)
+
+
+async def _send_when_due(url: str, is_due: asyncio.Event, **log_fields: str) -> None:
+    receiver = AlarmReceiver(url)
+    receiver_log = log.bind(host=receiver.host, **log_fields)
+    while True:
+        await is_due.wait()
+        for pause_s in _ATTEMPT_PAUSES_S:
+            await asyncio.sleep(pause_s)
+            is_due.clear()
+            try:
+                await receiver.send()
+            except OSError as error:
+                receiver_log.warning("heartbeat failed", error=str(error))
+            else:
+                receiver_log.info("heartbeat sent")
+                break

@@ -7,11 +7,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from prometheus_client import Metric
 
 from coordinator.health.conditions import Condition, Severity
-from coordinator.health.state import HealthState, build_archive_status
+from coordinator.health.state import HealthState, build_archive_status, build_standby_statuses
 from coordinator.policies.policies import BackupPolicy, PolicyRuns, RunKind
 from coordinator.upkeep.results import WorkKind
 from quiesce import __version__
-from quiesce.v1.change_pb2 import ClusterRole
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY, ClusterRole
 from quiesce.v1.health_pb2 import ArchiveStatus
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job, JobState
 from quiesce_core.daemon.metrics import build_gauge
@@ -22,6 +22,12 @@ _GAUGES: Mapping[tuple[str, ...], Mapping[str, str]] = {
         "coordinator_leads": "1 if this coordinator runs the jobs.",
         "cluster_reachable": "1 if the cluster answers.",
         "standby_lag_seconds": "Age of the state of a standby. 0 for other clusters.",
+        "standbys_expected": "Number of standbys that must report to this primary.",
+        "standbys_reporting": "Number of standbys that have reported in the last minute.",
+    },
+    ("standby", "repository", "role"): {
+        "standby_reported_lag_seconds": "On a primary: time since the standby was last known to have all writes.",
+        "standby_report_age_seconds": "On a primary: time since the last report of the standby.",
     },
     ("role",): {"cluster_role": "1 for the role of the cluster: primary, standby or demoted."},
     ("version",): {"build_info": "Always 1. The label is the version."},
@@ -83,10 +89,22 @@ def _sample_conditions(conditions: Sequence[Condition]) -> Samples:
         yield "conditions", [severity], sum(condition.severity is severity for condition in conditions)
 
 
+def _sample_standbys(state: HealthState) -> Samples:
+    standbys = build_standby_statuses(state)
+    yield "standbys_expected", [], state.expected_standbys
+    yield "standbys_reporting", [], sum(not standby.silent for standby in standbys)
+    for standby in standbys:
+        role = "primary" if standby.role == CLUSTER_ROLE_PRIMARY else "standby"
+        labels = [standby.cluster_id, standby.repository, role]
+        yield "standby_reported_lag_seconds", labels, standby.lag_ms / 1000
+        yield "standby_report_age_seconds", labels, standby.age_ms / 1000
+
+
 def _sample_state(state: HealthState, now_ms: int) -> Samples:
     yield "build_info", [__version__], 1
     yield "cluster_reachable", [], state.policies is not None and state.read_error is None
     yield "standby_lag_seconds", [], state.standby_lag_ms / 1000
+    yield from _sample_standbys(state)
     for name in ("primary", "standby", "demoted"):
         yield "cluster_role", [name], state.replication.role == ClusterRole.Value(f"CLUSTER_ROLE_{name.upper()}")
     for name in ("running", "succeeded", "failed", "cancelled"):

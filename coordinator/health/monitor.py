@@ -32,6 +32,7 @@ from coordinator.jobs.backup.history import find_diverged_nodes
 from coordinator.policies.policies import find_continuous_policy, list_copy_routes
 from coordinator.repositories.threads import BackgroundThreads
 from coordinator.state.leadership import Leadership
+from coordinator.state.standbys import StandbyRosterStore
 from coordinator.upkeep.archive_state import ArchiveStateStore
 from coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from coordinator.upkeep.repository_monitor import RepositoryMonitor
@@ -120,6 +121,7 @@ class HealthMonitor(ConditionsServicer):
             "backups": list_backups,
             "upkeep": queue.load_results,
             "archive": ArchiveStateStore(client).load_state,
+            "standbys": StandbyRosterStore(client).load_roster,
             "inventories": checks.load_inventories,
             "windows": checks.load_windows,
             "diverged_archive": context.lineage_checker.load_diverged_location,

@@ -7,7 +7,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from coordinator.health.conditions import Condition
-from coordinator.health.state import HealthState, await_result_or_error, build_archive_status, fetch_node_state
+from coordinator.health.state import (
+    HealthState,
+    await_result_or_error,
+    build_archive_status,
+    build_standby_statuses,
+    fetch_node_state,
+)
 from quiesce.client import AsyncClient
 from quiesce.client.connections import ConnectionPool, split_addresses
 from quiesce.errors import InvalidRequest, QuiesceError, Unavailable, WrongCluster
@@ -41,6 +47,8 @@ def build_report(state: HealthState, conditions: Sequence[Condition], *, leads: 
         archive=build_archive_status(state),
         replication=state.replication,
         standby_lag_ms=state.standby_lag_ms,
+        expected_standbys=state.expected_standbys,
+        standbys=build_standby_statuses(state),
     )
 
 

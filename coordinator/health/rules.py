@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from coordinator.health.conditions import Condition, Severity
 from coordinator.health.conditions import ConditionKind as Kind
-from coordinator.health.standby_rules import check_demotion, check_standby
+from coordinator.health.standby_rules import check_demotion, check_expected_standbys, check_standby
 from coordinator.health.state import OBSERVER, ClockOffset, HealthState, compute_clock_skews, get_cluster_levels
 from coordinator.health.store_rules import check_stores, list_diverged_nodes
 from coordinator.health.upkeep_rules import check_upkeep
@@ -660,6 +660,7 @@ _RULES = (
     _check_cluster,
     _check_coordinators,
     check_standby,
+    check_expected_standbys,
     check_demotion,
     *_BACKUP_RULES,
     _check_members,

@@ -1,4 +1,4 @@
-"""The conditions of a standby, and of a primary whose standby was promoted. Pure."""
+"""The conditions of a standby, and of a primary that has one. Pure."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ from collections.abc import Iterator
 
 from coordinator.health.conditions import Condition, Severity
 from coordinator.health.conditions import ConditionKind as Kind
-from coordinator.health.state import HealthState
+from coordinator.health.state import HealthState, build_standby_statuses
+from coordinator.state.standbys import MAX_SILENCE_MS
 from coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce import reasons
 from quiesce.text import format_duration, format_time
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY
+from quiesce.v1.health_pb2 import StandbyStatus
 from quiesce_core.repository.archive.archive_format import MAX_QUIET_MS
 
 _ERROR = Severity.ERROR
@@ -48,6 +50,53 @@ def check_standby(state: HealthState) -> Iterator[Condition]:
                 )  # fmt: skip
 
 
+def check_expected_standbys(state: HealthState) -> Iterator[Condition]:
+    """Yield why a standby that the primary expects could not take over."""
+    # Without a leader, no report is stored. That cause has its own condition.
+    if state.standbys is None or not state.expected_standbys or not state.has_leader:
+        return
+    is_newly_declared = abs(state.now_ms - state.standbys.since_ms) <= MAX_SILENCE_MS
+    severity = Severity.WARNING if is_newly_declared else _ERROR
+    standbys = build_standby_statuses(state)
+    for standby in standbys:
+        yield from _check_reported_standby(standby, severity)
+    if len(standbys) < state.expected_standbys:
+        yield Condition(
+            Kind.STANDBY_SILENT, "", severity, "An expected standby has not reported yet.",
+            "The first report takes up to a minute. Check that the standby runs, and may write to its repository. If "
+            f"it is read-only or staging, or was removed, run `quiesce standby expect --count {len(standbys)}`.",
+            detail=f"Expected: {state.expected_standbys}. Known: {len(standbys)}",
+        )  # fmt: skip
+
+
+def _check_reported_standby(standby: StandbyStatus, silence_severity: Severity) -> Iterator[Condition]:
+    cluster_id = standby.cluster_id
+    if standby.role == CLUSTER_ROLE_PRIMARY:
+        yield Condition(
+            Kind.STANDBY_STOPPED, cluster_id, _ERROR, f"Standby {cluster_id} reports that it was promoted.",
+            "If it is the new primary, send the clients there, and run `quiesce standby demote --force` here. "
+            f"Otherwise create the standby again: {_GUIDE}",
+        )  # fmt: skip
+    elif standby.silent:
+        yield Condition(
+            Kind.STANDBY_SILENT, cluster_id, silence_severity,
+            f"Standby {cluster_id} has not reported for {format_duration(standby.age_ms // 1000)}.",
+            f"Start its nodes and coordinators, and check that both sites can use repository {standby.repository}. If "
+            "you have removed the standby, lower the number with `quiesce standby expect --count N`.",
+        )  # fmt: skip
+    elif standby.error:
+        yield Condition(
+            Kind.STANDBY_STOPPED, cluster_id, _ERROR, f"Standby {cluster_id} has stopped following the archive.",
+            f"Run `quiesce status` on the standby, and correct the cause: {_GUIDE}", detail=standby.error.rstrip("."),
+        )  # fmt: skip
+    elif standby.lag_ms > MAX_QUIET_MS:
+        yield Condition(
+            Kind.STANDBY_BEHIND, cluster_id, _ERROR,
+            f"Standby {cluster_id} is {format_duration(standby.lag_ms // 1000)} behind.",
+            f"Check the lag of repository {standby.repository} here, and run `quiesce status` on the standby.",
+        )  # fmt: skip
+
+
 def check_demotion(state: HealthState) -> Iterator[Condition]:
     """Yield that the cluster refuses writes, ignores a promotion marker, or cannot store its own marker."""
     if successor_id := state.replication.successor_id:
@@ -74,7 +123,7 @@ def check_demotion(state: HealthState) -> Iterator[Condition]:
             yield Condition(
                 Kind.PROMOTION_UNTRUSTED, key.repository, _ERROR,
                 f"Repository {key.repository} says that a standby was promoted, without a valid signature.",
-                "If that is true, run `quiesce standby demote` now. Otherwise find out who can write to the "
+                "If that is true, run `quiesce standby demote --force` now. Otherwise find out who can write to the "
                 "repository, and remove the marker with `quiesce standby demote --cancel --force`.",
                 detail=result.error.rstrip("."),
             )  # fmt: skip

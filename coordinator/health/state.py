@@ -16,15 +16,16 @@ from quiesce.client.admin import AsyncAdmin
 from quiesce.errors import NoAnswer, NotAuthenticated, QuiesceError, Unavailable, WrongCluster
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY, Replication
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_STANDBY, Replication
 from quiesce.v1.database_pb2 import Database
-from quiesce.v1.health_pb2 import ArchiveStatus, CoordinatorStatus
+from quiesce.v1.health_pb2 import ArchiveStatus, CoordinatorStatus, StandbyStatus
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, ClusterLevel, Member, NodeStatus
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
 
 # These import most of the coordinator, which `quiesce status` does not need.
 if TYPE_CHECKING:
+    from coordinator.state.standbys import StandbyRoster
     from coordinator.upkeep.archive_state import ArchiveState
     from coordinator.upkeep.repository_monitor import RepositoryInventory
     from coordinator.upkeep.window import WindowState
@@ -91,6 +92,8 @@ class HealthState:
     staging: bool = False
     # None: continuous backup is off, or has not begun.
     archive: ArchiveState | None = None
+    # None: it was never read.
+    standbys: StandbyRoster | None = None
     # Newest first.
     backups: Sequence[Job] = ()
     upkeep: UpkeepResults = field(default_factory=UpkeepResults)
@@ -123,6 +126,17 @@ class HealthState:
         return max(self.now_ms - self.replication.cursor.time_ms, 0) if self.is_standby else 0
 
     @property
+    def expected_standbys(self) -> int:
+        """The number of standbys that must report. A cluster that was replaced needs none."""
+        return self.standbys.expected if self.standbys and not self.replication.successor_id else 0
+
+    @property
+    def last_change(self) -> ChangePosition | None:
+        """The position of the newest change, or None if no node with a change log has answered."""
+        change_logs = (status.change_log for status in self.statuses.values() if status.change_log.enabled)
+        return max((ChangePosition.from_message(change_log.last) for change_log in change_logs), default=None)
+
+    @property
     def has_leader(self) -> bool:
         """Whether a node that answered knows a leader."""
         return any(status.leader_id for status in self.statuses.values())
@@ -132,8 +146,7 @@ def build_archive_status(state: HealthState) -> ArchiveStatus | None:
     """Return the window and the lag of continuous backup in each repository, or None if no policy has it."""
     if state.is_standby or (policy := find_continuous_policy(state.policies or ())) is None:
         return None
-    change_logs = (status.change_log for status in state.statuses.values() if status.change_log.enabled)
-    last_change = max((ChangePosition.from_message(change_log.last) for change_log in change_logs), default=None)
+    last_change = state.last_change
     statuses: list[ArchiveStatus] = []
     for name in policy.repositories:
         status = ArchiveStatus.FromString(state.windows[name].status if name in state.windows else b"")
@@ -148,6 +161,27 @@ def build_archive_status(state: HealthState) -> ArchiveStatus | None:
         statuses.append(status)
     statuses[0].copies.extend(statuses[1:])
     return statuses[0]
+
+
+def build_standby_statuses(state: HealthState) -> list[StandbyStatus]:
+    """Return the role and the lag of each standby of a primary."""
+    statuses = []
+    for standby in state.standbys.list_current(state.now_ms) if state.standbys else ():
+        report = standby.report
+        is_promoted = report.is_promoted or report.cluster_id == state.replication.successor_id
+        is_complete = state.last_change is not None and report.position >= state.last_change
+        statuses.append(
+            StandbyStatus(
+                cluster_id=report.cluster_id,
+                repository=standby.repository,
+                role=CLUSTER_ROLE_PRIMARY if is_promoted else CLUSTER_ROLE_STANDBY,
+                lag_ms=0 if is_complete or is_promoted else max(state.now_ms - standby.complete_ms, 1),
+                age_ms=max(state.now_ms - standby.seen_ms, 0),
+                silent=standby.is_silent(state.now_ms),
+                error=report.error,
+            )
+        )
+    return statuses
 
 
 async def fetch_node_state(admin: AsyncAdmin, addresses: Sequence[str], cluster_id: str | None) -> HealthState:

@@ -58,7 +58,7 @@ def _list_specific_conditions(state: HealthState, key: WorkKey, repository: str)
             yield Kind.COPY_BEHIND, f"{key.policy}/{repository}"
         case WorkKind.CHECK | WorkKind.SCRUB:
             yield Kind.CHECK_FAILED, repository
-        case WorkKind.FOLLOW | WorkKind.CHECK_SOURCE:
+        case WorkKind.FOLLOW | WorkKind.CHECK_SOURCE | WorkKind.REPORT_PROGRESS:
             yield Kind.STANDBY_STOPPED, ""
         case WorkKind.FENCE:
             yield Kind.PROMOTION_UNTRUSTED, repository

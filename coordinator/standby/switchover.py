@@ -15,7 +15,11 @@ from itertools import islice
 
 from coordinator.policies.policies import find_continuous_policy
 from coordinator.standby.fencing import sign_marker
+from coordinator.standby.readiness import SwitchoverCheck
 from coordinator.standby.supervisor import read_source_end
+from coordinator.state.change_log import fetch_change_log
+from coordinator.state.standbys import StandbyRosterStore
+from coordinator.upkeep.copier import Copier
 from coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce import reasons
@@ -26,7 +30,15 @@ from quiesce.text import format_age
 from quiesce.v1 import change_pb2, standby_pb2
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_STANDBY, ChangeRoleRequest, Replication
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING, Database
-from quiesce.v1.standby_pb2 import CancelDemotionRequest, DemoteRequest, PromoteRequest, PromoteResponse
+from quiesce.v1.standby_pb2 import (
+    CancelDemotionRequest,
+    DemoteRequest,
+    DemoteResponse,
+    ExpectStandbysRequest,
+    ExpectStandbysResponse,
+    PromoteRequest,
+    PromoteResponse,
+)
 from quiesce.v1.standby_pb2_grpc import StandbyServicer
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.failpoints import hit_failpoint
@@ -34,6 +46,7 @@ from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import MAX_QUIET_MS
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
+from quiesce_core.repository.archive.standby_reports import MAX_STANDBYS
 from quiesce_core.server.calls import Context
 
 STANDBY_SERVICE = standby_pb2.DESCRIPTOR.services_by_name["Standby"].full_name
@@ -41,12 +54,21 @@ _CATCH_UP_POLL_S = 0.2
 # For a repository that the operator has given up.
 _OPTIONAL_CALL_S = 5.0
 _MAX_WARNINGS = 20
+_DEMOTION_WAIT_MS = 60_000
 
 
 class StandbyService(StandbyServicer):
-    """Implements `Standby` of standby.proto. `queue` has the errors of the archive follower."""
+    """Implements `Standby` of standby.proto. `queue` has the errors of the archive follower.
 
-    def __init__(self, context: UpkeepContext, queue: WorkQueue) -> None:
+    `check_no_other_leader` raises CoordinatorNotLeader, which forwards the call to the coordinator that runs the queue.
+    """
+
+    def __init__(
+        self, context: UpkeepContext, queue: WorkQueue, copier: Copier, check_no_other_leader: Callable[[], None]
+    ) -> None:
+        self._context = context
+        self._copier = copier
+        self._check_no_other_leader = check_no_other_leader
         self._client = context.client
         self._admin = context.client.admin
         self._policies = context.policies
@@ -73,16 +95,40 @@ class StandbyService(StandbyServicer):
 
     # --- on the primary
 
-    async def Demote(self, request: DemoteRequest, context: Context) -> change_pb2.WatchToken:
-        """Stop the writes. The archiver and the copies continue, and bring the demotion to the standby."""
-        replication = await self._admin.get_replication()
-        if replication.role == change_pb2.CLUSTER_ROLE_PRIMARY:
-            policy = find_continuous_policy(await self._policies.load_policies())
-            if policy is None or policy.paused:
-                detail = "continuous backup is off or paused, so no standby would get the last writes. Turn it on"
-                raise reasons.role_change_refused(detail=detail)
+    async def Expect(self, request: ExpectStandbysRequest, context: Context) -> ExpectStandbysResponse:
+        """Store the number of standbys that must report."""
+        if request.count > MAX_STANDBYS:
+            raise InvalidRequest(detail=f"a cluster can expect at most {MAX_STANDBYS} standbys, not {request.count}")
+        if request.count and find_continuous_policy(await self._policies.load_policies()) is None:
+            raise InvalidRequest(detail="a standby needs continuous backup. Give a policy `--continuous` first")
+        rosters = StandbyRosterStore(self._client)
+        await rosters.update_roster(lambda roster: roster.with_expected(request.count, self._clock()))
+        self._queue.request(WorkKind.WATCH_STANDBYS)
+        return ExpectStandbysResponse()
+
+    async def Demote(self, request: DemoteRequest, context: Context) -> DemoteResponse:
+        """Check the lag, and stop the writes. The archiver and the copies bring the demotion to the standby."""
+        warnings: list[str] = []
+        if (await self._admin.get_replication()).role == change_pb2.CLUSTER_ROLE_PRIMARY:
+            warnings = await self._prepare_demotion(request)
         replication = await self._change_role(ChangeRoleRequest(demote=ChangeRoleRequest.Demotion()))
-        return change_pb2.WatchToken(cluster_id=self._client.cluster_id or "", position=replication.demoted_at)
+        self._copier.expedite(ChangePosition.from_message(replication.demoted_at))
+        token = change_pb2.WatchToken(cluster_id=self._client.cluster_id or "", position=replication.demoted_at)
+        return DemoteResponse(token=token, warnings=warnings[:_MAX_WARNINGS])
+
+    async def _prepare_demotion(self, request: DemoteRequest) -> list[str]:
+        """Wait until a standby could take over, and return warnings."""
+        policy = find_continuous_policy(await self._policies.load_policies())
+        if policy is None or policy.paused:
+            detail = "continuous backup is off or paused, so no standby would get the last writes. Turn it on"
+            raise reasons.role_change_refused(detail=detail)
+        if request.force:
+            return ["The lag of the standby was not checked."]
+        self._check_no_other_leader()
+        position = ChangePosition.from_message((await fetch_change_log(self._client)).last)
+        self._copier.expedite(position)
+        check = SwitchoverCheck(self._context, self._queue, policy, position)
+        return await check.wait_until_ready((request.wait_ms or _DEMOTION_WAIT_MS) / 1000)
 
     async def CancelDemotion(self, request: CancelDemotionRequest, context: Context) -> Replication:
         """Make the token invalid in each repository that a standby may follow, and then accept writes."""

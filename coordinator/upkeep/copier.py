@@ -40,6 +40,10 @@ log = structlog.get_logger("copies")
 CHANGE_COPY_INTERVAL_MS = 10_000
 # Files without changes only say that time has passed. But without them, the primary looks dead to a standby.
 IDLE_COPY_INTERVAL_MS = 120_000
+# A standby waits for the change files, so their copy cannot use the long pauses between failed backups.
+CHANGE_COPY_PROBE_MS = 5_000
+_EXPEDITED_INTERVAL_MS = 500
+_EXPEDITED_FOR_MS = 60_000
 
 
 def find_uncopied_snapshots(
@@ -87,6 +91,18 @@ class Copier:
         self._route_locks = defaultdict[tuple[str, str], asyncio.Lock](asyncio.Lock)
         # By target: the inputs of the last successful copy of change files, its position, and its time.
         self._copied_changes: dict[str, tuple[object, ChangePosition, int]] = {}
+        # The argument and the time of the last call of `expedite`.
+        self._expedited_position = ChangePosition(0)
+        self._expedited_ms = 0
+
+    def expedite(self, position: ChangePosition) -> None:
+        """Copy the changes up to a position as soon as they are archived, because a switchover waits for them."""
+        self._expedited_position = position
+        self._expedited_ms = self._context.clock()
+        self._context.policies.changed.set()
+
+    def _is_expedited(self) -> bool:
+        return 0 <= self._context.clock() - self._expedited_ms < _EXPEDITED_FOR_MS
 
     def plan(self, policies: Sequence[BackupPolicy], decisions: LineageDecisions) -> Iterator[WorkItem]:
         """Yield the copies. Each backup ends their back-off, because an operator runs the policy after a repair."""
@@ -105,9 +121,11 @@ class Copier:
                 yield build_item(WorkKey(WorkKind.COPY_SNAPSHOTS, target, name), run, inputs)
                 # The first copy of a snapshot creates the target, and checks its protection and its lineage.
                 if policy.spec.continuous_ms and state.snapshot_id:
-                    inputs = policy.last_snapshot_id, state, decisions.timeline
+                    inputs = policy.last_snapshot_id, state, decisions.timeline, self._expedited_ms
                     run = partial(self._copy_changes, policy, target, inputs)
-                    yield build_item(WorkKey(WorkKind.COPY_CHANGES, target, name), run, inputs, CHANGE_COPY_INTERVAL_MS)
+                    key = WorkKey(WorkKind.COPY_CHANGES, target, name)
+                    period_ms = _EXPEDITED_INTERVAL_MS if self._is_expedited() else CHANGE_COPY_INTERVAL_MS
+                    yield build_item(key, run, inputs, period_ms, probe_ms=CHANGE_COPY_PROBE_MS)
 
     def _is_replaced(self, state: CopyState) -> bool:
         """Return whether the cluster knows another repository under this name than the one that got the copies."""
@@ -191,6 +209,9 @@ class Copier:
             change_log = await fetch_change_log(context.client)
         archived, last_change = map(ChangePosition.from_message, (change_log.archived, change_log.last))
         needed = min(archived, max(last_change, ChangePosition(policy.get_copy_state(repository).index)))
+        if self._is_expedited():
+            # The cluster learns the archived position some seconds late.
+            needed = max(needed, self._expedited_position)
         last_inputs, position, copied_ms = self._copied_changes.get(repository, (None, needed, 0))
         if last_inputs == inputs and position >= needed and 0 <= context.clock() - copied_ms < IDLE_COPY_INTERVAL_MS:
             return

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import math
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -76,6 +77,9 @@ class WorkItem(NamedTuple):
     roles: tuple[ClusterRole.ValueType, ...] = (CLUSTER_ROLE_PRIMARY,)
     # The name of a repository that it reads, besides the repository in its key.
     source: str | None = None
+    # Work that must resume quickly is also tried at this interval during its back-off. These extra attempts do not
+    # count as failures, so `retry` still decides when an outage becomes an error.
+    probe_ms: float = math.inf
 
 
 Planner = Callable[[Sequence[BackupPolicy], LineageDecisions], Iterable[WorkItem]]
@@ -109,6 +113,8 @@ class _QueueEntry:
     ended_ms: int = 0
     pause_ms: float = 0
     timer: asyncio.TimerHandle | None = None
+    # The end of the last attempt that has counted as a success or a failure.
+    counted_ms: int = 0
     # Since when errors have postponed each attempt.
     postponed_since_ms: int | None = None
     # While an attempt runs: its start on the monotonic clock, and the outage for whose end it waits.
@@ -271,12 +277,16 @@ class WorkQueue:
         entry.ended_ms = self._clock()
         backoff_ms = item.retry.compute_backoff_ms(entry.attempts)
         if isinstance(failure, WorkPostponed):
-            entry.pause_ms = min(backoff_ms, item.period_ms)
+            entry.pause_ms = min(backoff_ms, item.period_ms, item.probe_ms)
             log.debug("upkeep is postponed", **item.key._asdict(), pause_ms=entry.pause_ms)
             return
         error, reason = _describe_failure(failure)
-        entry.pause_ms = backoff_ms if error else item.period_ms
+        entry.pause_ms = min(backoff_ms, item.probe_ms) if error else item.period_ms
         log.debug("upkeep has ended", **item.key._asdict(), error=error, pause_ms=entry.pause_ms)
+        if error and self._is_probe(entry):
+            self._failed[item.key] = self._failed[item.key]._replace(error=error, reason=reason)
+            return
+        entry.counted_ms = entry.ended_ms
         had_failed = item.key in self._failed
         self.record_result(item.key, error, reason)
         # The next plan stores the result in any case.
@@ -285,6 +295,13 @@ class WorkQueue:
                 await self._store_results()
             if error and item.title:
                 await self._policies.add_events(item.key.policy, entry.ended_ms, [f"{item.title} failed: {error}"])
+
+    def _is_probe(self, entry: _QueueEntry) -> bool:
+        """Return whether the last attempt was an extra one during a back-off: see `WorkItem.probe_ms`."""
+        item = entry.item
+        if item.probe_ms == math.inf or item.key not in self._failed:
+            return False
+        return 0 <= entry.ended_ms - entry.counted_ms < item.retry.compute_backoff_ms(self._failed[item.key].failures)
 
     async def _attempt_item(self, entry: _QueueEntry) -> BaseException | None:
         """Run the work once, and return its error. No error may end the coordinator, which makes the backups."""

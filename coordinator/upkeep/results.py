@@ -23,6 +23,10 @@ class WorkKind(StrEnum):
     SCRUB = "scrub"
     FOLLOW = "archive follower"
     CHECK_SOURCE = "check of the followed archive"
+    REPORT_PROGRESS = "report to the primary"
+    REPORT_PROMOTION = "report of the promotion"
+    STANDBY_HEARTBEAT = "standby heartbeat"
+    WATCH_STANDBYS = "check of the standbys"
     FENCE = "look for a promotion"
     ANNOUNCE_PROMOTION = "promotion marker"
 

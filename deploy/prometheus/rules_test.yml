@@ -26,7 +26,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page}
             exp_annotations:
-              summary: "No coordinator is at work: there are no backups"
+              summary: "No coordinator is at work: backups stop, and a standby does not follow"
               runbook_url: docs/reference/conditions.md#no-coordinator
       - alertname: QuiesceNoLeader
         eval_time: 20m
@@ -58,3 +58,18 @@ tests:
             exp_annotations:
               summary: "disk-low of 2: see quiesce status"
               runbook_url: docs/reference/conditions.md#disk-low
+
+  - name: the standby stops after ten minutes, and its primary goes on
+    interval: 1m
+    input_series:
+      - {series: 'quiesce_coordinator_leads{cluster="shop", instance="c1"}', values: '1x30'}
+      - {series: 'quiesce_raft_leads{cluster="shop", instance="n1"}', values: '1x30'}
+      - {series: 'quiesce_coordinator_leads{cluster="standby", instance="c2"}', values: '1x10 stale'}
+      - {series: 'quiesce_raft_leads{cluster="standby", instance="n2"}', values: '1x10 stale'}
+    promql_expr_test:
+      - {expr: 'count(ALERTS)', eval_time: 10m, exp_samples: []}
+      - expr: 'count by (alertname, cluster) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="QuiesceCoordinatorGone", cluster="standby"}', value: 1}
+          - {labels: '{alertname="QuiesceNoLeader", cluster="standby"}', value: 1}

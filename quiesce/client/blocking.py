@@ -526,6 +526,7 @@ class Policies(Blocking[AsyncPolicies]):
 class Standby(Blocking[AsyncStandby]):
     """The blocking form of AsyncStandby."""
 
+    expect = make_blocking_method(AsyncStandby.expect)
     demote = make_blocking_method(AsyncStandby.demote)
     cancel_demotion = make_blocking_method(AsyncStandby.cancel_demotion)
     promote = make_blocking_method(AsyncStandby.promote)

@@ -185,6 +185,7 @@ class SnapshotRecords:
 
 
 class Standby:
-    Demote = RpcMethod("Standby.Demote", standby_pb2.DemoteRequest, change_pb2.WatchToken)
+    Expect = RpcMethod("Standby.Expect", standby_pb2.ExpectStandbysRequest, standby_pb2.ExpectStandbysResponse)
+    Demote = RpcMethod("Standby.Demote", standby_pb2.DemoteRequest, standby_pb2.DemoteResponse)
     CancelDemotion = RpcMethod("Standby.CancelDemotion", standby_pb2.CancelDemotionRequest, change_pb2.Replication)
     Promote = RpcMethod("Standby.Promote", standby_pb2.PromoteRequest, standby_pb2.PromoteResponse)

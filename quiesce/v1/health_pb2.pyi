@@ -83,6 +83,8 @@ class HealthReport(_message.Message):
     ARCHIVE_FIELD_NUMBER: _builtins.int
     REPLICATION_FIELD_NUMBER: _builtins.int
     STANDBY_LAG_MS_FIELD_NUMBER: _builtins.int
+    EXPECTED_STANDBYS_FIELD_NUMBER: _builtins.int
+    STANDBYS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """Empty: no node has answered yet."""
     cluster_name: _builtins.str
@@ -94,6 +96,8 @@ class HealthReport(_message.Message):
     """When a backup of a policy last succeeded, in Unix milliseconds. 0: never, or not known."""
     standby_lag_ms: _builtins.int
     """For a standby: the age of its state. While the primary is idle, this rises to 2 minutes, or 4 through a copy."""
+    expected_standbys: _builtins.int
+    """For a primary: the number from Standby.Expect, and the standbys that have reported since."""
     @_builtins.property
     def conditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___HealthCondition]:
         """Errors first. At most 500."""
@@ -112,6 +116,8 @@ class HealthReport(_message.Message):
     def replication(self) -> _change_pb2.Replication:
         """The role of the cluster. Not known if no node answers."""
 
+    @_builtins.property
+    def standbys(self) -> _containers.RepeatedCompositeFieldContainer[Global___StandbyStatus]: ...
     def __init__(
         self,
         *,
@@ -126,14 +132,61 @@ class HealthReport(_message.Message):
         archive: Global___ArchiveStatus | None = ...,
         replication: _change_pb2.Replication | None = ...,
         standby_lag_ms: _builtins.int = ...,
+        expected_standbys: _builtins.int = ...,
+        standbys: _abc.Iterable[Global___StandbyStatus] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "replication", b"replication"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "conditions", b"conditions", "coordinators", b"coordinators", "last_success_ms", b"last_success_ms", "leads", b"leads", "nodes", b"nodes", "replication", b"replication", "repositories", b"repositories", "standby_lag_ms", b"standby_lag_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "conditions", b"conditions", "coordinators", b"coordinators", "expected_standbys", b"expected_standbys", "last_success_ms", b"last_success_ms", "leads", b"leads", "nodes", b"nodes", "replication", b"replication", "repositories", b"repositories", "standby_lag_ms", b"standby_lag_ms", "standbys", b"standbys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HealthReport: _TypeAlias = HealthReport  # noqa: Y015
+
+@_typing.final
+class StandbyStatus(_message.Message):
+    """A standby as its primary sees it. The reports go through the repository, so they may be 30 s old."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    LAG_MS_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
+    SILENT_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
+    repository: _builtins.str
+    """The primary's name for the repository that the standby follows."""
+    role: _change_pb2.ClusterRole.ValueType
+    """CLUSTER_ROLE_PRIMARY after its promotion."""
+    lag_ms: _builtins.int
+    """The time since it was last known to have all writes. 0: it has them now."""
+    age_ms: _builtins.int
+    """The time since its last report arrived."""
+    silent: _builtins.bool
+    """That was more than a minute ago."""
+    error: _builtins.str
+    """Why it cannot follow the archive. Empty: it follows."""
+    def __init__(
+        self,
+        *,
+        cluster_id: _builtins.str = ...,
+        repository: _builtins.str = ...,
+        role: _change_pb2.ClusterRole.ValueType = ...,
+        lag_ms: _builtins.int = ...,
+        age_ms: _builtins.int = ...,
+        silent: _builtins.bool = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "cluster_id", b"cluster_id", "error", b"error", "lag_ms", b"lag_ms", "repository", b"repository", "role", b"role", "silent", b"silent"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StandbyStatus: _TypeAlias = StandbyStatus  # noqa: Y015
 
 @_typing.final
 class ArchiveStatus(_message.Message):

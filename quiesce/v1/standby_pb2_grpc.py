@@ -37,10 +37,15 @@ class StandbyStub:
         Args:
             channel: A grpc.Channel.
         """
+        self.Expect = channel.unary_unary(
+                '/quiesce.v1.Standby/Expect',
+                request_serializer=quiesce_dot_v1_dot_standby__pb2.ExpectStandbysRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_standby__pb2.ExpectStandbysResponse.FromString,
+                _registered_method=True)
         self.Demote = channel.unary_unary(
                 '/quiesce.v1.Standby/Demote',
                 request_serializer=quiesce_dot_v1_dot_standby__pb2.DemoteRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_change__pb2.WatchToken.FromString,
+                response_deserializer=quiesce_dot_v1_dot_standby__pb2.DemoteResponse.FromString,
                 _registered_method=True)
         self.CancelDemotion = channel.unary_unary(
                 '/quiesce.v1.Standby/CancelDemotion',
@@ -59,8 +64,16 @@ class StandbyServicer:
     does not lead. Each call can be repeated after any failure. An answer has at most 4 MiB.
     """
 
+    def Expect(self, request, context):
+        """On the primary: declares how many standbys must report. HealthReport then has them, and their silence is an error.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Demote(self, request, context):
-        """On the primary: refuses all further writes, and returns the token for Promote. A repeated call returns the same token.
+        """On the primary: waits until a standby has caught up, refuses all further writes, and returns the token for Promote.
+        A repeated call returns the same token.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -83,10 +96,15 @@ class StandbyServicer:
 
 def add_StandbyServicer_to_server(servicer, server):
     rpc_method_handlers = {
+            'Expect': grpc.unary_unary_rpc_method_handler(
+                    servicer.Expect,
+                    request_deserializer=quiesce_dot_v1_dot_standby__pb2.ExpectStandbysRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_standby__pb2.ExpectStandbysResponse.SerializeToString,
+            ),
             'Demote': grpc.unary_unary_rpc_method_handler(
                     servicer.Demote,
                     request_deserializer=quiesce_dot_v1_dot_standby__pb2.DemoteRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_change__pb2.WatchToken.SerializeToString,
+                    response_serializer=quiesce_dot_v1_dot_standby__pb2.DemoteResponse.SerializeToString,
             ),
             'CancelDemotion': grpc.unary_unary_rpc_method_handler(
                     servicer.CancelDemotion,
@@ -112,6 +130,33 @@ class Standby:
     """
 
     @staticmethod
+    def Expect(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quiesce.v1.Standby/Expect',
+            quiesce_dot_v1_dot_standby__pb2.ExpectStandbysRequest.SerializeToString,
+            quiesce_dot_v1_dot_standby__pb2.ExpectStandbysResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def Demote(request,
             target,
             options=(),
@@ -127,7 +172,7 @@ class Standby:
             target,
             '/quiesce.v1.Standby/Demote',
             quiesce_dot_v1_dot_standby__pb2.DemoteRequest.SerializeToString,
-            quiesce_dot_v1_dot_change__pb2.WatchToken.FromString,
+            quiesce_dot_v1_dot_standby__pb2.DemoteResponse.FromString,
             options,
             channel_credentials,
             insecure,

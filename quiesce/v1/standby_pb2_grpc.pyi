@@ -36,8 +36,12 @@ class StandbyStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> StandbyAsyncStub: ...
-    Demote: _grpc.UnaryUnaryMultiCallable[_standby_pb2.DemoteRequest, _change_pb2.WatchToken]
-    """On the primary: refuses all further writes, and returns the token for Promote. A repeated call returns the same token."""
+    Expect: _grpc.UnaryUnaryMultiCallable[_standby_pb2.ExpectStandbysRequest, _standby_pb2.ExpectStandbysResponse]
+    """On the primary: declares how many standbys must report. HealthReport then has them, and their silence is an error."""
+    Demote: _grpc.UnaryUnaryMultiCallable[_standby_pb2.DemoteRequest, _standby_pb2.DemoteResponse]
+    """On the primary: waits until a standby has caught up, refuses all further writes, and returns the token for Promote.
+    A repeated call returns the same token.
+    """
     CancelDemotion: _grpc.UnaryUnaryMultiCallable[_standby_pb2.CancelDemotionRequest, _change_pb2.Replication]
     """On a demoted cluster: makes the token invalid, and accepts writes again. It fails if a standby has used the token."""
     Promote: _grpc.UnaryUnaryMultiCallable[_standby_pb2.PromoteRequest, _standby_pb2.PromoteResponse]
@@ -50,8 +54,12 @@ class StandbyAsyncStub(StandbyStub):
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
-    Demote: _aio.UnaryUnaryMultiCallable[_standby_pb2.DemoteRequest, _change_pb2.WatchToken]  # type: ignore[assignment]
-    """On the primary: refuses all further writes, and returns the token for Promote. A repeated call returns the same token."""
+    Expect: _aio.UnaryUnaryMultiCallable[_standby_pb2.ExpectStandbysRequest, _standby_pb2.ExpectStandbysResponse]  # type: ignore[assignment]
+    """On the primary: declares how many standbys must report. HealthReport then has them, and their silence is an error."""
+    Demote: _aio.UnaryUnaryMultiCallable[_standby_pb2.DemoteRequest, _standby_pb2.DemoteResponse]  # type: ignore[assignment]
+    """On the primary: waits until a standby has caught up, refuses all further writes, and returns the token for Promote.
+    A repeated call returns the same token.
+    """
     CancelDemotion: _aio.UnaryUnaryMultiCallable[_standby_pb2.CancelDemotionRequest, _change_pb2.Replication]  # type: ignore[assignment]
     """On a demoted cluster: makes the token invalid, and accepts writes again. It fails if a standby has used the token."""
     Promote: _aio.UnaryUnaryMultiCallable[_standby_pb2.PromoteRequest, _standby_pb2.PromoteResponse]  # type: ignore[assignment]
@@ -63,12 +71,22 @@ class StandbyServicer(metaclass=_abc_1.ABCMeta):
     """
 
     @_abc_1.abstractmethod
+    def Expect(
+        self,
+        request: _standby_pb2.ExpectStandbysRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_standby_pb2.ExpectStandbysResponse, _abc.Awaitable[_standby_pb2.ExpectStandbysResponse]]:
+        """On the primary: declares how many standbys must report. HealthReport then has them, and their silence is an error."""
+
+    @_abc_1.abstractmethod
     def Demote(
         self,
         request: _standby_pb2.DemoteRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_change_pb2.WatchToken, _abc.Awaitable[_change_pb2.WatchToken]]:
-        """On the primary: refuses all further writes, and returns the token for Promote. A repeated call returns the same token."""
+    ) -> _typing.Union[_standby_pb2.DemoteResponse, _abc.Awaitable[_standby_pb2.DemoteResponse]]:
+        """On the primary: waits until a standby has caught up, refuses all further writes, and returns the token for Promote.
+        A repeated call returns the same token.
+        """
 
     @_abc_1.abstractmethod
     def CancelDemotion(

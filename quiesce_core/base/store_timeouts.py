@@ -25,9 +25,10 @@ class StoreTimeouts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     short_outage_s: float = 5.0
     # An attempt fails if no byte arrives for this time. An upload gets the time for its bytes in addition.
     silence_s: float = 30.0
-    # The pauses between attempts double from the first to the longest.
+    # The pauses between attempts double from the first to the longest, which is short because the archive, its
+    # copies and the standbys lag for one more pause after an outage.
     first_pause_s: float = 0.2
-    max_pause_s: float = 20.0
+    max_pause_s: float = 5.0
     # A request to a directory can neither be cancelled nor repeated. Its caller gives up after this time.
     hang_s: float = 600.0
     # 0.5 Mbit/s.

@@ -95,7 +95,10 @@ class RestoreSummary:
 
     def _format_policies(self) -> str:
         if self.options.standby:
-            return "As a standby, the cluster follows the archive, and refuses writes. `quiesce status` shows its lag."
+            return (
+                "As a standby, the cluster follows the archive, and refuses writes. `quiesce status` shows its lag.\n"
+                "Unless this is a rehearsal, run `quiesce standby expect` on the primary, which then monitors it."
+            )
         if self.snapshot.policies is None:
             return "The snapshot does not contain the policies of the old cluster. Create them again."
         if not self.snapshot.policies:

@@ -71,6 +71,7 @@ LIMITS = {
     "Database.clusters": 0,
     "Database.indexes": 0,
     "Database.preserved": 0,
+    "DemoteResponse.warnings": 20,
     "DrillReport.parts": 10,
     "ExportResponse.data": CHUNK_BYTES,
     "ExportResponse.report": CHUNK_BYTES,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import builtins
 import contextlib
 import json
+import logging
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -32,6 +33,8 @@ from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.retention_pb2 import ApplyRetentionResponse, CollectGarbageResponse, RetentionDecision
 from quiesce.v1.snapshot_pb2 import SnapshotDetails, SnapshotExplanation, SnapshotSummary, VerifyProgress
 from quiesce.v1.standby_pb2 import PromoteResponse
+
+_log = logging.getLogger(__name__)
 
 
 class AsyncBackups(AsyncJobClient):
@@ -363,9 +366,29 @@ class AsyncStandby(ServiceClient):
 
     _timeout_s = 60.0
 
-    async def demote(self) -> str:
-        """Make the primary refuse writes, and return the token for `promote`. Raises RoleChangeRefused."""
-        return str(WatchToken.from_message(await self._call(rpc.Standby.Demote())))
+    async def expect(self, count: int = 1) -> None:
+        """Declare on the primary how many standbys must report to it. 0 ends the reports and their alarms."""
+        await self._call(rpc.Standby.Expect(count=count))
+
+    async def demote(
+        self, *, force: bool = False, wait_s: float = 60.0, on_warning: Callable[[str], object] = _log.warning
+    ) -> str:
+        """Wait until a standby has caught up, make the primary refuse writes, and return the token for `promote`.
+
+        Args:
+            force: stop the writes without that check.
+            wait_s: the maximum time for the check, during which writes continue.
+            on_warning: gets a sentence for each standby that is not ready, or if none could be checked.
+
+        Raises:
+            SwitchoverNotReady: no standby has caught up. If none is declared: a repository lacks changes.
+            RoleChangeRefused: the cluster is a standby, or has no continuous backup.
+        """
+        wait_ms = max(round(arguments.check_seconds("wait_s", wait_s) * 1000), 1)
+        response = await self._call(rpc.Standby.Demote(force=force, wait_ms=wait_ms), extra_s=wait_s)
+        for warning in response.warnings:
+            on_warning(warning)
+        return str(WatchToken.from_message(response.token))
 
     async def cancel_demotion(self, *, force: bool = False) -> Replication:
         """Make a demoted cluster accept writes again. Raises StandbyWasPromoted, unless `force` is set."""

@@ -69,8 +69,8 @@ class ObjectStore(Protocol):
     def replace(self, name: str, data: bytes) -> None:
         """Store a whole object durably in the place of a damaged one. At any time, one of the two exists.
 
-        Use this only if the name determines the content, as for packs. Other processes may do the same at this moment.
-        It raises the errors of `put_if_absent`.
+        Use this only if the name determines the content, as for packs, or if a lost update does no harm, as for the
+        report of a standby. Other processes may do the same at this moment. It raises the errors of `put_if_absent`.
         """
 
     def get(self, name: str, limit: int = MAX_SEALED_BYTES) -> bytes:
@@ -524,6 +524,8 @@ ARCHIVE_STARTS = "starts"
 ARCHIVE_ENDS = "ends"
 # Which standby has replaced a primary: see promotions.py.
 PROMOTIONS = "promotions"
+# How far the standbys are: see standby_reports.py.
+STANDBYS = "standbys"
 # Drill records. The folder is named after their purpose: they show whether a snapshot is verified.
 DRILLS = "verified"
 # Notes by which the processes that use a repository coordinate their work.

@@ -14,7 +14,7 @@ from quiesce.errors import ExitCode
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms, escape_to_single_line, format_age, format_amount, format_duration, format_time
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY
-from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport
+from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport, StandbyStatus
 from quiesce_tools.cli.formatting import format_periods
 from quiesce_tools.cli.options import cluster_option, coordinator_option, find_credentials
 from quiesce_tools.cli.output import Output, pass_output
@@ -40,6 +40,7 @@ def show_status(output: Output, cluster: str, coordinator: str) -> int:
     lines = [_format_overview(report)] if report.cluster_id else []
     lines += [_format_standby(report)] if report.replication.role == CLUSTER_ROLE_STANDBY else []
     lines += _format_archive(report.archive) if report.HasField("archive") else []
+    lines += map(_format_reported_standby, report.standbys)
     for condition in conditions:
         lines.append(f"{condition.severity:<8} {escape_to_single_line(condition.summary)}")
         if condition.detail:
@@ -66,6 +67,13 @@ def _format_standby(report: HealthReport) -> str:
         f"Standby of cluster {source.cluster_id} in repository {source.repository}: it has the state of "
         f"{format_time(cursor.time_ms)}, lag {format_duration(report.standby_lag_ms / 1000)}."
     )
+
+
+def _format_reported_standby(standby: StandbyStatus) -> str:
+    name = f"Standby {escape_to_single_line(standby.cluster_id)} in repository {standby.repository}"
+    if standby.role != CLUSTER_ROLE_STANDBY:
+        return f"{name}: promoted to primary."
+    return f"{name}: lag {format_duration(standby.lag_ms / 1000)}, reported {format_age(standby.age_ms)}."
 
 
 def _format_archive(archive: ArchiveStatus) -> list[str]:

@@ -89,6 +89,15 @@ function StandbyNote({ report }) {
     of ${formatDuration(report.standby_lag_ms)}.</p>`;
 }
 
+/** Shows the standbys that report to this primary. */
+function ReportedStandbys({ report }) {
+  return (report?.standbys ?? []).map((standby) => {
+    const progress = `lag ${formatDuration(standby.lag_ms)}, reported ${formatDuration(standby.age_ms)} ago`;
+    const state = standby.role === "standby" ? progress : "promoted to primary";
+    return html`<p>Standby ${standby.cluster_id} in repository ${standby.repository}: ${state}.</p>`;
+  });
+}
+
 function Layout({ session, onLogOut }) {
   const [viewName, ...routeArguments] = useRoute();
   const activeView = Object.hasOwn(VIEWS, viewName) ? viewName : "restore";
@@ -136,6 +145,7 @@ function Layout({ session, onLogOut }) {
     <p class="visually-hidden" role="status">${urgentViews.map((key) =>
       `${VIEWS[key].title} needs attention now. `)}</p>
     <main><${Conditions} health=${health} /><${StandbyNote} report=${health.data} />
+      <${ReportedStandbys} report=${health.data} />
       <${VIEWS[activeView].view} route=${routeArguments} health=${health} nodes=${nodes} backups=${backups}
         jobs=${jobs} /></main>`;
 }

@@ -970,6 +970,17 @@ def rotate_keys(site: Production) -> Case:
     run_command(site, condition)
 
 
+@provokes(ConditionKind.STANDBY_SILENT, runs_last=True)
+def expect_missing_standby(site: Production) -> Case:
+    create_continuous_policy(site, "--repository", LOCAL)
+    site.run("standby", "expect")
+    until(lambda: site.try_run("status").code, 90, "the warning becomes an error", every_s=5)
+    condition = yield
+    run_printed(site, find_commands(condition.remedy)[0])
+    yield
+    delete_policy(site)
+
+
 @provokes(ConditionKind.CLUSTER_DEMOTED, runs_last=True)
 def demote_primary(site: Production) -> Case:
     create_continuous_policy(site, "--repository", LOCAL)

@@ -56,6 +56,8 @@ def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path
         known |= {
             name: {"policy", "repository"} for name in names if re.match("quiesce_(archive|recovery_window)", name)
         }
+        # These need a standby. tests/e2e/standby checks them.
+        known |= {name: {"standby", "repository", "role"} for name in names if "standby_report" in name}
         queries = dashboard_queries(project_root / "deploy" / "grafana" / "dashboard.json")
         used = [
             *queries,

@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from ruamel.yaml import YAML
 
 # Prometheus adds these labels to each time series.
-_OF_PROMETHEUS = {"instance", "job"}
+_OF_PROMETHEUS = {"instance", "job", "namespace", "cluster"}
 
 
 def scrape(address: str, timeout_s: float = 10) -> dict[str, dict[str, float]]:

@@ -21,6 +21,7 @@ from pathlib import Path
 import click
 import msgspec
 
+from coordinator.config import parse_secret_url
 from coordinator.policies.policies import format_suggested_policy
 from quiesce import reasons
 from quiesce.addresses import parse_cluster_name
@@ -138,6 +139,7 @@ class PreparedRepositories:
 )
 @click.option("--staging", is_flag=True, help="With --from-kit: a separate cluster with the data, but without users.")
 @click.option("--standby", is_flag=True, help="With --from-kit: prepare a standby.")
+@click.option("--standby-heartbeat", default="", metavar="URL", help="URL that the healthy standby calls.")
 @click.option("--directory", type=DIRECTORY, metavar="DIR", help="New directory for the files (default: NAME).")
 @pass_output
 def init_cluster(
@@ -155,6 +157,7 @@ def init_cluster(
     kit_path: Path | None,
     staging: bool,
     standby: bool,
+    standby_heartbeat: str,
     directory: Path | None,
 ) -> None:
     """Prepare the cluster NAME: one ready directory for each host.
@@ -175,6 +178,7 @@ def init_cluster(
             staging and (kit is None or name in ("", kit.cluster_name))
         ),
         "--standby needs --from-kit, and --host or --kubernetes.": standby and not (kit and (host_texts or kubernetes)),
+        "--standby-heartbeat needs --standby.": standby_heartbeat and not standby,
         "--kubernetes and --host exclude each other.": kubernetes and host_texts,
         "--helm-values needs --kubernetes.": values_path and not kubernetes,
         "The repositories of a kit keep their locks. Omit --lock-days.": own_kit is not None and lock_days,
@@ -190,6 +194,8 @@ def init_cluster(
     name, hosts = parse_cluster_name("NAME", name), parse_hosts(host_texts)
     # Heartbeats from staging would hide that the backups of production have stopped.
     alarms = update_alarms(own_kit.alarms if own_kit else KitAlarms(), webhook, heartbeats)
+    # The kit does not get this URL, because a second standby that inherits it would hide the death of the first.
+    standby_heartbeat = parse_secret_url("--standby-heartbeat", standby_heartbeat)
     # Staging inherits no values, because they may name the service account and the credentials of production.
     inherited_values = own_kit.helm_values if own_kit else ""
     helm_values = read_helm_values(values_path) if values_path else inherited_values
@@ -225,6 +231,7 @@ def init_cluster(
             await_restore=kit is not None,
             staging=staging,
             standby=standby,
+            standby_heartbeat=standby_heartbeat,
             helm_values=helm_values,
         )
         authority = directory / CERTIFICATES_DIRECTORY

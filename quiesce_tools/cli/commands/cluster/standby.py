@@ -7,7 +7,7 @@ import shlex
 import click
 
 from quiesce.records.changes import ChangePosition
-from quiesce.text import format_exact_time
+from quiesce.text import format_amount, format_exact_time
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY
 from quiesce.v1.standby_pb2 import PromoteResponse
 from quiesce_tools.cli.clients import connect_coordinator
@@ -25,34 +25,54 @@ def standby_group() -> None:
     """
 
 
+@standby_group.command("expect", cls=MutatingCommand)
+@click.option("--count", type=click.IntRange(0), default=1, show_default=True, metavar="N", help="Number of standbys.")
+@coordinator_option
+@pass_output
+def expect_standbys(output: Output, count: int, coordinator: str) -> None:
+    """Tell the primary that it has a standby, whose silence is an alarm.
+
+    $ quiesce standby expect
+
+    The standby then reports through its repository, and needs the right to write there. `--count 0` ends this.
+    """
+    connect_coordinator(coordinator).standby.expect(count)
+    text = "The cluster expects no standby."
+    if count:
+        text = f"The cluster expects {format_amount(count, 'standbys')}. Check `quiesce status` in a minute."
+    output.print_result({"expected_standbys": count}, text)
+
+
 @standby_group.command("demote", cls=MutatingCommand)
 @click.option("--cancel", is_flag=True, help="Accept writes again, unless the standby was promoted.")
-@click.option("--force", is_flag=True, help="With --cancel: also if the standby may have been promoted.")
+@click.option("--force", is_flag=True, help="Skip the check. With --cancel: even if a standby may be promoted.")
+@click.option("--wait", "wait_ms", type=DURATION, default="1m", show_default=True, help="Maximum time for the check.")
 @add_yes_option
 @coordinator_option
 @pass_output
-def demote_primary(output: Output, cancel: bool, force: bool, coordinator: str) -> None:
+def demote_primary(output: Output, cancel: bool, force: bool, wait_ms: int, coordinator: str) -> None:
     """Stop the writes on the primary, for a planned switchover.
 
     $ quiesce standby demote
 
-    It prints the command that promotes the standby. Reads continue. A repetition prints the same token.
+    It first checks that the standby has caught up, while writes continue. Then it prints the command that promotes the
+    standby. Reads continue. A repetition prints the same token.
     """
-    if force and not cancel:
-        raise click.UsageError("--force needs --cancel.")
     standby = connect_coordinator(coordinator).standby
     if cancel:
         if force:
             output.confirm_change(lambda: "If a promoted standby still runs, two clusters will accept writes.")
         output.print_result(standby.cancel_demotion(force=force), "The cluster accepts writes.")
         return
-    output.confirm_change(lambda: "The cluster will refuse all writes.")
-    token = standby.demote()
-    output.print_result(
-        {"token": token},
-        "The cluster refuses writes. Keep it running until this command has succeeded on the standby:\n"
+    output.confirm_change(lambda: "The cluster will refuse all writes until you promote a standby, or cancel.")
+    warnings: list[str] = []
+    token = standby.demote(force=force, wait_s=wait_ms / 1000, on_warning=warnings.append)
+    lines = [
+        *(f"Warning: {warning}" for warning in warnings),
+        "The cluster refuses writes. Keep it running until this command has succeeded on the standby:",
         f"  quiesce standby promote --after {token}",
-    )
+    ]
+    output.print_result({"token": token, "warnings": warnings}, "\n".join(lines))
 
 
 @standby_group.command("promote", cls=MutatingCommand)

@@ -129,13 +129,22 @@ async def test_new_changes_are_copied_and_failures_are_recorded(
     old_disk = shutil.copytree(site.here, tmp_path / "old-disk")
     archive_changes(11, 20)
     shutil.move(site.there, tmp_path / "away")
-    assert [await copy(), await copy()] == [1, 0]
-    assert (await site.result()).failures == 1
-    shutil.move(tmp_path / "away", site.there)
+    assert [await copy(), await copy()] == [1, 1]
+    assert (await site.result()).failures == 1, "attempts during the back-off do not hasten the alarm"
     site.time_ms += 60_000
-    assert await copy() == 1
-    assert (await site.result()).failures == 0
+    await copy()
+    assert (await site.result()).failures == 2
+    shutil.move(tmp_path / "away", site.there)
+    site.time_ms += copier.CHANGE_COPY_PROBE_MS
+    assert (await site.run_due_copies()).failures == 0
     assert list(Archive(open_repository(str(site.there)), "c1").read_changes(ChangePosition(0))) == CHANGES[:20]
+    # A switchover waits neither for the interval, nor until the cluster knows what is archived.
+    site.copier.expedite(ChangePosition(21))
+    await site.run_due_copies()
+    write_archive(open_repository(str(site.here)), "c1", CHANGES[20:21])
+    site.time_ms += 1_000
+    await site.run_due_copies()
+    assert list(Archive(open_repository(str(site.there)), "c1").read_changes(ChangePosition(0))) == CHANGES[:21]
     # The first repository is set back together with the nodes, so only the copy can show that.
     shutil.rmtree(site.here)
     shutil.move(old_disk, site.here)

@@ -327,6 +327,14 @@ def test_kit_brings_back_changed_alarms_and_never_prints_them(capsys: pytest.Cap
     assert "canary" not in "".join(capsys.readouterr()) + repr(read_kit(KIT))
 
 
+def test_standby_heartbeat_is_in_the_settings_but_not_in_the_kit() -> None:
+    lose_site()
+    assert run([*RECOVER, "--standby", "--host", "db9", "--standby-heartbeat", "https://ping/canary"]) == 0
+    config = parse_coordinator_config(read_toml(Path("shop-standby/db9/coordinator.toml"), COORDINATOR_KEYS))
+    assert config.standby_heartbeat == "https://ping/canary"
+    assert "canary" not in Path("shop-standby/recovery-kit.toml").read_text()
+
+
 def test_kit_from_before_alarms_still_recovers(capsys: pytest.CaptureFixture[str]) -> None:
     lose_site()
     KIT.write_text(KIT.read_text().partition("[alarms]")[0] + "[end]\n")
