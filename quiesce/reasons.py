@@ -1499,7 +1499,7 @@ def follower_failed(*, detail: object) -> None:
 
 @_row(NotApplied, Status.FAILED_PRECONDITION)
 def switchover_not_ready(*, detail: object) -> None:
-    """The cluster still accepts writes, because a standby may not be able to take over. {detail}
+    """The cluster still accepts writes, because a standby may not be able to take over. {detail}.
 
     Correct the cause, and repeat the command, perhaps with a longer `--wait`. To stop the writes anyway, use `--force`.
     """

@@ -45,7 +45,7 @@ class SwitchoverCheck:
         # An undeclared standby may follow any of the repositories.
         waits = (self._wait_for_repository(name, wait_s) for name in self._policy.repositories)
         if obstacles := list(filter(None, await asyncio.gather(*waits))):
-            raise reasons.switchover_not_ready(detail=" ".join(obstacles))
+            raise reasons.switchover_not_ready(detail=" ".join(obstacles).rstrip("."))
         return [_UNDECLARED_WARNING]
 
     async def _wait_for_standbys(self, wait_s: float) -> list[str]:
@@ -67,7 +67,7 @@ class SwitchoverCheck:
             if is_any_ready and (are_others_down or is_overdue):
                 return texts
             if is_overdue:
-                raise reasons.switchover_not_ready(detail=" ".join(texts))
+                raise reasons.switchover_not_ready(detail=" ".join(texts).rstrip("."))
 
     async def _check_standby(self, standby: KnownStandby) -> str:
         """Return why a standby is not ready, or an empty string."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +14,7 @@ from quiesce.errors import ExitCode
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY
 from scripts.harness.archiving import CONTINUOUS_POLICY, wait_for_report
 from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import Daemon
 from scripts.harness.standby import read_newest_status, seed_standby
 from scripts.harness.waiting import until
 from tests.support.e2e.metrics import scrape
@@ -37,7 +37,9 @@ alerts.HOLD_MS = 1_000
 def shorten_waits(cluster: Cluster) -> None:
     (cluster.directory / "sitecustomize.py").write_text(_SHORT_WAITS)
     cluster.coordinator.stop()
-    cluster.coordinator.environment = os.environ | {"PYTHONPATH": str(cluster.directory)}
+    through = ["env", f"PYTHONPATH={cluster.directory}"]
+    cluster.coordinator = Daemon(cluster.coordinator.arguments, cluster.coordinator.log, through=through)
+    cluster.coordinators[0] = cluster.coordinator
     cluster.coordinator.start()
     cluster.wait_for_coordinators()
 

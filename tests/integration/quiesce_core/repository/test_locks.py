@@ -22,6 +22,7 @@ from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository import repository as repository_module
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.outline import describe_archive, summarize_full_groups
+from quiesce_core.repository.archive.standby_reports import StandbyReport, StandbyReports
 from quiesce_core.repository.keys.keys import create_repository, generate_key, rotate_keys
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.repository import compute_lock_end_ms, list_snapshot_objects, publish_snapshot
@@ -313,3 +314,19 @@ def test_lock_commands(s3: S3Server, tmp_path: Path, capsys: pytest.CaptureFixtu
     ):
         assert run([*wrong, "--bucket-time", before]) == 2
     assert run(["snapshots", "list", "--repository", address, "--bucket-time", "yesterday"]) == 2
+
+
+def test_standby_reports_work_beside_locks_key_rotation_and_garbage_collection(address: str, tmp_path: Path) -> None:
+    repository = open_repository(address)
+    primary = StandbyReports(open_repository(address), "c1")
+    standby = StandbyReports(open_repository(address), "c1")
+    assert primary.request_and_read() == []
+    if repository.encrypted:
+        rotate_keys(repository.encrypted, repository.id, {"cluster": (tmp_path / "key").read_text()}, clock_ms())
+    for written_ms in (1, 2, DAY_MS):
+        report = StandbyReport("c2", ChangePosition(5), 1, written_ms)
+        standby.put_if_requested(report)
+        collect_garbage(repository, clock_ms(), grace_ms=0)
+        assert primary.request_and_read() == [report]
+    primary.withdraw_request()
+    assert [info.name for info in repository.objects.list_objects(storage.STANDBYS)] == ["standbys/c1/c2.24.json"]
