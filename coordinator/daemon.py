@@ -228,7 +228,8 @@ class RunningCoordinator:
         retention_pb2_grpc.add_RetentionServicer_to_server(RetentionService(pruner=self._pruner), server)
         snapshot_pb2_grpc.add_SnapshotsServicer_to_server(self._snapshots, server)
         snapshot_records_pb2_grpc.add_SnapshotRecordsServicer_to_server(records, server)
-        standby_pb2_grpc.add_StandbyServicer_to_server(StandbyService(context, self._queue), server)
+        standby = StandbyService(context, self._queue, self._standby, self._fencing)
+        standby_pb2_grpc.add_StandbyServicer_to_server(standby, server)
         health_pb2_grpc.add_ConditionsServicer_to_server(self._monitor, server)
         orientdb_pb2_grpc.add_OrientDbFilesServicer_to_server(self._orientdb_files, server)
 

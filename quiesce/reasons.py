@@ -1498,6 +1498,15 @@ def follower_failed(*, detail: object) -> None:
 
 
 @_row(NotApplied, Status.FAILED_PRECONDITION)
+def standby_obsolete(*, detail: object) -> None:
+    """This standby is obsolete: {detail}. Promoting it could leave two clusters that accept writes.
+
+    Use the other cluster, and create a new standby for it. If that cluster is lost too, restore its backup, or promote
+    this standby with `--force --allow-obsolete`, which gives up the writes of that cluster.
+    """
+
+
+@_row(NotApplied, Status.FAILED_PRECONDITION)
 def standby_not_ready(*, detail: object) -> None:
     """The standby was not promoted, because it has not caught up: {detail}.
 
@@ -1518,7 +1527,8 @@ def role_change_refused(*, detail: object) -> None:
 def standby_was_promoted(*, cluster_id: object) -> None:
     """Cluster {cluster_id} has taken over from the primary, so this cluster must not accept writes.
 
-    Use that cluster, and repeat its promotion if that was interrupted. If it is stopped for good, use --force.
+    Use that cluster, and repeat its promotion if that was interrupted. If it is stopped for good, use --force;
+    a standby also needs --allow-obsolete.
     """
 
 

@@ -48,6 +48,8 @@ class FollowerTask(msgspec.Struct, frozen=True):
     cluster: list[str]
     repository: str
     protection: Protection
+    # If set, the follower ends at this position, and does not wait for a file that is missing.
+    until: ChangePosition | None = None
 
 
 class FollowerReport(msgspec.Struct, frozen=True):
@@ -77,8 +79,10 @@ async def run_follower(task: FollowerTask, parent: Parent[FollowerReport]) -> No
         replication = await client.admin.get_replication()
         repository = await read(partial(open_repository, address, expected=task.protection, retry_limit=RetryLimit.JOB))
         archive, cursor = Archive(repository, replication.source.timeline_id), replication.cursor
-        while True:
+        while task.until is None or ChangePosition.from_message(cursor.position) < task.until:
             if (file := await read(partial(read_next_file, archive, cursor))) is None:
+                if task.until is not None:
+                    return
                 parent.report(FollowerReport(has_succeeded=True))
                 await asyncio.sleep(_POLL_INTERVAL_S)
                 continue

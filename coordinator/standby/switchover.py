@@ -14,15 +14,15 @@ from functools import partial
 from itertools import islice
 
 from coordinator.policies.policies import find_continuous_policy
-from coordinator.standby.fencing import sign_marker
-from coordinator.standby.supervisor import read_source_end
-from coordinator.upkeep.queue import UpkeepContext, WorkQueue
+from coordinator.standby.failover import REPOSITORY_TIMEOUT_S, Failover
+from coordinator.standby.fencing import Fencing, sign_marker
+from coordinator.standby.supervisor import StandbySupervisor
+from coordinator.upkeep.queue import UpkeepContext, WorkPostponed, WorkQueue
 from coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, QuiesceError
 from quiesce.indexing import plan_index
-from quiesce.records.changes import ChangePosition, WatchToken
-from quiesce.text import format_age
+from quiesce.records.changes import ChangePosition, WatchToken, format_statement_id
 from quiesce.v1 import change_pb2, standby_pb2
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_STANDBY, ChangeRoleRequest, Replication
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING, Database
@@ -32,7 +32,6 @@ from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import Archive
-from quiesce_core.repository.archive.archive_format import MAX_QUIET_MS
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
 from quiesce_core.server.calls import Context
 
@@ -40,13 +39,17 @@ STANDBY_SERVICE = standby_pb2.DESCRIPTOR.services_by_name["Standby"].full_name
 _CATCH_UP_POLL_S = 0.2
 # For a repository that the operator has given up.
 _OPTIONAL_CALL_S = 5.0
-_MAX_WARNINGS = 20
+_MAX_WARNINGS = 50
 
 
 class StandbyService(StandbyServicer):
     """Implements `Standby` of standby.proto. `queue` has the errors of the archive follower."""
 
-    def __init__(self, context: UpkeepContext, queue: WorkQueue) -> None:
+    def __init__(
+        self, context: UpkeepContext, queue: WorkQueue, supervisor: StandbySupervisor, fencing: Fencing
+    ) -> None:
+        self._create_failover = partial(Failover, context=context, queue=queue, supervisor=supervisor)
+        self._fencing = fencing
         self._client = context.client
         self._admin = context.client.admin
         self._policies = context.policies
@@ -116,7 +119,8 @@ class StandbyService(StandbyServicer):
 
     async def Promote(self, request: PromoteRequest, context: Context) -> PromoteResponse:
         """Catch up, write the marker, and accept writes."""
-        if not request.force and (not request.HasField("after") or request.without_catch_up or request.dry_run):
+        has_failover_options = request.without_catch_up or request.allow_obsolete or request.dry_run
+        if not request.force and (not request.HasField("after") or has_failover_options):
             raise InvalidRequest(detail="a promotion needs `force`, or else `after` without further options")
         replication = await self._admin.get_replication()
         if not replication.HasField("source") or replication.role == CLUSTER_ROLE_DEMOTED:
@@ -124,37 +128,48 @@ class StandbyService(StandbyServicer):
         if not request.force and request.after.cluster_id != replication.source.cluster_id:
             detail = f"the token is not of cluster {replication.source.cluster_id}, which this standby follows"
             raise reasons.role_change_refused(detail=detail)
-        if request.dry_run:
-            return PromoteResponse(replication=replication, warnings=await self._find_other_writers(replication))
-        if replication.role == CLUSTER_ROLE_STANDBY:
-            if not request.force:
-                await self._prepare_switchover(replication, WatchToken.from_message(request.after), request.wait_ms)
-            elif not request.without_catch_up:
-                await self._prepare_failover(replication, request.wait_ms)
-            promotion = ChangeRoleRequest.Promotion(forced=request.force)
-            replication = await self._change_role(ChangeRoleRequest(promote=promotion))
-        databases, policies = await self._client.list_databases(all=True), await self._policies.load_policies()
+        warnings: list[str] = []
+        if replication.role == CLUSTER_ROLE_STANDBY and request.force:
+            warnings = await self._fail_over(replication, request)
+        elif replication.role == CLUSTER_ROLE_STANDBY:
+            await self._prepare_switchover(replication, WatchToken.from_message(request.after), request.wait_ms)
+            await self._change_role(ChangeRoleRequest(promote=ChangeRoleRequest.Promotion()))
+        replication = await self._admin.get_replication()
+        if not request.dry_run:
+            warnings += _describe_cut_statements(replication)
+            warnings += _describe_unfinished_work(await self._client.list_databases(all=True))
         return PromoteResponse(
             replication=replication,
-            warnings=islice(_describe_unfinished_work(databases), _MAX_WARNINGS),
-            paused_policies=[policy.spec.name for policy in policies if policy.paused],
+            warnings=islice(dict.fromkeys(warnings), _MAX_WARNINGS),
+            paused_policies=[policy.spec.name for policy in await self._policies.load_policies() if policy.paused],
         )
 
-    async def _find_other_writers(self, replication: Replication) -> list[str]:
-        source, signs = replication.source, list[str]()
+    async def _fail_over(self, replication: Replication, request: PromoteRequest) -> list[str]:
+        """Promote this standby without the help of its primary, and return the warnings."""
+        failover = self._create_failover(replication=replication, allow_obsolete=request.allow_obsolete)
+        await failover.survey_repositories()
+        if request.dry_run:
+            return failover.warnings
+        if not request.without_catch_up:
+            deadline_s = time.monotonic() + request.wait_ms / 1000
+            await failover.catch_up(deadline_s)
+            # Only the builds of unique indexes can remain.
+            await self._wait_for_catch_up(ChangePosition(0), round((deadline_s - time.monotonic()) * 1000))
+        await failover.claim_succession()
+        await self._change_role(ChangeRoleRequest(promote=ChangeRoleRequest.Promotion(forced=True)))
+        # The markers come last, so that a promotion that fails never stops the primary.
+        await asyncio.gather(*(self._announce_promotion(name, failover.warnings) for name in failover.archive_ends))
+        return failover.warnings
 
-        def read_signs(repository: Repository) -> None:
-            end = Archive(repository, source.timeline_id).read_end()
-            if end is not None and (age_ms := self._clock() - end.written_ms) < MAX_QUIET_MS:
-                signs.append(f"The primary may still run: its archive advanced {format_age(age_ms)}.")
-            if others := PromotionMarkers(repository, source.cluster_id).list_successors() - {self._client.cluster_id}:
-                signs.append(f"Cluster {min(others)} was promoted already.")
-
-        if source.staging or replication.role != CLUSTER_ROLE_STANDBY:
-            return []
-        if await self._try_repository(source.repository, read_signs):
-            return signs
-        return [f"The primary may still run: repository {source.repository} cannot be read."]
+    async def _announce_promotion(self, name: str, warnings: list[str]) -> None:
+        try:
+            async with asyncio.timeout(REPOSITORY_TIMEOUT_S):
+                await self._fencing.announce_promotion(name)
+        except (QuiesceError, TimeoutError, WorkPostponed):
+            warnings.append(
+                f"The promotion marker is not in repository `{name}` yet, so the old primary may not learn of the "
+                "promotion. The coordinator keeps trying."
+            )
 
     async def _prepare_switchover(self, replication: Replication, token: WatchToken, wait_ms: int) -> None:
         """Wait for the demotion, and win the race against its cancellation and against other standbys."""
@@ -182,20 +197,6 @@ class StandbyService(StandbyServicer):
         await self._wait_for_catch_up(token.position, wait_ms)
         await self._repositories.get(source.repository).run(claim_demotion)
 
-    async def _prepare_failover(self, replication: Replication, wait_ms: int) -> None:
-        """Wait for the present end of the archive. A failed read must not look like that end (wal-g/wal-g#1126).
-
-        `Fencing` writes the marker afterwards. So a promotion that fails never stops the primary.
-        """
-        try:
-            handle = self._repositories.get(replication.source.repository)
-            end = await handle.run(lambda repository: read_source_end(repository, replication))
-        except QuiesceError as error:
-            raise reasons.standby_not_ready(detail=error.message().rstrip(".")) from error
-        if not end.digest:
-            raise reasons.standby_not_ready(detail=f"the last change file, number {end.number}, is damaged")
-        await self._wait_for_catch_up(end.position, wait_ms)
-
     async def _wait_for_catch_up(self, position: ChangePosition, wait_ms: int) -> None:
         deadline_s = time.monotonic() + wait_ms / 1000
         while obstacle := await self._find_obstacle(position):
@@ -215,6 +216,15 @@ class StandbyService(StandbyServicer):
                 if index.HasField("build") and not index.build.on_primary and plan_index(database.id, index).unique:
                     return f"it has not built the unique index `{database.name}/{index.name}` yet"
         return ""
+
+
+def _describe_cut_statements(replication: Replication) -> Iterator[str]:
+    for statement in replication.open_statements:
+        statement_id = format_statement_id(statement.statement_id)
+        yield (
+            f"Statement {statement_id} in database `{statement.database}` was cut in the middle, so only some of its "
+            f"records are changed. To revert them, resume the policies, and run `quiesce undo {statement_id}`."
+        )
 
 
 def _describe_unfinished_work(databases: Sequence[Database]) -> Iterator[str]:

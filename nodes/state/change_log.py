@@ -156,6 +156,8 @@ def record_write(
     if schema.dictionary_prefixes:
         _add_key_owners(owners := Change(), schema, write_set.indexes)
         value += owners.SerializeToString(deterministic=True)
+    if command.write.statement_continues:
+        value += Change(statement_continues=True).SerializeToString()
     if write_set.previous:
         value += encode_updated_fields(schema, write_set, budget)
     _check_change_size(len(value))

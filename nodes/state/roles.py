@@ -96,4 +96,5 @@ def _promote(working: WorkingState, replication: Replication, *, forced: bool) -
         working.pending.deleted_ranges.append((META, *keys.get_change_parts_range()))
         for schema in working.state.databases.values():
             if forced and schema.name != SYSTEM:
+                used_ids.skip_lost_versions(working, schema)
                 used_ids.skip_lost_ids(working, schema)

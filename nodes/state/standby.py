@@ -29,6 +29,7 @@ from quiesce.v1.change_pb2 import (
     ArchiveCursor,
     Change,
     ClusterChange,
+    OpenStatement,
     Replication,
     WatchResponse,
 )
@@ -45,6 +46,9 @@ from quiesce_core.snapshot.containers import compute_digest
 # A request ends early after this many bytes of old records and index keys, because small changes may touch large
 # records. This is a rule of the replicated state: a change needs a new level.
 _MAX_TOUCHED_BYTES = 8 << 20
+# A statement whose client has failed never gets its last write, so the list of open statements needs these bounds.
+_MAX_OPEN_STATEMENTS = 20
+_OPEN_STATEMENT_TTL_MS = 3_600_000
 
 
 def apply_changes(working: WorkingState, request: ApplyChangesRequest, log_index: int) -> None:
@@ -107,7 +111,7 @@ def _apply_commands(working: WorkingState, changes: Sequence[Change], log_index:
             touched_bytes += _apply_records(working, first, log_index)
         cursor.position.CopyFrom(first.position)
         cursor.time_ms = first.time_ms
-        _set_cursor(working, cursor)
+        _set_cursor(working, cursor, first)
         if not is_definition:
             # A savepoint: a committed WriteSet cannot be rolled back, so its cursor must stay, too.
             working.begin_command()
@@ -118,9 +122,27 @@ def _get_position(change: Change) -> ChangePosition:
     return ChangePosition.from_message(change.position)
 
 
-def _set_cursor(working: WorkingState, cursor: ArchiveCursor) -> None:
-    source = working.state.replication.source
-    working.set_replication(Replication(role=CLUSTER_ROLE_STANDBY, source=source, cursor=cursor))
+def _set_cursor(working: WorkingState, cursor: ArchiveCursor, change: Change | None = None) -> None:
+    """Move the cursor, and track the unfinished statements. `change` is the one that has just been applied."""
+    replication = working.state.replication
+    statements = [
+        statement
+        for statement in replication.open_statements
+        if statement.time_ms + _OPEN_STATEMENT_TTL_MS > cursor.time_ms
+        and (change is None or (change.statement_id, change.database) != (statement.statement_id, statement.database))
+    ]
+    if change is not None and change.statement_continues:
+        statements.append(
+            OpenStatement(statement_id=change.statement_id, database=change.database, time_ms=change.time_ms)
+        )
+    working.set_replication(
+        Replication(
+            role=CLUSTER_ROLE_STANDBY,
+            source=replication.source,
+            cursor=cursor,
+            open_statements=statements[-_MAX_OPEN_STATEMENTS:],
+        )
+    )
 
 
 def _build_mismatch_error(change: Change, problem: str) -> QuiesceError:

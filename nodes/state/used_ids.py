@@ -12,13 +12,15 @@ from nodes.store import keys
 from nodes.store.engine import META
 from quiesce.limits import FORMER_DATABASES, FORMER_DATABASES_BYTES
 from quiesce.records.types import MAX_CHOSEN_POSITION, MAX_CLUSTER_ID
-from quiesce.v1.database_pb2 import UsedIds
+from quiesce.v1.database_pb2 import Database, UsedIds
 from quiesce.v1.peer_pb2 import FormerDatabases
 from quiesce_core.schema.compiled_schema import CompiledSchema
 
 # How far the ids jump if the later ones are not known.
 POSITION_JUMP = 1_000_000_000
 CLUSTER_JUMP = 1_000
+# More than the lost updates of one record. Versions have 31 bits, so this leaves room for a hundred failovers.
+VERSION_JUMP = 10_000_000
 
 
 def remember_used_ids(working: WorkingState, schema: CompiledSchema) -> None:
@@ -54,6 +56,23 @@ def skip_used_ids(working: WorkingState, schema: CompiledSchema, name: str, sour
 def skip_lost_ids(working: WorkingState, schema: CompiledSchema) -> None:
     """Move the next ids past those of the writes that a failover has lost. All earlier changes must be in the store."""
     _advance_ids(working, schema, [_guess_used_ids(_read_used_ids(working, schema), schema)])
+
+
+def skip_lost_versions(working: WorkingState, schema: CompiledSchema) -> None:
+    """Make the next write of each existing record skip the versions of the writes that a failover has lost.
+
+    No record is rewritten. The floors belong to the definition, so that snapshots carry them to the next standby.
+    """
+    definition = Database()
+    definition.CopyFrom(schema.definition)
+    for cluster, next_position in _read_used_ids(working, schema).next_positions.items():
+        if next_position and cluster in schema.clusters:
+            floor = definition.version_floors[cluster]
+            highest_version = max(floor.min_version, working.pending.get_highest_version(schema.id, cluster))
+            # Half of the unused versions always stay, so that the records can still be updated.
+            floor.min_version = highest_version + min(VERSION_JUMP, (keys.MAX_VERSION - highest_version) // 2)
+            floor.end_position = next_position
+    working.set_database(definition)
 
 
 def _advance_ids(working: WorkingState, schema: CompiledSchema, holders: list[UsedIds]) -> None:

@@ -132,6 +132,7 @@ class _WriteApplier:
         self.response = response
         self.indexes = IndexChanges()
         self.budget = budget
+        self.version_floors = schema.definition.version_floors
         # The ids of the new records by their temporary ids.
         self.final_ids: dict[str, RID] = {}
         # The highest version that this request has written or deleted, by record cluster.
@@ -207,7 +208,8 @@ class _WriteApplier:
             raise InvalidRequest(detail=f"record {rid} cannot be put back, because no record has had this id")
         if (value := write_set.get_record(RECORD.pack(schema.id, cluster, position))) is not None:
             raise StaleVersion(rid=rid, actual=split_record(value)[0], expected=0)
-        version = max(put.min_version, write_set.pending.get_highest_version(schema.id, cluster) + 1)
+        highest_version = write_set.pending.get_highest_version(schema.id, cluster)
+        version = max(put.min_version, highest_version + 1, self._get_version_floor(cluster, position))
         if version > keys.MAX_VERSION:
             raise InvalidRequest(detail=f"record {rid} has reached the highest version number")
         self._insert_record(plan, cluster, position, version, put.kind, put.body, stored_before=True)
@@ -321,6 +323,8 @@ class _WriteApplier:
                     self._update_index_entries(
                         plan, cluster, position, old_values, values, location, stored_before=stored_before
                     )
+        if self.version_floors:
+            min_version = max(min_version, self._get_version_floor(cluster, position))
         if (new_version := max(version + 1, min_version)) > keys.MAX_VERSION:
             raise InvalidRequest(
                 detail=f"record {format_rid(cluster, position)} has reached the highest version number"
@@ -344,6 +348,11 @@ class _WriteApplier:
         self._mark_page_changed(cluster, position)
         self._note_version(cluster, version)
         self.response.written.add(cluster=cluster, position=position, version=version, kind=kind)
+
+    def _get_version_floor(self, cluster: int, position: int) -> int:
+        """Return the lowest version that a write may give a record: see `used_ids.skip_lost_versions`."""
+        floor = self.version_floors.get(cluster)
+        return floor.min_version if floor is not None and position < floor.end_position else 0
 
     def _note_version(self, cluster: int, version: int) -> None:
         if version > self.highest_versions.get(cluster, 1):

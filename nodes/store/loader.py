@@ -37,7 +37,13 @@ from quiesce_core._native import segment_checksum
 from quiesce_core.base import durable_files
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, add_to_checksum
-from quiesce_core.snapshot.pages import KeyOwner, get_id_allocation, get_position_range, parse_record_count
+from quiesce_core.snapshot.pages import (
+    KeyOwner,
+    find_highest_version,
+    get_id_allocation,
+    get_position_range,
+    parse_record_count,
+)
 
 # The data for one table file, before compression.
 MIN_TABLE_BYTES, MAX_TABLE_BYTES = 8 << 20, 128 << 20
@@ -81,6 +87,8 @@ class StoreLoader:
         self._counters: dict[tuple[int, int], tuple[int, int]] = {}
         self._indexes_by_cluster: defaultdict[tuple[int, int], list[IndexPlan]] = defaultdict(list)
         self._hash_sums: Counter[tuple[int, int]] = Counter()
+        # Only for a standby, whose promotion needs them for the version floors and must not read the records.
+        self._highest_versions: Counter[tuple[int, int]] = Counter()
         # The values of the allocation keys, by database.
         self._allocations: dict[int, bytes] = {}
         self._next_database = next_database
@@ -123,7 +131,7 @@ class StoreLoader:
         self._messages.update((keys.ACCOUNT_PREFIX + account.user.name.encode(), account) for account in accounts)
 
     def set_replication(self, replication: Replication) -> None:
-        """Make the new cluster a standby."""
+        """Make the new cluster a standby. Call this before any records are loaded."""
         self._messages[keys.REPLICATION] = replication
 
     def load_records(
@@ -172,6 +180,9 @@ class StoreLoader:
             self._counters[database_id, cluster] = (next_position, count + parse_record_count(raw))
             self._pages.add(keys.RECORD.pack(database_id, cluster, page))
             self._loaded_bytes += len(raw)
+            if keys.REPLICATION in self._messages:
+                highest_version = max(self._highest_versions[database_id, cluster], find_highest_version(raw))
+                self._highest_versions[database_id, cluster] = highest_version
             self._index_segment(database_id, cluster, page, raw)
             yield page, raw
             if self._loaded_bytes >= end_bytes:
@@ -229,6 +240,9 @@ class StoreLoader:
                 batch[keys.counters_key(database_id, cluster)] = keys.COUNTERS_VALUE.pack(*counter)
         for (database_id, cluster), hash_sum in sorted(self._hash_sums.items()):
             batch[keys.checksum_key(database_id, cluster)] = add_to_checksum(EMPTY_CHECKSUM, hash_sum)
+        for (database_id, cluster), version in self._highest_versions.items():
+            if version > 1:
+                batch[keys.highest_version_key(database_id, cluster)] = keys.VERSION_VALUE.pack(version)
         for database_id, allocation in self._allocations.items():
             batch[keys.allocation_key(database_id)] = allocation
         for key, message in self._messages.items():

@@ -73,7 +73,13 @@ class StatementClient(Protocol):
     _definitions: dict[str, KnownDefinition]
 
     async def write(
-        self, database: str, operations: Sequence[Operation], *, database_id: int = 0, statement_id: int = 0
+        self,
+        database: str,
+        operations: Sequence[Operation],
+        *,
+        database_id: int = 0,
+        statement_id: int = 0,
+        statement_continues: bool = False,
     ) -> WriteResult:
         """Apply operations as one transaction."""
 
@@ -299,11 +305,19 @@ class ClientDatabase:
         """Return whether a view has ended with this error."""
         return error is self._view_error or any(error is view.end_error for view in self._open_views)
 
-    def write_records(self, writes: Sequence[RecordWrite], statement_id: int) -> Sequence[tuple[RID, int]]:
+    def write_records(
+        self, writes: Sequence[RecordWrite], statement_id: int, *, continues: bool = False
+    ) -> Sequence[tuple[RID, int]]:
         """Apply all writes exactly once, or none."""
         operations = build_operations(writes)
         return self._send_change(
-            self._client.write(self._name, operations, database_id=self._database_id, statement_id=statement_id)
+            self._client.write(
+                self._name,
+                operations,
+                database_id=self._database_id,
+                statement_id=statement_id,
+                statement_continues=continues,
+            )
         )
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:

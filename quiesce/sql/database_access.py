@@ -100,8 +100,13 @@ class DatabaseAccess(Protocol):
     def open_view(self) -> AbstractContextManager[DatabaseView]:
         """Open the current state for reading. It contains all earlier writes."""
 
-    def write_records(self, writes: Sequence[RecordWrite], statement_id: int) -> Sequence[tuple[RID, int]]:
-        """Apply all writes exactly once, or none, as a part of a statement. Return each record's id and version."""
+    def write_records(
+        self, writes: Sequence[RecordWrite], statement_id: int, *, continues: bool = False
+    ) -> Sequence[tuple[RID, int]]:
+        """Apply all writes exactly once, or none, as a part of a statement. Return each record's id and version.
+
+        `continues` says that the statement has further writes.
+        """
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
         """Apply all changes to the schema, or none, and return the new definition."""

@@ -147,7 +147,13 @@ class PointView(DatabaseView):
         """Provide the only state."""
         return contextlib.nullcontext(self)
 
-    def write_records(self, writes: Sequence[RecordWrite], statement_id: int) -> NoReturn:  # noqa: ARG002
+    def write_records(
+        self,
+        writes: Sequence[RecordWrite],  # noqa: ARG002
+        statement_id: int,  # noqa: ARG002
+        *,
+        continues: bool = False,  # noqa: ARG002
+    ) -> NoReturn:
         """Raise SnapshotReadOnly."""
         raise reasons.snapshot_read_only(database=self.schema.name)
 

@@ -173,7 +173,13 @@ class StagedTransaction:
         with contextlib.ExitStack() as cleanup:
             yield _OverlayView(self._view, self._changes, cleanup)
 
-    def write_records(self, writes: Sequence[RecordWrite], statement_id: int) -> list[tuple[RID, int]]:  # noqa: ARG002
+    def write_records(
+        self,
+        writes: Sequence[RecordWrite],
+        statement_id: int,  # noqa: ARG002
+        *,
+        continues: bool = False,  # noqa: ARG002
+    ) -> list[tuple[RID, int]]:
         """Stage writes until the commit. The records keep their ids and versions.
 
         Raises:

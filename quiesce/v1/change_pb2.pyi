@@ -118,6 +118,7 @@ class Change(_message.Message):
     UPDATED_FIELDS_FIELD_NUMBER: _builtins.int
     ACCOUNT_FIELD_NUMBER: _builtins.int
     EVENT_FIELD_NUMBER: _builtins.int
+    STATEMENT_CONTINUES_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     """When the leader proposed the command, in Unix milliseconds on the clocks of a majority, as in a manifest. It never
     decreases while the change log stays on.
@@ -135,6 +136,8 @@ class Change(_message.Message):
     """Clients cannot see the effect yet: an import, a merge, a recovery or an index build is at work. Also set with
     `account`.
     """
+    statement_continues: _builtins.bool
+    """`WriteRequest.statement_continues`. Older archives lack it."""
     @_builtins.property
     def position(self) -> Global___ChangePosition: ...
     @_builtins.property
@@ -179,10 +182,11 @@ class Change(_message.Message):
         updated_fields: _abc.Iterable[Global___UpdatedFields] | None = ...,
         account: Global___AccountChange | None = ...,
         event: Global___LogEvent | None = ...,
+        statement_continues: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "event", b"event", "position", b"position", "schema", b"schema"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "clusters", b"clusters", "database", b"database", "database_id", b"database_id", "event", b"event", "hidden", b"hidden", "key_owners", b"key_owners", "position", b"position", "schema", b"schema", "statement_id", b"statement_id", "time_ms", b"time_ms", "updated_fields", b"updated_fields", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "clusters", b"clusters", "database", b"database", "database_id", b"database_id", "event", b"event", "hidden", b"hidden", "key_owners", b"key_owners", "position", b"position", "schema", b"schema", "statement_continues", b"statement_continues", "statement_id", b"statement_id", "time_ms", b"time_ms", "updated_fields", b"updated_fields", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -782,6 +786,7 @@ class Replication(_message.Message):
     CURSOR_FIELD_NUMBER: _builtins.int
     DEMOTED_AT_FIELD_NUMBER: _builtins.int
     SUCCESSOR_ID_FIELD_NUMBER: _builtins.int
+    OPEN_STATEMENTS_FIELD_NUMBER: _builtins.int
     role: Global___ClusterRole.ValueType
     successor_id: _builtins.str
     """Only for a demoted cluster: the id of the standby that was promoted. Empty: none is known."""
@@ -795,6 +800,10 @@ class Replication(_message.Message):
     def demoted_at(self) -> Global___ChangePosition:
         """Only for a demoted cluster: the position of the demotion in its own log."""
 
+    @_builtins.property
+    def open_statements(self) -> _containers.RepeatedCompositeFieldContainer[Global___OpenStatement]:
+        """The statements of the primary that lacked their last write at `cursor`: at most 20, from the last hour before it."""
+
     def __init__(
         self,
         *,
@@ -803,14 +812,43 @@ class Replication(_message.Message):
         cursor: Global___ArchiveCursor | None = ...,
         demoted_at: Global___ChangePosition | None = ...,
         successor_id: _builtins.str = ...,
+        open_statements: _abc.Iterable[Global___OpenStatement] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "demoted_at", b"demoted_at", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "demoted_at", b"demoted_at", "role", b"role", "source", b"source", "successor_id", b"successor_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "demoted_at", b"demoted_at", "open_statements", b"open_statements", "role", b"role", "source", b"source", "successor_id", b"successor_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Replication: _TypeAlias = Replication  # noqa: Y015
+
+@_typing.final
+class OpenStatement(_message.Message):
+    """A statement of which a standby has applied only some writes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATEMENT_ID_FIELD_NUMBER: _builtins.int
+    DATABASE_FIELD_NUMBER: _builtins.int
+    TIME_MS_FIELD_NUMBER: _builtins.int
+    statement_id: _builtins.int
+    database: _builtins.str
+    time_ms: _builtins.int
+    """The time of its latest write, in Unix milliseconds."""
+    def __init__(
+        self,
+        *,
+        statement_id: _builtins.int = ...,
+        database: _builtins.str = ...,
+        time_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "statement_id", b"statement_id", "time_ms", b"time_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OpenStatement: _TypeAlias = OpenStatement  # noqa: Y015
 
 @_typing.final
 class StandbySource(_message.Message):

@@ -66,6 +66,27 @@ class Database(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class VersionFloorsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        @_builtins.property
+        def value(self) -> Global___VersionFloor: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: Global___VersionFloor | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NAME_FIELD_NUMBER: _builtins.int
     ID_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
@@ -76,6 +97,7 @@ class Database(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     PRESERVED_FIELD_NUMBER: _builtins.int
     ALLOCATION_FIELD_NUMBER: _builtins.int
+    VERSION_FLOORS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     id: _builtins.int
     """Unique in the cluster. Never used again."""
@@ -98,6 +120,10 @@ class Database(_message.Message):
     def allocation(self) -> Global___IdAllocation:
         """Only in the database page of a snapshot. Never set in answers."""
 
+    @_builtins.property
+    def version_floors(self) -> _containers.MessageMap[_builtins.int, Global___VersionFloor]:
+        """By the id of the record cluster. Only a failover sets them."""
+
     def __init__(
         self,
         *,
@@ -111,14 +137,41 @@ class Database(_message.Message):
         request_id: _builtins.str = ...,
         preserved: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         allocation: Global___IdAllocation | None = ...,
+        version_floors: _abc.Mapping[_builtins.int, Global___VersionFloor] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation", "changed_at", b"changed_at", "classes", b"classes", "clusters", b"clusters", "id", b"id", "indexes", b"indexes", "name", b"name", "preserved", b"preserved", "request_id", b"request_id", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation", "changed_at", b"changed_at", "classes", b"classes", "clusters", b"clusters", "id", b"id", "indexes", b"indexes", "name", b"name", "preserved", b"preserved", "request_id", b"request_id", "state", b"state", "version_floors", b"version_floors"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Database: _TypeAlias = Database  # noqa: Y015
+
+@_typing.final
+class VersionFloor(_message.Message):
+    """Applications may hold the versions of writes that a failover has lost. Later writes skip these versions."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MIN_VERSION_FIELD_NUMBER: _builtins.int
+    END_POSITION_FIELD_NUMBER: _builtins.int
+    min_version: _builtins.int
+    """The next write of a record gives it at least this version."""
+    end_position: _builtins.int
+    """The floor applies to the records before this position. Later records were created after the failover."""
+    def __init__(
+        self,
+        *,
+        min_version: _builtins.int = ...,
+        end_position: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_position", b"end_position", "min_version", b"min_version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VersionFloor: _TypeAlias = VersionFloor  # noqa: Y015
 
 @_typing.final
 class IdAllocation(_message.Message):

@@ -756,6 +756,7 @@ class WriteRequest(_message.Message):
     ACKNOWLEDGED_THROUGH_FIELD_NUMBER: _builtins.int
     DATABASE_ID_FIELD_NUMBER: _builtins.int
     STATEMENT_ID_FIELD_NUMBER: _builtins.int
+    STATEMENT_CONTINUES_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     session_id: _builtins.int
     """0: no session. Then, after a lost answer, the request can be neither repeated nor settled safely. It may be applied
@@ -774,6 +775,8 @@ class WriteRequest(_message.Message):
     the statement can be found and undone. 0: the write is a statement of its own.
     Put the hours since 1970 into its low 20 bits. Otherwise a search for the statement reads the whole archive.
     """
+    statement_continues: _builtins.bool
+    """The statement has further writes. If a promotion comes before them, it names the statement as cut."""
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:
         """At least one operation, unless the request has a session."""
@@ -788,10 +791,11 @@ class WriteRequest(_message.Message):
         acknowledged_through: _builtins.int = ...,
         database_id: _builtins.int = ...,
         statement_id: _builtins.int = ...,
+        statement_continues: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_through", b"acknowledged_through", "database", b"database", "database_id", b"database_id", "operations", b"operations", "sequence", b"sequence", "session_id", b"session_id", "statement_id", b"statement_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_through", b"acknowledged_through", "database", b"database", "database_id", b"database_id", "operations", b"operations", "sequence", b"sequence", "session_id", b"session_id", "statement_continues", b"statement_continues", "statement_id", b"statement_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -63,14 +63,17 @@ class PromoteRequest(_message.Message):
     WITHOUT_CATCH_UP_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
     WAIT_MS_FIELD_NUMBER: _builtins.int
+    ALLOW_OBSOLETE_FIELD_NUMBER: _builtins.int
     force: _builtins.bool
-    """A failover. Writes that are not in the repository are lost."""
+    """A failover. Writes that are in no readable repository are lost."""
     without_catch_up: _builtins.bool
     """With `force`: do not wait for the rest of the archive or for unique indexes. The repository may be unreachable."""
     dry_run: _builtins.bool
-    """With `force`: change nothing, and return the signs of another cluster that accepts writes as `warnings`."""
+    """With `force`: only look into the repositories, and return the warnings or STANDBY_OBSOLETE."""
     wait_ms: _builtins.int
     """The maximum time for the standby to catch up."""
+    allow_obsolete: _builtins.bool
+    """With `force`: promote even if another standby was promoted, or the primary was restored."""
     @_builtins.property
     def after(self) -> _change_pb2.WatchToken:
         """A switchover, with the token of Demote. It loses no write."""
@@ -83,10 +86,11 @@ class PromoteRequest(_message.Message):
         without_catch_up: _builtins.bool = ...,
         dry_run: _builtins.bool = ...,
         wait_ms: _builtins.int = ...,
+        allow_obsolete: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "force", b"force", "kind", b"kind"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "dry_run", b"dry_run", "force", b"force", "kind", b"kind", "wait_ms", b"wait_ms", "without_catch_up", b"without_catch_up"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "allow_obsolete", b"allow_obsolete", "dry_run", b"dry_run", "force", b"force", "kind", b"kind", "wait_ms", b"wait_ms", "without_catch_up", b"without_catch_up"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["after", "force"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
@@ -105,7 +109,7 @@ class PromoteResponse(_message.Message):
     def replication(self) -> _change_pb2.Replication: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Whole sentences. At most 20."""
+        """Whole sentences. At most 50."""
 
     @_builtins.property
     def paused_policies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

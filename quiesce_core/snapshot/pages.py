@@ -56,6 +56,13 @@ def parse_record_count(raw: bytes) -> int:
     return int(count)
 
 
+def find_highest_version(raw: bytes) -> int:
+    """Return the highest version of the records in a well-formed segment."""
+    count = parse_record_count(raw)
+    versions: tuple[int, ...] = struct.unpack_from(f">{count}I", raw, _HEADER.size + 2 * count)
+    return max(versions, default=0)
+
+
 def replace_versions(raw: bytes, version: int) -> bytes:
     """Return a valid segment with the same version for all its records."""
     count = parse_record_count(raw)

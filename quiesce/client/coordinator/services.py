@@ -377,6 +377,7 @@ class AsyncStandby(ServiceClient):
         *,
         force: bool = False,
         without_catch_up: bool = False,
+        allow_obsolete: bool = False,
         dry_run: bool = False,
         wait_s: float = 60.0,
     ) -> PromoteResponse:
@@ -384,12 +385,14 @@ class AsyncStandby(ServiceClient):
 
         Args:
             after: for a switchover, the token of `demote`.
-            force: for a failover. Writes that are not in the repository are lost.
+            force: for a failover. Writes that are in no readable repository are lost.
             without_catch_up: with `force`, also give up the changes that the standby has not applied.
-            dry_run: with `force`, only return the signs that the primary still runs, as `warnings`.
+            allow_obsolete: with `force`, promote even if another cluster has replaced the primary.
+            dry_run: with `force`, only look into the repositories, and return the `warnings`.
             wait_s: the maximum time to catch up.
 
         Raises:
+            StandbyObsolete: another standby was promoted, or the primary was restored.
             StandbyNotReady: it has not caught up, or cannot read the end of the archive.
             RoleChangeRefused, StandbyWasPromoted: the token is wrong or cancelled, or another standby has used it.
         """
@@ -398,6 +401,7 @@ class AsyncStandby(ServiceClient):
         call = rpc.Standby.Promote(
             force=force,
             without_catch_up=without_catch_up,
+            allow_obsolete=allow_obsolete,
             dry_run=dry_run,
             wait_ms=round(arguments.check_seconds("wait_s", wait_s) * 1000),
         )

@@ -151,22 +151,25 @@ class _BatchedStatement:
         return isinstance(self.statement, Delete) and self.statement.kind == "VERTEX"
 
 
-def _split_into_batches(
-    records: Iterable[RecordRow], count_writes: Callable[[RecordRow], int]
-) -> Iterator[list[RecordRow]]:
+class _Batch(NamedTuple):
+    records: list[RecordRow]
+    is_last: bool
+
+
+def _split_into_batches(records: Iterable[RecordRow], count_writes: Callable[[RecordRow], int]) -> Iterator[_Batch]:
     """Yield records in batches, one for each write. A record that needs many writes is alone in its batch."""
     batch: list[RecordRow] = []
     write_count = size_bytes = 0
     for record in records:
         record_writes = count_writes(record)
         if batch and (write_count + record_writes > BATCH_RECORDS or size_bytes >= BATCH_BYTES):
-            yield batch
+            yield _Batch(batch, is_last=False)
             batch, write_count, size_bytes = [], 0, 0
         batch.append(record)
         write_count += record_writes
         size_bytes += record.size
     if batch:
-        yield batch
+        yield _Batch(batch, is_last=True)
 
 
 class WriteExecutor:
@@ -197,12 +200,14 @@ class WriteExecutor:
                 self._returned = ReturnedRows(returning, view.schema, self._database, self._now_ms)
             yield view
 
-    def _send_writes(self, records: list[RecordRow], writes: list[RecordWrite]) -> Sequence[tuple[RID, int]]:
+    def _send_writes(
+        self, records: list[RecordRow], writes: list[RecordWrite], *, continues: bool = False
+    ) -> Sequence[tuple[RID, int]]:
         """Apply writes as one. `records` are those that RETURN shows."""
         if self._returned is None:
-            return self._database.write_records(writes, self._progress.statement_id)
+            return self._database.write_records(writes, self._progress.statement_id, continues=continues)
         self._returned.check_memory(records, writes)
-        written = self._database.write_records(writes, self._progress.statement_id)
+        written = self._database.write_records(writes, self._progress.statement_id, continues=continues)
         self._returned.add_written(records, writes, written)
         return written
 
@@ -353,9 +358,12 @@ class WriteExecutor:
             return 1 + 2 * len(links)
 
         records = islice(filter(batched.is_selected, reader.find_matching_records()), batched.statement.limit)
-        return sum(self._write_batch(batched, batch, reader) for batch in _split_into_batches(records, count_writes))
+        batches = _split_into_batches(records, count_writes)
+        return sum(self._write_batch(batched, batch.records, reader, is_last=batch.is_last) for batch in batches)
 
-    def _write_batch(self, batched: _BatchedStatement, batch: list[RecordRow], reader: _StatementReader) -> int:
+    def _write_batch(
+        self, batched: _BatchedStatement, batch: list[RecordRow], reader: _StatementReader, *, is_last: bool
+    ) -> int:
         """Change the records of a batch that still match, and return their number."""
         count, retry, is_vertex_detached = 0, 0, False
         while step := batch[: self._max_records]:
@@ -369,7 +377,7 @@ class WriteExecutor:
                         plan = batched.plan_batch(records, current_reader)
                 else:
                     records, plan = step, batched.plan_batch(step, reader)
-                count += self._write_plan(batched, plan, records)
+                count += self._write_plan(batched, plan, records, is_last=is_last and len(step) == len(batch))
             except CONFLICTS:
                 # Without a plan, the conflict is a vertex that no longer matches. A retry cannot change that.
                 if plan is None or retry == MAX_CONFLICT_RETRIES:
@@ -386,12 +394,14 @@ class WriteExecutor:
                 batch, retry = [record for record in step if record.rid in plan.deferred_rids] + batch[len(step) :], 0
         return count
 
-    def _write_plan(self, batched: _BatchedStatement, plan: _BatchPlan, records: list[RecordRow]) -> int:
+    def _write_plan(
+        self, batched: _BatchedStatement, plan: _BatchPlan, records: list[RecordRow], *, is_last: bool
+    ) -> int:
         """Send the writes for some records, and return how many of these records are done."""
         if not plan.writes:
             return 0
         done = [] if plan.detached_edges else [record for record in records if record.rid not in plan.deferred_rids]
-        written = self._send_writes(done, plan.writes)
+        written = self._send_writes(done, plan.writes, continues=not is_last or len(done) < len(records))
         self._progress.applied += plan.detached_edges or len(done)
         self._progress.batches += 1
         if batched.changes_neighbors:

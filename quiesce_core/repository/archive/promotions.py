@@ -26,6 +26,8 @@ class PromotionMarker(msgspec.Struct, frozen=True):
     successor_id: Annotated[str, msgspec.Meta(max_length=100)] = ""
     # Empty: the successor has no certificates.
     signature: str = ""
+    # Only in the claim of a failover, which names no successor and so stops no primary.
+    claimant_id: Annotated[str, msgspec.Meta(max_length=100)] = ""
 
 
 class PromotionMarkers:
@@ -42,7 +44,9 @@ class PromotionMarkers:
         Raises:
             DamagedObject: the marker that has the name cannot be read.
         """
-        name = f"{self._prefix}/{demoted_at or marker.successor_id}.json"
+        return self._put_first(f"{self._prefix}/{demoted_at or marker.successor_id}.json", marker)
+
+    def _put_first(self, name: str, marker: PromotionMarker) -> PromotionMarker:
         if self._repository.objects.put_if_absent(name, seal_json(marker)):
             return marker
         if (stored := self._store.read(name)) is None:
@@ -68,3 +72,8 @@ class PromotionMarkers:
         """Remove all markers except cancellations, which keep old tokens invalid."""
         for name in self.read_promotions():
             self._store.remove(name)
+        self._store.remove(f"{self._prefix}/claim.json")
+
+    def claim_failover(self, standby_id: str) -> str:
+        """Claim the right to a forced promotion, and return the id of the first claimant. Raises DamagedObject."""
+        return self._put_first(f"{self._prefix}/claim.json", PromotionMarker(claimant_id=standby_id)).claimant_id

@@ -228,13 +228,13 @@ def test_promotion_is_refused_before_the_restore_has_ended(tmp_path: Path) -> No
         assert "restore" in read_refusal(waiting, "standby", "promote", "--force", "--without-catch-up", "--yes")
 
 
-def test_forced_promotion_asks_again_while_the_archive_advances(standby: Cluster) -> None:
+def test_forced_promotion_warns_while_the_archive_advances(standby: Cluster) -> None:
     words = ("standby", "promote", "--force", "--coordinator", standby.coordinator_address)
     terminal = PseudoTerminal([sys.executable, "-m", "quiesce_tools", *words])
     try:
-        assert "Later writes may be lost" in terminal.expect("Continue?")
-        terminal.type("y\n")
-        assert "The primary may still run" in terminal.expect("Continue?")
+        question = terminal.expect("Continue?")
+        assert "Later writes may be lost" in question
+        assert "The primary may still run" in question
         terminal.type("n\n")
         terminal.expect("Nothing was changed")
     finally:
@@ -256,7 +256,7 @@ def test_primary_obeys_only_a_marker_that_is_signed_for_it(primary: Cluster) -> 
     until(lambda: Kind.PROMOTION_UNTRUSTED not in str(read_report(primary)), 60, "the condition ends", every_s=1)
 
 
-def test_restored_primary_is_a_condition(primary: Cluster, standby: Cluster, tmp_path: Path) -> None:
+def test_restored_primary_makes_its_standby_obsolete(primary: Cluster, standby: Cluster, tmp_path: Path) -> None:
     primary.kill()
     options = {"repository": str(primary.repository)}
     with (
@@ -267,3 +267,8 @@ def test_restored_primary_is_a_condition(primary: Cluster, standby: Cluster, tmp
         restored.wait_until_serving()
         Shop(restored).run("backup")
     wait_for_condition(standby, Kind.STANDBY_STOPPED, "its primary was restored")
+    promote = ("standby", "promote", "--force", "--yes")
+    assert "This standby is obsolete" in read_refusal(standby, *promote)
+    primary.repository.rename(tmp_path / "away")
+    assert "This standby is obsolete" in read_refusal(standby, *promote, "--without-catch-up")
+    assert not accepts_writes(standby)

@@ -138,9 +138,11 @@ class SqlDatabase:
     def is_view_lost(self, error: QuiesceError) -> bool:
         return self._access.is_view_lost(error)
 
-    def write_records(self, writes: Sequence[RecordWrite], statement_id: int) -> Sequence[tuple[RID, int]]:
+    def write_records(
+        self, writes: Sequence[RecordWrite], statement_id: int, *, continues: bool = False
+    ) -> Sequence[tuple[RID, int]]:
         self.before_sql_write()
-        return self._access.write_records(writes, statement_id)
+        return self._access.write_records(writes, statement_id, continues=continues)
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
         return self._access.alter_schema(changes)

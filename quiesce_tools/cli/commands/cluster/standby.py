@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from functools import partial
 
 import click
 
@@ -57,14 +58,21 @@ def demote_primary(output: Output, cancel: bool, force: bool, coordinator: str) 
 
 @standby_group.command("promote", cls=MutatingCommand)
 @click.option("--after", default="", metavar="TOKEN", help="Switchover: the token of `quiesce standby demote`.")
-@click.option("--force", is_flag=True, help="Failover: lose the writes that are not in the repository.")
+@click.option("--force", is_flag=True, help="Failover: lose the writes that are in no readable repository.")
 @click.option("--without-catch-up", is_flag=True, help="With --force: also lose what the standby has not applied.")
+@click.option("--allow-obsolete", is_flag=True, help="With --force: even if another cluster has replaced the primary.")
 @click.option("--wait", "wait_ms", type=DURATION, default="1m", show_default=True, help="Maximum time to catch up.")
 @add_yes_option
 @coordinator_option
 @pass_output
 def promote_standby(
-    output: Output, after: str, force: bool, without_catch_up: bool, wait_ms: int, coordinator: str
+    output: Output,
+    after: str,
+    force: bool,
+    without_catch_up: bool,
+    allow_obsolete: bool,
+    wait_ms: int,
+    coordinator: str,
 ) -> None:
     """Make the standby accept writes.
 
@@ -73,14 +81,14 @@ def promote_standby(
     Before --force, stop the primary if you can: if it is only cut off, it continues to accept writes. After any
     failure, repeat the command.
     """
-    if force == bool(after) or (without_catch_up and not force):
-        raise click.UsageError("Give either --after with a token, or --force. --without-catch-up needs --force.")
-    standby = connect_coordinator(coordinator).standby
-    if force and not output.confirmed:
-        output.confirm_change(lambda: _describe_loss(standby.promote(force=True, dry_run=True)))
-        # Look again, because the first answer may have taken long.
-        output.confirm_change(lambda: " ".join(standby.promote(force=True, dry_run=True).warnings))
-    result = standby.promote(after, force=force, without_catch_up=without_catch_up, wait_s=wait_ms / 1000)
+    if force == bool(after):
+        raise click.UsageError("Give either --after with a token, or --force.")
+    if (without_catch_up or allow_obsolete) and not force:
+        raise click.UsageError("--without-catch-up and --allow-obsolete need --force.")
+    promote = partial(connect_coordinator(coordinator).standby.promote, force=force, allow_obsolete=allow_obsolete)
+    if force:
+        output.confirm_change(lambda: _describe_loss(promote(dry_run=True)))
+    result = promote(after, without_catch_up=without_catch_up, wait_s=wait_ms / 1000)
     lines = [f"The cluster accepts writes. It has those of the old primary up to {_format_reached(result)}."]
     lines += (f"Warning: {warning}" for warning in result.warnings)
     if result.paused_policies and not result.replication.source.staging:
@@ -98,4 +106,5 @@ def _describe_loss(plan: PromoteResponse) -> str:
     if plan.replication.role != CLUSTER_ROLE_STANDBY:
         return ""
     effect = "Production is not affected" if plan.replication.source.staging else "Later writes may be lost"
-    return f"The standby has reached {_format_reached(plan)}, and will stop following for good. {effect}."
+    summary = f"The standby has reached {_format_reached(plan)}, and will stop following for good. {effect}."
+    return "\n".join([summary, *(f"Warning: {warning}" for warning in plan.warnings)])

@@ -11,6 +11,7 @@ import pytest
 from hypothesis.stateful import precondition, rule, run_state_machine_as_test
 
 from coordinator.standby.supervisor import read_source_end
+from nodes.state.used_ids import VERSION_JUMP
 from quiesce import reasons
 from quiesce.errors import DamagedObject, InvalidRequest
 from quiesce.records.changes import ChangePosition
@@ -201,6 +202,24 @@ def test_forced_promotion_skips_the_ids_of_lost_writes(primary: ArchivedReplica,
     standby.apply_ok(promote(forced=True), command(apply_changes=late_request))
     new = standby.apply_ok(*commands)[1].write.written
     assert len({(record.cluster, record.position) for record in (*lost, *new)}) == 4
+
+
+@pytest.mark.parametrize("version", [2, 1 << 29])
+def test_forced_promotion_skips_the_versions_of_lost_writes(
+    tmp_path: Path, primary: ArchivedReplica, cluster: int, version: int
+) -> None:
+    # The standby learns of this version only from its snapshot.
+    primary.apply_ok(write(entries.put(cluster, 0, body("A"), 1, min_version=version)))
+    standby = StandbyReplica(tmp_path / "standby", primary)
+    with closing(standby.state):
+        standby.apply_ok(promote(forced=True), alter(new_class("B")))
+        standby.reopen()
+        old_record, new_record = standby.write(update(cluster, 0, body("A"), version), create("A")).write.written
+        assert old_record.version == version + VERSION_JUMP
+        written = standby.write(
+            update(cluster, 0, body("A")), update(cluster, new_record.position, body("A"))
+        ).write.written
+        assert [record.version for record in written] == [old_record.version + 1, 2]
 
 
 def test_demoted_cluster_answers_retries_and_refuses_new_writes(primary: ArchivedReplica) -> None:

@@ -1,0 +1,75 @@
+"""What a forced promotion keeps, refuses and reports."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from quiesce import RID
+from quiesce.errors import PartlyApplied, StaleVersion
+from quiesce.records import create, update
+from scripts.harness.archiving import wait_until_restorable
+from scripts.harness.cluster import Cluster
+from scripts.harness.standby import open_standby, seed_standby
+from tests.support.e2e.people import DATABASE, contents, person
+from tests.support.e2e.shop import Shop
+
+pytestmark = pytest.mark.promise("P21", fault="the primary is lost")
+_PROMOTE = ("standby", "promote", "--force", "--yes")
+_FIRST_PERSON = RID(6, 0)
+
+
+@contextmanager
+def open_standby_of_stalled_copy(directory: Path, primary: Cluster) -> Iterator[Cluster]:
+    """Run a standby that follows a copy which never advances. It also knows the original, and a lost repository."""
+    copy = shutil.copytree(primary.repository, directory / "offsite")
+    options = {"repository": str(primary.repository), "repositories": f"offsite={copy},lost={directory / 'lost'}"}
+    with Cluster(directory, size=1, await_restore=True, coordinator_options=options) as standby:
+        seed_standby(standby, "--repository", "offsite")
+        yield standby
+
+
+def test_failover_uses_all_repositories_and_reports_what_is_missing(primary: Cluster, tmp_path: Path) -> None:
+    document = {"@class": "Person", **person(0)}
+    with open_standby_of_stalled_copy(tmp_path / "standby", primary) as standby:
+        with primary.client() as client:
+            client.write(DATABASE, [create(person(number), class_name="Person") for number in range(20, 1_000)])
+            client.command(DATABASE, "UPDATE Person SET complete = true")
+            client.write(DATABASE, [create(person(5_700), class_name="Person")])
+            # A duplicate key stops the second batch. In the archive, that looks like the death of the primary.
+            with pytest.raises(PartlyApplied):
+                client.command(DATABASE, "UPDATE Person SET number = number + 5000")
+            wait_until_restorable(primary)
+            archived_contents = contents(client)
+            primary.coordinator.stop()
+            [(_, lost_version)] = client.write(DATABASE, [update(_FIRST_PERSON, document)])
+        primary.kill()
+
+        output = " ".join(Shop(standby).run(*_PROMOTE).split())
+        assert "Repository `lost` could not be read" in output
+        assert "The primary may still run" in output
+        assert output.count("was cut in the middle") == 1
+        with standby.client() as client:
+            assert contents(client) == archived_contents
+            client.write(DATABASE, [update(_FIRST_PERSON, document, expected_version=lost_version - 1)])
+            with pytest.raises(StaleVersion):
+                client.write(DATABASE, [update(_FIRST_PERSON, document, expected_version=lost_version)])
+
+
+def test_only_one_of_two_standbys_is_promoted(primary: Cluster, tmp_path: Path) -> None:
+    with (
+        open_standby(tmp_path / "first", str(primary.repository), size=1) as first,
+        open_standby_of_stalled_copy(tmp_path / "second", primary) as second,
+        ThreadPoolExecutor() as threads,
+    ):
+        primary.kill()
+        answers = {standby: threads.submit(Shop(standby).try_run, *_PROMOTE) for standby in (first, second)}
+        [loser] = [standby for standby, answer in answers.items() if answer.result().code]
+        assert "This standby is obsolete" in answers[loser].result().error
+        assert "This standby is obsolete" in Shop(loser).try_run(*_PROMOTE, "--without-catch-up").error
+        assert "Warning: This standby is obsolete" in Shop(loser).run(*_PROMOTE, "--allow-obsolete")
