@@ -33,6 +33,8 @@ from quiesce_core.repository.archive.promotions import PromotionMarkers
 Result = TypeVar("Result")
 # The time for a few small requests to one repository.
 REPOSITORY_TIMEOUT_S = 10.0
+# An operator who waits longer, because of a slow link, gives those requests this share of the wait.
+_WAIT_SHARE = 1 / 6
 
 
 @dataclass(kw_only=True, eq=False)
@@ -42,6 +44,7 @@ class Failover:
     Args:
         replication: the state of the standby before the attempt.
         allow_obsolete: turns the error StandbyObsolete into a warning.
+        wait_s: the time that the operator allows for the catch-up.
     """
 
     context: UpkeepContext
@@ -49,6 +52,7 @@ class Failover:
     supervisor: StandbySupervisor
     replication: Replication
     allow_obsolete: bool
+    wait_s: float
     # Whole sentences for the operator.
     warnings: list[str] = field(default_factory=list)
     # The end of the primary's archive in each readable repository that contains it, by the name of the repository.
@@ -189,11 +193,12 @@ class Failover:
         self.warnings.append(f"This standby is obsolete: {error.fields['detail']}.")
 
     async def _call_repository(self, name: str, call: Callable[[Repository], Result]) -> Result:
+        timeout_s = max(REPOSITORY_TIMEOUT_S, self.wait_s * _WAIT_SHARE)
         try:
-            async with asyncio.timeout(REPOSITORY_TIMEOUT_S):
+            async with asyncio.timeout(timeout_s):
                 return await self.context.repositories.get(name).run(call)
         except TimeoutError:
-            raise RepositoryStalled(repository=name, seconds=f"{REPOSITORY_TIMEOUT_S:g}") from None
+            raise RepositoryStalled(repository=name, seconds=f"{timeout_s:g}") from None
 
     async def _fetch_position(self) -> ChangePosition:
         return ChangePosition.from_message((await self.context.client.admin.get_replication()).cursor.position)

@@ -72,7 +72,10 @@ def check_not_obsolete(repository: Repository, source: StandbySource, own_id: st
         if is_restored or source.timeline_id in manifest.earlier_timelines:
             detail = f"its primary was restored, salvaged or rolled back, as snapshot {manifest.snapshot_id} shows"
             raise reasons.standby_obsolete(detail=detail)
-        if manifest.log_position.time_ms < last_alive_ms - _CLOCK_MARGIN_MS:
+        if (
+            manifest.cluster_id == source.cluster_id
+            and manifest.log_position.time_ms < last_alive_ms - _CLOCK_MARGIN_MS
+        ):
             return
 
 

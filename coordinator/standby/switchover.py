@@ -146,12 +146,14 @@ class StandbyService(StandbyServicer):
 
     async def _fail_over(self, replication: Replication, request: PromoteRequest) -> list[str]:
         """Promote this standby without the help of its primary, and return the warnings."""
-        failover = self._create_failover(replication=replication, allow_obsolete=request.allow_obsolete)
+        failover = self._create_failover(
+            replication=replication, allow_obsolete=request.allow_obsolete, wait_s=request.wait_ms / 1000
+        )
         await failover.survey_repositories()
         if request.dry_run:
             return failover.warnings
         if not request.without_catch_up:
-            deadline_s = time.monotonic() + request.wait_ms / 1000
+            deadline_s = time.monotonic() + failover.wait_s
             await failover.catch_up(deadline_s)
             # Only the builds of unique indexes can remain.
             await self._wait_for_catch_up(ChangePosition(0), round((deadline_s - time.monotonic()) * 1000))

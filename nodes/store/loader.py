@@ -16,7 +16,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from nodes.store import keys
-from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA, close_on_error, write_table
+from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA, Batch, close_on_error, write_table
 from nodes.store.index_sort import BATCH_BYTES, IndexSorter
 from nodes.store.metadata import STORE_FORMAT, encode_database
 from nodes.store.restore_workers import (
@@ -235,14 +235,7 @@ class StoreLoader:
         for database_id, schema in sorted(self._databases.items()):
             batch[keys.DATABASE.pack(database_id)] = encode_database(schema.definition)
         self._engine.select_column_family(batch, META)
-        for (database_id, cluster), counter in sorted(self._counters.items()):
-            if any(counter):
-                batch[keys.counters_key(database_id, cluster)] = keys.COUNTERS_VALUE.pack(*counter)
-        for (database_id, cluster), hash_sum in sorted(self._hash_sums.items()):
-            batch[keys.checksum_key(database_id, cluster)] = add_to_checksum(EMPTY_CHECKSUM, hash_sum)
-        for (database_id, cluster), version in self._highest_versions.items():
-            if version > 1:
-                batch[keys.highest_version_key(database_id, cluster)] = keys.VERSION_VALUE.pack(version)
+        self._add_cluster_metadata(batch)
         for database_id, allocation in self._allocations.items():
             batch[keys.allocation_key(database_id)] = allocation
         for key, message in self._messages.items():
@@ -255,6 +248,16 @@ class StoreLoader:
         durable_files.remove_tree(self._table_directory)
         self._store.close()
         return entry_count
+
+    def _add_cluster_metadata(self, batch: Batch) -> None:
+        for (database_id, cluster), counter in sorted(self._counters.items()):
+            if any(counter):
+                batch[keys.counters_key(database_id, cluster)] = keys.COUNTERS_VALUE.pack(*counter)
+        for (database_id, cluster), hash_sum in sorted(self._hash_sums.items()):
+            batch[keys.checksum_key(database_id, cluster)] = add_to_checksum(EMPTY_CHECKSUM, hash_sum)
+        for (database_id, cluster), version in self._highest_versions.items():
+            if version > 1:
+                batch[keys.highest_version_key(database_id, cluster)] = keys.VERSION_VALUE.pack(version)
 
     def close(self) -> None:
         """Close the store, so that its directory can be removed. Does nothing after `finish`."""

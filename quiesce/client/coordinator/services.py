@@ -407,7 +407,8 @@ class AsyncStandby(ServiceClient):
         )
         if after:
             call.request.after.CopyFrom(WatchToken.parse(after).to_message())
-        return await self._call(call, extra_s=wait_s)
+        # A failover also waits for repositories that do not answer.
+        return await self._call(call, extra_s=2 * wait_s)
 
 
 class AsyncDrills(AsyncJobClient):
