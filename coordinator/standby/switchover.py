@@ -136,8 +136,10 @@ class StandbyService(StandbyServicer):
             await self._change_role(ChangeRoleRequest(promote=ChangeRoleRequest.Promotion()))
         replication = await self._admin.get_replication()
         if not request.dry_run:
-            warnings += _describe_cut_statements(replication)
-            warnings += _describe_unfinished_work(await self._client.list_databases(all=True))
+            databases = await self._client.list_databases(all=True)
+            for database in databases:
+                warnings += _describe_cut_statements(replication, database)
+            warnings += _describe_unfinished_work(databases)
         return PromoteResponse(
             replication=replication,
             warnings=islice(dict.fromkeys(warnings), _MAX_WARNINGS),
@@ -220,11 +222,13 @@ class StandbyService(StandbyServicer):
         return ""
 
 
-def _describe_cut_statements(replication: Replication) -> Iterator[str]:
+def _describe_cut_statements(replication: Replication, database: Database) -> Iterator[str]:
     for statement in replication.open_statements:
+        if statement.database_id != database.id:
+            continue
         statement_id = format_statement_id(statement.statement_id)
         yield (
-            f"Statement {statement_id} in database `{statement.database}` was cut in the middle, so only some of its "
+            f"Statement {statement_id} in database `{database.name}` was cut in the middle, so only some of its "
             f"records are changed. To revert them, resume the policies, and run `quiesce undo {statement_id}`."
         )
 

@@ -129,11 +129,11 @@ def _set_cursor(working: WorkingState, cursor: ArchiveCursor, change: Change | N
         statement
         for statement in replication.open_statements
         if statement.time_ms + _OPEN_STATEMENT_TTL_MS > cursor.time_ms
-        and (change is None or (change.statement_id, change.database) != (statement.statement_id, statement.database))
+        and (change is None or change.statement_id != statement.statement_id)
     ]
     if change is not None and change.statement_continues:
         statements.append(
-            OpenStatement(statement_id=change.statement_id, database=change.database, time_ms=change.time_ms)
+            OpenStatement(statement_id=change.statement_id, database_id=change.database_id, time_ms=change.time_ms)
         )
     working.set_replication(
         Replication(

@@ -829,22 +829,23 @@ class OpenStatement(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     STATEMENT_ID_FIELD_NUMBER: _builtins.int
-    DATABASE_FIELD_NUMBER: _builtins.int
+    DATABASE_ID_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
     statement_id: _builtins.int
-    database: _builtins.str
+    database_id: _builtins.int
+    """Not the name, because users without a right to the database can see this message in the status."""
     time_ms: _builtins.int
     """The time of its latest write, in Unix milliseconds."""
     def __init__(
         self,
         *,
         statement_id: _builtins.int = ...,
-        database: _builtins.str = ...,
+        database_id: _builtins.int = ...,
         time_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "statement_id", b"statement_id", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database_id", b"database_id", "statement_id", b"statement_id", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

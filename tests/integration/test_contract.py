@@ -71,6 +71,7 @@ LIMITS = {
     "Database.clusters": 0,
     "Database.indexes": 0,
     "Database.preserved": 0,
+    "Database.version_floors": 0,
     "DrillReport.parts": 10,
     "ExportResponse.data": CHUNK_BYTES,
     "ExportResponse.report": CHUNK_BYTES,
@@ -118,7 +119,8 @@ LIMITS = {
     "PolicySpec.copy_to": 8,
     "PolicySpec.assertions": ASSERTIONS,
     "PromoteResponse.paused_policies": 16,  # 1,000 names of 64 bytes are as long as 16 texts.
-    "PromoteResponse.warnings": 20,
+    "PromoteResponse.warnings": 50,
+    "Replication.open_statements": 20,
     "Record.body": 0,  # Answers to writes have no bodies.
     "RepositoryStatus.error_fields": 10,
     "RestoreExclusions.databases": REQUEST_BYTES // REQUEST_TEXT,  # These two repeat a request.

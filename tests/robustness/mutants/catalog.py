@@ -788,6 +788,20 @@ self.store.commit(self.pending.drain_to_batch(), state)
         changes={"disk.disk_slow or is_equally_slow": "disk.disk_slow"},
     ),
     Mutant(
+        "failover-reads-one-repository",
+        breaks="a failover loses writes that a readable repository contains",
+        kill="pytest tests/e2e/standby/test_failover.py -k all_repositories",
+        where="coordinator.standby.failover:Failover.catch_up",
+        changes={"target = max(": "target = min("},
+    ),
+    Mutant(
+        "failover-ignores-versions-of-the-seed",
+        breaks="the version of a lost write matches after a failover",
+        kill="pytest tests/integration/nodes/state/test_standby.py -k versions_of_lost",
+        where="nodes.store.loader:StoreLoader._add_cluster_metadata",
+        changes={"version > 1": "False"},
+    ),
+    Mutant(
         "copy-ignores-slow-source",
         breaks="an interrupted copy loses six downloads on a slow link",
         kill="pytest tests/integration/quiesce_core/repository/test_copying.py -k slow_link",
