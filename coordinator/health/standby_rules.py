@@ -82,7 +82,7 @@ def _check_reported_standby(standby: StandbyStatus, silence_severity: Severity) 
             Kind.STANDBY_SILENT, cluster_id, silence_severity,
             f"Standby {cluster_id} has not reported for {format_duration(standby.age_ms // 1000)}.",
             f"Start its nodes and coordinators, and check that both sites can use repository {standby.repository}. If "
-            "you have removed the standby, lower the number with `quiesce standby expect --count N`.",
+            "you have removed the standby, lower the expected number: see `quiesce standby expect --help`.",
         )  # fmt: skip
     elif standby.error:
         yield Condition(

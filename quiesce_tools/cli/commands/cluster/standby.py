@@ -31,7 +31,7 @@ def standby_group() -> None:
 @coordinator_option
 @pass_output
 def expect_standbys(output: Output, count: int, coordinator: str) -> None:
-    """Tell the primary that it has a standby, whose silence is an alarm.
+    """Make the primary raise an alarm if its standby is silent.
 
     $ quiesce standby expect
 
