@@ -22,6 +22,7 @@ from quiesce import reasons
 from quiesce.errors import ArchiveDiverged, DamagedObject, InvalidRequest, UnknownSnapshot
 from quiesce.v1.job_pb2 import Job
 from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.lineage_rule import LineageRule
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import (
@@ -67,8 +68,9 @@ class LineageDecisions(msgspec.Struct, frozen=True):
         return self.timeline if self.timeline and is_timeline_of(self.timeline, cluster_id) else cluster_id
 
     def list_strangers(self, window: RecoveryWindow, lineage: Lineage) -> list[Manifest]:
-        """Return those of `RecoveryWindow.list_strangers` that no operator has accepted."""
-        return [entry for entry in window.list_strangers(lineage) if entry.cluster_id not in self.unrelated_clusters]
+        """Return those of `LineageRule.list_strangers` that no operator has accepted."""
+        strangers = LineageRule(window).list_strangers(lineage)
+        return [entry for entry in strangers if entry.cluster_id not in self.unrelated_clusters]
 
 
 _DECISIONS = define_json_class("Lineage", LineageDecisions, get_key=lambda _: "decisions")

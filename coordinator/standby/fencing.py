@@ -22,12 +22,14 @@ from quiesce import reasons
 from quiesce.errors import RepositoryFull, RepositoryMissing, RepositoryUnusable
 from quiesce.records.changes import ChangePosition
 from quiesce.rpc.tls import read_file
-from quiesce.v1.change_pb2 import ChangeRoleRequest
+from quiesce.v1.change_pb2 import ChangeRoleRequest, StandbySource
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import list_archived_timelines
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
 from quiesce_core.server.daemon_certificate import CERTIFICATE, KEY, get_process_certificate
 from quiesce_core.server.signed_tokens import is_statement_signed, sign_statement
+from quiesce_core.snapshot.lineage import build_takeover
+from quiesce_core.snapshot.manifest import Takeover
 
 log = structlog.get_logger("standby")
 
@@ -43,12 +45,12 @@ def _format_statement(primary_id: str, successor_id: str) -> str:
     return f"cluster {primary_id} is replaced by cluster {successor_id}"
 
 
-def sign_marker(primary_id: str, successor_id: str) -> PromotionMarker:
+def sign_marker(primary_id: str, successor_id: str, takeover: Takeover | None = None) -> PromotionMarker:
     """Return the marker of a promotion, signed with the certificate of this process if it has one."""
     if (certificate := get_process_certificate()) is None:
-        return PromotionMarker(successor_id)
+        return PromotionMarker(successor_id, takeover=takeover)
     statement, directory = _format_statement(primary_id, successor_id), certificate.directory
-    return PromotionMarker(successor_id, sign_statement(directory / CERTIFICATE, directory / KEY, statement))
+    return PromotionMarker(successor_id, sign_statement(directory / CERTIFICATE, directory / KEY, statement), takeover)
 
 
 def _is_trusted(marker: PromotionMarker, primary_id: str) -> bool:
@@ -56,6 +58,12 @@ def _is_trusted(marker: PromotionMarker, primary_id: str) -> bool:
         return False
     statement = _format_statement(primary_id, marker.successor_id)
     return is_statement_signed(marker.signature, read_file(certificate.authorities.path), statement)
+
+
+def _has_backups(repository: Repository, source: StandbySource) -> bool:
+    if source.timeline_id in list_archived_timelines(repository):
+        return True
+    return any(manifest.cluster_id == source.cluster_id for manifest in repository.list_snapshots(lambda _: None))
 
 
 @contextlib.contextmanager
@@ -83,6 +91,9 @@ class Fencing:
         self._admin = context.client.admin
         # By the name of the repository.
         self._looks: dict[str, _Look] = {}
+        # The marker that has fenced this cluster, and the names of the repositories that are known to have it.
+        self._obeyed_marker: PromotionMarker | None = None
+        self._marked_names: set[str] = set()
 
     def plan(self, policies: Sequence[BackupPolicy], _decisions: LineageDecisions) -> Iterator[WorkItem]:
         """Yield the work for each repository, so that one at a lost site delays no other."""
@@ -95,15 +106,18 @@ class Fencing:
             yield WorkItem(key, run, period_ms=_LOOK_INTERVAL_MS, retry=_LOOK_RETRY, roles=ARCHIVING_ROLES)
 
     async def announce_promotion(self, name: str) -> None:
-        """If this cluster was promoted, store its marker beside the old archive, as soon as that is reachable."""
+        """If this cluster was promoted, store its marker beside the old backups, as soon as they are reachable."""
 
         def put_marker(repository: Repository) -> None:
-            if source.timeline_id in list_archived_timelines(repository):
-                marker = sign_marker(source.cluster_id, self._context.client.cluster_id or "")
+            if _has_backups(repository, source):
+                marker = sign_marker(
+                    source.cluster_id, self._context.client.cluster_id or "", build_takeover(replication)
+                )
                 PromotionMarkers(repository, source.cluster_id).put(marker)
 
         with postpone_on_error(unless=(RepositoryUnusable, RepositoryFull)), _postpone_while_missing():
-            source = (await self._admin.get_replication()).source
+            replication = await self._admin.get_replication()
+            source = replication.source
             if source.cluster_id and not source.staging:
                 await self._context.get_repository(name).run(put_marker)
 
@@ -112,16 +126,39 @@ class Fencing:
         with postpone_on_error(), _postpone_while_missing():
             replication = await self._admin.get_replication()
             if replication.successor_id:
+                await self._share_marker(name, replication.successor_id)
                 return
             promotions = await self._read_promotions(name, is_expected=replication.HasField("demoted_at"))
             for marker in promotions.values():
                 if marker is not None and _is_trusted(marker, self._context.client.cluster_id or ""):
+                    self._obeyed_marker = marker
+                    self._marked_names = {name}
                     demotion = ChangeRoleRequest.Demotion(successor_id=marker.successor_id)
                     await self._admin.change_role(ChangeRoleRequest(demote=demotion))
                     log.warning("a standby was promoted, so this cluster refuses writes", successor=marker.successor_id)
                     return
         if promotions:
             raise reasons.promotion_not_trusted(marker=min(promotions), repository=name)
+
+    async def _share_marker(self, name: str, successor_id: str) -> None:
+        """Copy the marker to a repository that the successor may not reach, so that restores from it know the end."""
+        own_id = self._context.client.cluster_id or ""
+
+        def find_or_put_marker(repository: Repository) -> PromotionMarker | None:
+            markers = PromotionMarkers(repository, own_id)
+            # After a restart, this process must first find the marker again.
+            for marker in markers.read_promotions().values():
+                if marker is not None and marker.successor_id == successor_id:
+                    return marker
+            if self._obeyed_marker is not None and self._obeyed_marker.successor_id == successor_id:
+                return markers.put(self._obeyed_marker)
+            return None
+
+        if name in self._marked_names:
+            return
+        if (stored := await self._context.get_repository(name).run(find_or_put_marker)) is not None:
+            self._obeyed_marker = stored
+            self._marked_names.add(name)
 
     async def _read_promotions(self, name: str, *, is_expected: bool) -> dict[str, PromotionMarker | None]:
         client, handle, now_ms = self._context.client, self._context.get_repository(name), self._context.clock()

@@ -35,6 +35,7 @@ from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import MAX_QUIET_MS
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
 from quiesce_core.server.calls import Context
+from quiesce_core.snapshot.lineage import build_takeover
 
 STANDBY_SERVICE = standby_pb2.DESCRIPTOR.services_by_name["Standby"].full_name
 _CATCH_UP_POLL_S = 0.2
@@ -172,7 +173,9 @@ class StandbyService(StandbyServicer):
             successor_id = min(markers.list_successors() - {own_id}, default="")
             # Later writes show a cancellation even if its marker is missing.
             if not successor_id and not archive.has_data_changes(token.position):
-                successor_id = markers.put(sign_marker(source.cluster_id, own_id), token.position).successor_id
+                successor_id = markers.put(
+                    sign_marker(source.cluster_id, own_id, takeover), token.position
+                ).successor_id
             if not successor_id:
                 detail = "the demotion was cancelled. Finish `quiesce standby demote --cancel`, and demote again"
                 raise reasons.role_change_refused(detail=detail)
@@ -180,6 +183,7 @@ class StandbyService(StandbyServicer):
                 raise reasons.standby_was_promoted(cluster_id=successor_id)
 
         await self._wait_for_catch_up(token.position, wait_ms)
+        takeover = build_takeover(await self._admin.get_replication())
         await self._repositories.get(source.repository).run(claim_demotion)
 
     async def _prepare_failover(self, replication: Replication, wait_ms: int) -> None:

@@ -39,17 +39,20 @@ from coordinator.upkeep.queue import (
 )
 from coordinator.upkeep.results import WorkKey, WorkKind
 from coordinator.upkeep.window import WindowPromise, WindowState, assess_window, describe_timeline
-from quiesce.errors import DamagedObject, RepositoryBusy, RepositoryMissing, RepositoryUnusable
+from quiesce.errors import DamagedObject, QuiesceError, RepositoryBusy, RepositoryMissing, RepositoryUnusable
 from quiesce.text import format_time
-from quiesce.v1.health_pb2 import ArchiveStatus
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.archive.archive_format import GROUP_FILES, ChangeFileHeader
+from quiesce_core.repository.archive.lineage_rule import LineageRule, TimelineEnd
 from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, compute_window
 from quiesce_core.repository.upkeep.copying import heal_copy
 from quiesce_core.repository.upkeep.damage import scrub_repository
+from quiesce_core.snapshot.lineage import Lineage
 
 log = structlog.get_logger("check")
 
@@ -177,9 +180,11 @@ class RepositoryMonitor:
     async def refresh(self) -> None:
         """Check now, as far as that is cheap, and wait for the result. The checks continue after a cancellation."""
         locations = [location for location, watch in self._watches.items() if time.monotonic() >= watch.next_refresh_s]
-        for location in locations:
-            self._queue.request(WorkKind.CHECK, location)
-        await self._queue.wait_idle([WorkKey(WorkKind.CHECK, location) for location in locations])
+        # A demoted cluster makes no checks, and only extends its windows.
+        keys = [WorkKey(kind, location) for location in locations for kind in (WorkKind.CHECK, WorkKind.EXTEND_WINDOW)]
+        for key in keys:
+            self._queue.request(key.kind, key.repository)
+        await self._queue.wait_idle(keys)
 
     async def check_repository(self, location: str) -> None:
         """Check one repository, and store the result. Raises its errors, or WorkPostponed if the cluster fails."""
@@ -211,7 +216,7 @@ class RepositoryMonitor:
         timeline_id, since_ms = decisions.get_timeline_id(lineage.cluster_id), archive.since_ms if archive else 0
         await self._repositories.known.load()
 
-        def read_window(repository: Repository) -> tuple[RecoveryWindow, RepositoryInventory, list[ArchiveStatus]]:
+        def read_window(repository: Repository) -> tuple[RecoveryWindow, RepositoryInventory, WindowPromise]:
             window = compute_window(repository)
             window.get_timeline(timeline_id)
             # Outlines are read at their first use, which must not happen in the event loop.
@@ -235,11 +240,13 @@ class RepositoryMonitor:
             )
             for snapshot_id in inventory.missing.keys() - before.missing.keys():
                 log.error("a snapshot has disappeared", snapshot=snapshot_id, repository=watch.location)
-            related = window.list_timelines(*lineage.cluster_ids) if continuous else []
-            earlier = [describe_timeline(other) for other in related if other.id != timeline_id]
-            return window, inventory, [status for status in earlier if status.snapshot_id][:_MAX_EARLIER_WINDOWS]
+            rule = LineageRule(window)
+            if not all(policy.is_paused_since_restore for policy in policies):
+                with warn_on_error("a trial cluster is not recorded in the repository", QuiesceError):
+                    rule.record_trials(lineage.cluster_id)
+            return window, inventory, _describe_history(rule, lineage, timeline_id) if continuous else WindowPromise()
 
-        window, inventory, earlier = await self._context.get_repository(watch.location).run(read_window)
+        window, inventory, history = await self._context.get_repository(watch.location).run(read_window)
         await self._repositories.known.store_protection(watch.location, window.repository.protection)
         await self._inventories.put(entry, inventory)
         self._missing[watch.location] = inventory.missing
@@ -247,7 +254,7 @@ class RepositoryMonitor:
             watch.timeline = window.timelines[timeline_id]
             window_ms, has_begun = continuous.spec.continuous_ms, bool(archive and archive.progress)
             accepted = decisions.accepted_losses.get(watch.location, WindowMark())
-            watch.promise = WindowPromise(since_ms, window_ms, accepted, earlier, has_begun)
+            watch.promise = WindowPromise(since_ms, window_ms, accepted, history.earlier, has_begun, history.end)
             await self._store_window(watch)
         unusable_ids = {*window.damaged_ids, *window.damaged_manifests, *inventory.missing}
         for policy in own:
@@ -268,7 +275,21 @@ class RepositoryMonitor:
     async def _extend_window(self, watch: _Watch) -> None:
         async with watch.lock:
             with postpone_on_error():
+                await self._look_for_takeover(watch)
                 await self._store_window(watch)
+
+    async def _look_for_takeover(self, watch: _Watch) -> None:
+        """End the window of a demoted cluster where its standby took over."""
+        client = self._context.client
+        if (timeline := watch.timeline) is None or watch.promise.end is not None:
+            return
+
+        def find_end(repository: Repository) -> TimelineEnd | None:
+            return LineageRule.read_for_cluster(repository, client.cluster_id or "").find_end(timeline)
+
+        if (await client.admin.get_replication()).role == CLUSTER_ROLE_DEMOTED:
+            end = await self._context.get_repository(watch.location).run(find_end)
+            watch.promise = watch.promise._replace(end=end)
 
     async def _store_window(self, watch: _Watch) -> None:
         if (timeline := watch.timeline) is None:
@@ -354,6 +375,13 @@ class RepositoryMonitor:
             for snapshot_id, since_ms in self._missing.get(location, {}).items()
             if snapshot_id not in present_ids
         ]
+
+
+def _describe_history(rule: LineageRule, lineage: Lineage, timeline_id: str) -> WindowPromise:
+    """Return the windows before the cluster's timeline, and where that timeline ends."""
+    statuses = (describe_timeline(timeline) for timeline in rule.list_history(lineage) if timeline.id != timeline_id)
+    earlier = [status for status in statuses if status.snapshot_id][:_MAX_EARLIER_WINDOWS]
+    return WindowPromise(earlier=earlier, end=rule.find_end(rule.window.get_timeline(timeline_id)))
 
 
 def _measure_size_limit_percent(window: RecoveryWindow, cluster_id: str, policies: Sequence[BackupPolicy]) -> int:

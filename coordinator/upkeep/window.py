@@ -12,6 +12,7 @@ import msgspec
 from coordinator.repositories.lineage import WindowMark
 from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus, ChangeHistogram
 from quiesce_core.repository.archive.archive_format import MINUTE_MS
+from quiesce_core.repository.archive.lineage_rule import TimelineEnd
 from quiesce_core.repository.archive.outline import ArchiveOutline
 from quiesce_core.repository.archive.window import Period, Timeline
 
@@ -55,11 +56,13 @@ class WindowPromise(NamedTuple):
     earlier: Sequence[ArchiveStatus] = ()
     # False until the archiver has written a file. The archive may still end where continuous backup was turned off.
     has_begun: bool = True
+    # Set if a standby has replaced this cluster.
+    end: TimelineEnd | None = None
 
 
 def assess_window(previous: WindowState, timeline: Timeline, promise: WindowPromise) -> WindowState:
     """Return the state that follows `previous`."""
-    since_ms, window_ms, accepted, earlier, has_begun = promise
+    since_ms, window_ms, accepted, earlier, has_begun, end = promise
     spans, promised = timeline.outline.spans, previous.promised_start if previous.since_ms == since_ms else None
     # The archive reaches a new snapshot some seconds later. Until then, the range before it counts.
     based = [part for part in timeline.ranges if part.span]
@@ -79,7 +82,7 @@ def assess_window(previous: WindowState, timeline: Timeline, promise: WindowProm
         loss = Period(promised.time_ms, end_ms, "a snapshot or the change files were deleted or damaged")
         if any(span.until.log_index >= promised.index for span in timeline.outline.gaps):
             gap, loss = max(timeline.list_gaps()), None
-    status = describe_timeline(timeline)
+    status = describe_timeline(timeline if end is None else timeline.end_at(end.takeover, end.successor_id))
     status.earlier.extend(earlier)
     return WindowState(previous.location, since_ms, status.SerializeToString(), promised, not unbroken, gap, loss)
 
@@ -89,6 +92,7 @@ def describe_timeline(timeline: Timeline) -> ArchiveStatus:
     status = ArchiveStatus(
         periods=[ArchivePeriod(**msgspec.structs.asdict(period)) for period in timeline.list_periods()[-_MAX_PERIODS:]],
         snapshots_ms=[part.start_ms for part in timeline.ranges[-_MAX_SNAPSHOTS:]],
+        successor_id=timeline.successor_id,
     )
     if ranges := timeline.outline.ranges:
         status.archived.CopyFrom(ranges[-1].until.to_message())

@@ -18,12 +18,12 @@ from nodes.state.leases import get_drained_node_id
 from quiesce import __version__, reasons
 from quiesce.addresses import split_address, to_client_address, to_internal_address
 from quiesce.errors import ClusterDegraded, InvalidRequest, QuiesceError, is_error
-from quiesce.records.changes import ChangePosition
 from quiesce.v1 import node_pb2
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY
 from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.snapshot.lineage import Lineage
+from quiesce_core.snapshot.manifest import Ancestor
 
 _TIMEOUT_S = 1.0
 _POLL_INTERVAL_S = 0.05
@@ -76,19 +76,13 @@ class ClusterMembers:
         store_state = self._state.store.state
         replication = store_state.replication
         # The identity of the node says only where a standby began.
-        followed = ChangePosition.from_message(replication.cursor.position)
-        lineage = self._lineage.advance_ancestor(replication.source.cluster_id, followed.last_whole_index)
+        lineage = self._lineage.advance_ancestor(replication)
         return node_pb2.MemberList(
             members=members,
             leader_id=self._consensus.get_status().leader_id,
             cluster_id=self._lineage.cluster_id,
             cluster_name=self._lineage.name,
-            ancestors=[
-                node_pb2.ClusterAncestor(
-                    cluster_id=ancestor.cluster_id, index=ancestor.index, end_index=ancestor.end_index
-                )
-                for ancestor in lineage.ancestors
-            ],
+            ancestors=map(_build_ancestor_message, lineage.ancestors),
             standby=replication.role == CLUSTER_ROLE_STANDBY,
             removed_node_ids=current.removed if current is not None else (),
             replacements=current.replacements if current is not None else (),
@@ -345,3 +339,14 @@ def check_drainable(node_id: int, current_membership: Membership | None) -> None
     """
     if current_membership is not None and node_id in membership.list_learner_ids(current_membership):
         raise InvalidRequest(detail=f"node {node_id} has no vote yet; only voting nodes can be drained")
+
+
+def _build_ancestor_message(ancestor: Ancestor) -> node_pb2.ClusterAncestor:
+    message = node_pb2.ClusterAncestor(
+        cluster_id=ancestor.cluster_id, index=ancestor.index, end_index=ancestor.end_index
+    )
+    if (takeover := ancestor.takeover) is not None:
+        message.takeover.timeline_id = takeover.timeline_id
+        message.takeover.position.CopyFrom(takeover.position.to_message())
+        message.takeover.time_ms = takeover.time_ms
+    return message

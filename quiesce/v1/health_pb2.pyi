@@ -153,6 +153,7 @@ class ArchiveStatus(_message.Message):
     EARLIER_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
+    SUCCESSOR_ID_FIELD_NUMBER: _builtins.int
     policy: _builtins.str
     repository: _builtins.str
     lag_ms: _builtins.int
@@ -160,6 +161,8 @@ class ArchiveStatus(_message.Message):
     cluster_id: _builtins.str
     snapshot_id: _builtins.str
     """The snapshot from which the end of the window is restored. It selects this timeline if there are several."""
+    successor_id: _builtins.str
+    """The standby that has replaced this cluster. The window then ends at the takeover, even if the archive goes on."""
     @_builtins.property
     def archived(self) -> _change_pb2.ChangePosition:
         """The repository has all changes up to this position, except those of gaps. Not set: it has no change file yet."""
@@ -186,7 +189,7 @@ class ArchiveStatus(_message.Message):
 
     @_builtins.property
     def earlier(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiveStatus]:
-        """The windows from before a restore or a new lineage, in the same repository. The newest first, and 3 at most."""
+        """The windows from before a restore, a promotion or a rollback, in the same repository. The newest first, and 3 at most."""
 
     def __init__(
         self,
@@ -203,10 +206,11 @@ class ArchiveStatus(_message.Message):
         earlier: _abc.Iterable[Global___ArchiveStatus] | None = ...,
         cluster_id: _builtins.str = ...,
         snapshot_id: _builtins.str = ...,
+        successor_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived", "restorable", b"restorable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived", "cluster_id", b"cluster_id", "copies", b"copies", "earlier", b"earlier", "histograms", b"histograms", "lag_ms", b"lag_ms", "periods", b"periods", "policy", b"policy", "repository", b"repository", "restorable", b"restorable", "snapshot_id", b"snapshot_id", "snapshots_ms", b"snapshots_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived", b"archived", "cluster_id", b"cluster_id", "copies", b"copies", "earlier", b"earlier", "histograms", b"histograms", "lag_ms", b"lag_ms", "periods", b"periods", "policy", b"policy", "repository", b"repository", "restorable", b"restorable", "snapshot_id", b"snapshot_id", "snapshots_ms", b"snapshots_ms", "successor_id", b"successor_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

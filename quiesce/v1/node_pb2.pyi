@@ -879,25 +879,61 @@ class ClusterAncestor(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     END_INDEX_FIELD_NUMBER: _builtins.int
+    TAKEOVER_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     index: _builtins.int
     """The last index of its log that its successor took over."""
     end_index: _builtins.int
     """The last index of its log that the repository had when its successor was restored. 0: unknown."""
+    @_builtins.property
+    def takeover(self) -> Global___ClusterTakeover:
+        """Set if its successor was its standby, and was promoted. Not set after a restore, a salvage or a rehearsal."""
+
     def __init__(
         self,
         *,
         cluster_id: _builtins.str = ...,
         index: _builtins.int = ...,
         end_index: _builtins.int = ...,
+        takeover: Global___ClusterTakeover | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["takeover", b"takeover"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "end_index", b"end_index", "index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "end_index", b"end_index", "index", b"index", "takeover", b"takeover"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterAncestor: _TypeAlias = ClusterAncestor  # noqa: Y015
+
+@_typing.final
+class ClusterTakeover(_message.Message):
+    """Where a promoted standby left the archive of its primary."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TIMELINE_ID_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    TIME_MS_FIELD_NUMBER: _builtins.int
+    timeline_id: _builtins.str
+    time_ms: _builtins.int
+    @_builtins.property
+    def position(self) -> _change_pb2.ChangePosition:
+        """As in ArchiveCursor."""
+
+    def __init__(
+        self,
+        *,
+        timeline_id: _builtins.str = ...,
+        position: _change_pb2.ChangePosition | None = ...,
+        time_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["position", b"position", "time_ms", b"time_ms", "timeline_id", b"timeline_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClusterTakeover: _TypeAlias = ClusterTakeover  # noqa: Y015
 
 @_typing.final
 class AddNodeRequest(_message.Message):

@@ -1,7 +1,7 @@
 """Which snapshots belong to one lineage, and which of them is `latest`. See docs/decisions/0086.
 
 An operator chooses the name of a cluster, and may use it again. The id is random, and stands for one life of a cluster.
-A lineage is such a life, together with the lives from which it was restored or salvaged.
+A lineage is such a life, together with the lives from which it was restored, salvaged or promoted.
 """
 
 from __future__ import annotations
@@ -14,10 +14,12 @@ from typing import TYPE_CHECKING
 
 from quiesce import reasons
 from quiesce.errors import UnknownSnapshot
-from quiesce_core.snapshot.manifest import MAX_ANCESTORS, Ancestor, Manifest, SnapshotState
+from quiesce.records.changes import ChangePosition
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY, Replication
+from quiesce_core.snapshot.manifest import MAX_ANCESTORS, Ancestor, Manifest, SnapshotState, Takeover
 
 if TYPE_CHECKING:
-    from quiesce.v1.node_pb2 import MemberList
+    from quiesce.v1.node_pb2 import ClusterAncestor, MemberList
     from quiesce.v1.snapshot_pb2 import SnapshotSummary
     from quiesce.v1.snapshot_records_pb2 import ReadableSnapshot
 
@@ -40,6 +42,22 @@ def is_timeline_of(timeline_id: str, cluster_id: str) -> bool:
     return cluster_id in (timeline_id, timeline_id.rpartition("_")[0])
 
 
+def build_takeover(replication: Replication) -> Takeover:
+    """Return where a standby takes over if it is promoted in this state, or where it took over."""
+    source = replication.source
+    position = replication.cursor.position
+    return Takeover(source.cluster_id, source.timeline_id, position.index, position.number, replication.cursor.time_ms)
+
+
+def _decode_ancestor(message: ClusterAncestor) -> Ancestor:
+    takeover = None
+    if message.HasField("takeover"):
+        point = message.takeover
+        position = point.position
+        takeover = Takeover(message.cluster_id, point.timeline_id, position.index, position.number, point.time_ms)
+    return Ancestor(message.cluster_id, message.index, message.end_index, takeover)
+
+
 @dataclass(frozen=True, slots=True)
 class Lineage:
     """One life of a cluster: its id, its name, and its ancestors, the nearest first."""
@@ -56,9 +74,7 @@ class Lineage:
     @classmethod
     def from_member_list(cls, member_list: MemberList) -> Lineage:
         """Return the lineage that a node has reported."""
-        ancestors = tuple(
-            Ancestor(ancestor.cluster_id, ancestor.index, ancestor.end_index) for ancestor in member_list.ancestors
-        )
+        ancestors = tuple(map(_decode_ancestor, member_list.ancestors))
         return cls(member_list.cluster_id, member_list.cluster_name, ancestors)
 
     def derive_successor(self, cluster_id: str, index: int, name: str = "", end_index: int = 0) -> Lineage:
@@ -66,9 +82,12 @@ class Lineage:
         ancestors = (Ancestor(self.cluster_id, index, end_index), *self.ancestors)
         return Lineage(cluster_id, name or self.name, ancestors[:MAX_ANCESTORS])
 
-    def advance_ancestor(self, cluster_id: str, index: int) -> Lineage:
-        """Return the lineage of a standby that has followed an ancestor up to a log index."""
-        advanced = Ancestor(cluster_id, index, index)
+    def advance_ancestor(self, replication: Replication) -> Lineage:
+        """Return the lineage with the position up to which the cluster has followed an ancestor as its standby."""
+        cluster_id = replication.source.cluster_id
+        index = ChangePosition.from_message(replication.cursor.position).last_whole_index
+        has_taken_over = replication.role != CLUSTER_ROLE_STANDBY and not replication.source.staging
+        advanced = Ancestor(cluster_id, index, index, build_takeover(replication) if has_taken_over else None)
         ancestors = (advanced if ancestor.cluster_id == cluster_id else ancestor for ancestor in self.ancestors)
         return Lineage(self.cluster_id, self.name, tuple(ancestors))
 
@@ -76,6 +95,15 @@ class Lineage:
     def cluster_ids(self) -> tuple[str, ...]:
         """The id of this cluster, and then those of its ancestors."""
         return self.cluster_id, *(ancestor.cluster_id for ancestor in self.ancestors)
+
+    def list_takeovers(self) -> list[Takeover]:
+        """Return the promotions that led to this cluster since the last restore or salvage, the nearest first."""
+        takeovers = []
+        for ancestor in self.ancestors:
+            if ancestor.takeover is None:
+                break
+            takeovers.append(ancestor.takeover)
+        return takeovers
 
     def descends_from(self, cluster_id: str) -> bool:
         """Return whether a cluster is an ancestor of this one."""
@@ -103,10 +131,15 @@ def select_cluster_snapshots(manifests: Sequence[Manifest], selector: str) -> li
     return [manifest for manifest in manifests if manifest.cluster_id in ids]
 
 
+def build_id_selector(cluster_id: str) -> str:
+    """Return the selector that names a cluster by its id, in any repository."""
+    return _ID_PREFIX + cluster_id
+
+
 def build_exact_selector(manifests: Sequence[Manifest], cluster_id: str) -> str:
     """Return the selector that means this cluster and no other."""
     is_name = any(manifest.cluster_name == cluster_id != manifest.cluster_id for manifest in manifests)
-    return _ID_PREFIX + cluster_id if is_name else cluster_id
+    return build_id_selector(cluster_id) if is_name else cluster_id
 
 
 def find_latest_snapshot(manifests: Sequence[Manifest], selector: str, repository: str) -> Manifest:

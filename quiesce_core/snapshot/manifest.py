@@ -13,6 +13,7 @@ import msgspec
 
 from quiesce import reasons
 from quiesce.limits import DATABASES, SNAPSHOT_PAGES
+from quiesce.records.changes import END_OF_ENTRY, ChangePosition
 from quiesce_core.snapshot.containers import (
     MAX_PACK_BYTES,
     MAX_SEALED_BYTES,
@@ -79,6 +80,24 @@ class ManifestPosition(msgspec.Struct, frozen=True):
     epoch: Count
 
 
+class Takeover(msgspec.Struct, frozen=True):
+    """Where a promoted standby left the archive of its primary, `cluster_id`.
+
+    It has all changes up to `position`, and all before `time_ms`, in Unix milliseconds on the clocks of the primary.
+    """
+
+    cluster_id: Name
+    timeline_id: Name
+    index: Count
+    number: Annotated[int, msgspec.Meta(ge=0, le=END_OF_ENTRY)]
+    time_ms: Time
+
+    @property
+    def position(self) -> ChangePosition:
+        """The last position in the log of the primary that the standby has applied."""
+        return ChangePosition(self.index, self.number)
+
+
 class Ancestor(msgspec.Struct, frozen=True):
     """A cluster from which another one was restored or salvaged, and the last index of its log that was taken over."""
 
@@ -86,6 +105,8 @@ class Ancestor(msgspec.Struct, frozen=True):
     index: Count
     # Its last index in the repository at the restore. A later one shows that it has continued. 0: unknown.
     end_index: Count = 0
+    # Set if the descendant was its standby, and was promoted. A rehearsal does not count.
+    takeover: Takeover | None = None
 
 
 class DatabaseSummary(msgspec.Struct, frozen=True):

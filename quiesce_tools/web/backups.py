@@ -14,6 +14,7 @@ from quiesce import reasons
 from quiesce.client import AsyncCoordinator
 from quiesce.errors import QuiesceError, RepositoryMissing
 from quiesce.limits import STATUS_JOBS, STATUS_POLICIES, STATUS_SNAPSHOTS
+from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus, HealthReport
 from quiesce.v1.job_pb2 import Job
@@ -89,7 +90,11 @@ class SnapshotInventory:
                 if timeline.cluster_id == newest.cluster_id and timeline.restorable.index >= newest.log_position.index:
                     # A cluster id means the present timeline. Only a snapshot can select an earlier one.
                     source = ["--source-cluster", timeline.cluster_id] if timeline is copy else [timeline.snapshot_id]
-                    options = ["--at", "end", "--repository", address, "--data", "restored"]
+                    target = "end"
+                    if timeline.successor_id:
+                        source = [timeline.snapshot_id]
+                        target = str(ChangePosition.from_message(timeline.restorable))
+                    options = ["--at", target, "--repository", address, "--data", "restored"]
                     window = next((period for period in reversed(timeline.periods) if not period.gap), None)
                     return window, shlex.join(["quiesce", "restore", *source, *options])
         return None, ""

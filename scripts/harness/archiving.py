@@ -69,7 +69,9 @@ def wait_until_restorable(cluster: Cluster) -> ArchiveStatus:
     last_change = max(ChangePosition.from_message(status.change_log.last) for status in statuses)
 
     def is_restorable(report: HealthReport) -> bool:
-        return ChangePosition.from_message(report.archive.restorable) >= last_change
+        # The window of a replaced cluster ends at the takeover.
+        reached = report.archive.archived if report.archive.successor_id else report.archive.restorable
+        return ChangePosition.from_message(reached) >= last_change
 
     return wait_for_report(cluster, is_restorable, f"position {last_change} can be restored").archive
 

@@ -9,3 +9,4 @@ from tests.support.sampling import choose_seeds, examples
 def test_restore_equals_the_model_or_is_refused() -> None:
     answers = sum(map(run_history, choose_seeds(examples(75))), Counter[str]())
     assert answers["restored"] > answers["SeveralClusters"] > 0
+    assert answers["promised without a name"] > 0

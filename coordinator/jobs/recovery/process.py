@@ -109,6 +109,8 @@ class RecoveryProcesses:
         self, repository: RepositoryHandle, lineage: Lineage, restored: Manifest
     ) -> Manifest:
         """Return what `latest` means if this cluster comes from `restored`, and its source may have continued since."""
+        if any(takeover.cluster_id == restored.cluster_id for takeover in lineage.list_takeovers()):
+            return restored
         source_name = restored.cluster_name
         newest = await repository.find_manifest(LATEST, source_name)
         # A copy, such as staging, wants the newest data. But a cluster may have been restored to get rid of them.

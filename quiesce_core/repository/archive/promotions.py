@@ -1,7 +1,8 @@
 """Promotion markers: how a promoted standby tells the old primary, and later restores, that it has taken over.
 
 The promotion and the cancellation of one demotion compete for the same name, so at most one of them succeeds. The
-repository is not trusted: a primary stops only for a marker with a valid signature. See docs/formats/archive.md.
+repository is not trusted: a primary stops only for a marker with a valid signature. lineage_rule.py decides what a
+marker means for a restore. See docs/formats/archive.md.
 """
 
 from __future__ import annotations
@@ -13,11 +14,21 @@ import msgspec
 
 from quiesce.errors import DamagedObject
 from quiesce.records.changes import ChangePosition
-from quiesce_core.repository.archive.archive_format import format_archive_folder
+from quiesce_core.repository.archive.archive_format import format_archive_folder, parse_archive_folder
 from quiesce_core.repository.markers import MarkerStore
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.containers import seal_json
+from quiesce_core.snapshot.manifest import Takeover
+
+# The names of the markers that say nothing about a completed promotion, even if they are damaged.
+_TRIAL_PREFIX = "beside-"
+_CLAIM = "claim"
+
+
+def list_marked_clusters(repository: Repository) -> set[str]:
+    """Return the ids of the clusters about which a repository may have markers."""
+    return set(filter(None, map(parse_archive_folder, repository.objects.list_folders(storage.PROMOTIONS))))
 
 
 class PromotionMarker(msgspec.Struct, frozen=True):
@@ -26,6 +37,8 @@ class PromotionMarker(msgspec.Struct, frozen=True):
     successor_id: Annotated[str, msgspec.Meta(max_length=100)] = ""
     # Empty: the successor has no certificates.
     signature: str = ""
+    # None in a cancellation, and in the marker of an earlier version.
+    takeover: Takeover | None = None
 
 
 class PromotionMarkers:
@@ -51,7 +64,11 @@ class PromotionMarkers:
 
     def read_promotions(self) -> dict[str, PromotionMarker | None]:
         """Return the markers by the name of their object, without cancellations. None stands for a damaged one."""
-        markers: dict[str, PromotionMarker | None] = dict.fromkeys(name for name, _ in self._store.list_names())
+        markers: dict[str, PromotionMarker | None] = {
+            name: None
+            for name, subject in self._store.list_names()
+            if subject != _CLAIM and not subject.startswith(_TRIAL_PREFIX)
+        }
         if markers:
             self._repository.reload_rotated_keys()
         for name in markers:
@@ -63,6 +80,32 @@ class PromotionMarkers:
     def list_successors(self) -> set[str]:
         """Return the ids of the clusters that claim to be promoted. Their signatures are not checked."""
         return {marker.successor_id for marker in self.read_promotions().values() if marker is not None}
+
+    def record_trial(self, trial_id: str) -> None:
+        """Store that the primary was still running when a cluster that descends from it had made a snapshot."""
+        name = f"{self._prefix}/{_TRIAL_PREFIX}{format_archive_folder(trial_id)}.json"
+        self._repository.objects.put_if_absent(name, seal_json(PromotionMarker()))
+
+    def list_trials(self) -> set[str]:
+        """Return the ids that `record_trial` has stored."""
+        subjects = (subject for _, subject in self._store.list_names() if subject.startswith(_TRIAL_PREFIX))
+        return set(filter(None, (parse_archive_folder(subject.removeprefix(_TRIAL_PREFIX)) for subject in subjects)))
+
+    def copy_to(self, target: Repository) -> None:
+        """Copy the markers that another repository lacks.
+
+        Raises:
+            DamagedObject: a marker cannot be read. All others are copied.
+        """
+        damages = []
+        for name, _ in self._store.list_names():
+            try:
+                if (marker := self._store.read(name)) is not None:
+                    target.objects.put_if_absent(name, seal_json(marker))
+            except DamagedObject as damage:
+                damages.append(damage)
+        if damages:
+            raise damages[0]
 
     def remove_promotions(self) -> None:
         """Remove all markers except cancellations, which keep old tokens invalid."""

@@ -10,14 +10,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterator
-from dataclasses import dataclass
-from itertools import filterfalse
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import msgspec
 
-from quiesce import reasons
-from quiesce.errors import DamagedObject, suppress_errors
+from quiesce.errors import DamagedObject
 from quiesce.records.changes import ChangePosition
 from quiesce_core.base.cached_attribute import cached_attribute
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
@@ -26,11 +24,10 @@ from quiesce_core.repository.archive.archive import Archive, list_archived_timel
 from quiesce_core.repository.archive.archive_format import ArchiveSpan, ChangeFileHeader
 from quiesce_core.repository.archive.clocks import find_wrong_times, merge_intervals, subtract_intervals
 from quiesce_core.repository.archive.outline import ArchiveOutline, describe_archive
-from quiesce_core.repository.archive.promotions import PromotionMarkers
 from quiesce_core.repository.repository import ObjectListing, Repository
 from quiesce_core.repository.storage import storage
-from quiesce_core.snapshot.lineage import Lineage, is_timeline_of
-from quiesce_core.snapshot.manifest import Ancestor, Manifest, SnapshotState
+from quiesce_core.snapshot.lineage import is_timeline_of
+from quiesce_core.snapshot.manifest import Manifest, SnapshotState, Takeover
 
 
 class Period(msgspec.Struct, frozen=True, order=True):
@@ -58,6 +55,11 @@ class RecoveryRange(NamedTuple):
         """The position of the snapshot."""
         return get_snapshot_position(self.snapshot)
 
+    def end_at(self, takeover: Takeover) -> RecoveryRange:
+        """Return the part of the range that a promoted standby has. Its snapshot must not be after the takeover."""
+        end_ms = max(min(self.end_ms, takeover.time_ms - 1), self.start_ms)
+        return self._replace(end=min(self.end, takeover.position), end_ms=end_ms)
+
 
 def get_snapshot_position(manifest: SnapshotState) -> ChangePosition:
     """Return the position of a snapshot. It has the effects of all changes up to there."""
@@ -73,12 +75,15 @@ class Timeline:
         snapshots: its snapshots of all databases, in the order of the log.
         damaged_ids: the snapshots that need a missing or damaged object.
         damaged_names: the objects that a check has found damaged.
+        takeover, successor_id: see `end_at`.
     """
 
     archive: Archive
     snapshots: list[Manifest]
     damaged_ids: Collection[str] = ()
     damaged_names: Collection[str] | None = None
+    takeover: Takeover | None = None
+    successor_id: str = ""
 
     @property
     def id(self) -> str:
@@ -89,6 +94,16 @@ class Timeline:
     def outline(self) -> ArchiveOutline:
         """What the archive covers."""
         return describe_archive(self.archive, self.damaged_names)
+
+    def end_at(self, takeover: Takeover, successor_id: str = "") -> Timeline:
+        """Return a timeline whose ranges and periods end where a standby took over. Its archive stays whole.
+
+        It has no ranges if the standby followed another timeline of the cluster.
+        """
+        timeline = replace(self, takeover=takeover, successor_id=successor_id)
+        if "outline" in vars(self):
+            vars(timeline)["outline"] = self.outline
+        return timeline
 
     def add_file(self, header: ChangeFileHeader) -> bool:
         """Extend the timeline by a new change file, without a request. False: the window must be computed again."""
@@ -109,7 +124,11 @@ class Timeline:
                 if ranges and new_range.span is not None and ranges[-1].span is new_range.span:
                     ranges[-1] = ranges[-1]._replace(end=new_range.start, end_ms=new_range.start_ms)
                 ranges.append(new_range)
-        return ranges
+        if (takeover := self.takeover) is None:
+            return ranges
+        if takeover.timeline_id != self.id:
+            return []
+        return [part.end_at(takeover) for part in ranges if part.start <= takeover.position]
 
     def _build_range(self, snapshot: Manifest) -> RecoveryRange | None:
         """Return all that a snapshot can restore. None: the archive shows that the snapshot is of another timeline."""
@@ -196,7 +215,9 @@ class Timeline:
     def list_periods(self) -> list[Period]:
         """Return the times that the archive restores, and its gaps, in order."""
         restorable = self.list_restorable_times([part for part in self.ranges if part.span])
-        return sorted([*restorable, *self.list_gaps(), *self.list_clock_gaps()])
+        end_ms = math.inf if self.takeover is None else self.takeover.time_ms
+        gaps = [gap for gap in (*self.list_gaps(), *self.list_clock_gaps()) if gap.start_ms < end_ms]
+        return sorted([*restorable, *gaps])
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,38 +243,6 @@ class RecoveryWindow:
         """Return the timelines of clusters in the given order. The present timeline of a cluster is its first."""
         timelines = sorted(self.timelines.values(), key=self.is_left)
         return [timeline for owner in cluster_ids for timeline in timelines if is_timeline_of(timeline.id, owner)]
-
-    def list_continued_ancestors(self, lineage: Lineage) -> Iterator[Timeline]:
-        """Yield the ancestors that went on after a descendant began, as production does after a trial restore."""
-        for number, ancestor in enumerate(lineage.ancestors, 1):
-            timelines, later = (
-                self.list_timelines(ancestor.cluster_id),
-                self.list_timelines(*lineage.cluster_ids[:number]),
-            )
-            for timeline in filterfalse(self.is_left, timelines):
-                has_continued = 0 < ancestor.end_index < timeline.end.log_index
-                # Only the clocks can tell after a salvage, or if the ancestor has used its log indexes twice.
-                if timelines[1:] or (not ancestor.end_index and timeline.end.log_index > ancestor.index):
-                    began_ms = min((ms for other in later for ms in other.list_times_ms()), default=math.inf)
-                    has_continued |= max(timeline.list_times_ms(), default=0) > began_ms
-                if has_continued and not self._has_only_idled(timeline, ancestor, lineage):
-                    yield timeline
-
-    def _has_only_idled(self, timeline: Timeline, ancestor: Ancestor, lineage: Lineage) -> bool:
-        """Whether a promoted standby has all records of its primary, whose archive goes on while it is idle."""
-        if PromotionMarkers(self.repository, ancestor.cluster_id).list_successors().isdisjoint(lineage.cluster_ids):
-            return False
-        with suppress_errors(DamagedObject, reasons.changes_not_archived, reasons.archive_gap):
-            return not timeline.archive.has_data_changes(ChangePosition(ancestor.index), timeline.end)
-        return False
-
-    def list_strangers(self, lineage: Lineage) -> list[Manifest]:
-        """Return the snapshots of relatives that have run beside a running cluster. A restore must then choose."""
-        continued = [snapshot for timeline in self.list_continued_ancestors(lineage) for snapshot in timeline.snapshots]
-        return [
-            *(snapshot for snapshot in continued if snapshot.cluster_name == lineage.name),
-            *(entry for entry in self.manifests if Lineage.from_manifest(entry).descends_from(lineage.cluster_id)),
-        ]
 
     def find_retention_starts(
         self, timeline_ids: Collection[str], window_ms: int, is_owned: Callable[[Manifest], bool]

@@ -1,7 +1,7 @@
 """Turns `latest`, or a recovery target such as a time, into a snapshot and a position. It reads no records.
 
 A command resolves its target once, and gives the result to all nodes and attempts. See
-docs/decisions/0125-a-target-becomes-one-position.md.
+docs/decisions/0125-a-target-becomes-one-position.md. archive/lineage_rule.py decides whose history is read.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from itertools import islice
 from typing import Any
 
 from quiesce import reasons
@@ -19,9 +20,8 @@ from quiesce.text import DAY_MS, clock_ms, format_exact_time, format_time
 from quiesce.v1.change_pb2 import ChangeLogStatus
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.repository.archive.archive import Archive, format_restore_command
-from quiesce_core.repository.archive.archive_format import IDLE_FILE_INTERVAL_S
 from quiesce_core.repository.archive.history import StatementFilter, find_statements, list_statements, scan_changes
-from quiesce_core.repository.archive.promotions import PromotionMarkers
+from quiesce_core.repository.archive.lineage_rule import MAX_IDLE_S, LineageRule, is_cluster_named
 from quiesce_core.repository.archive.window import (
     RecoveryRange,
     RecoveryWindow,
@@ -32,16 +32,14 @@ from quiesce_core.repository.archive.window import (
 from quiesce_core.repository.repository import Repository
 from quiesce_core.snapshot.lineage import (
     Lineage,
-    build_exact_selector,
+    build_id_selector,
     find_latest_snapshot,
     is_timeline_of,
     select_cluster_snapshots,
 )
-from quiesce_core.snapshot.manifest import LATEST, Manifest, build_snapshot_id
+from quiesce_core.snapshot.manifest import LATEST, Manifest, Takeover, build_snapshot_id
 
 _MAX_NAMED_STATEMENTS = 5
-# An archive whose last file is older has no running archiver.
-_MAX_IDLE_S = IDLE_FILE_INTERVAL_S + 5
 
 
 def find_point(
@@ -70,7 +68,7 @@ def find_snapshot(
 
     Raises:
         UnknownSnapshot: there is no such snapshot.
-        SeveralClusters: `latest` is ambiguous, because there are several timelines.
+        SeveralClusters: `latest` is ambiguous, because there are several histories, or a successor has no snapshot.
         DamagedObject: the manifest is damaged. With `latest`, a manifest that may be newer is.
     """
     if snapshot_id != LATEST:
@@ -81,22 +79,24 @@ def find_snapshot(
             )
         return manifest
     window = compute_window(repository)
+    rule = LineageRule(window)
     manifests = window.manifests
-    if (
-        lineage
-        and not source_cluster
-        and (own := [entry for entry in manifests if entry.complete and lineage.includes(entry)])
-    ):
-        nearest_id = min({manifest.cluster_id for manifest in own}, key=lineage.cluster_ids.index)
-        manifests, source_cluster = own, build_exact_selector(manifests, nearest_id)
+    if not is_cluster_named(manifests, source_cluster):
+        manifests = [entry for entry in manifests if not rule.is_after_takeover(entry, lineage)]
+    own = [entry for entry in manifests if lineage and entry.complete and lineage.includes(entry)]
+    if lineage and own and not source_cluster:
+        manifests = own
+        source_cluster = build_id_selector(min({entry.cluster_id for entry in own}, key=lineage.cluster_ids.index))
     # Ids begin with the time, so an old manifest cannot matter.
     complete_ids = (
         entry.snapshot_id for entry in select_cluster_snapshots(manifests, source_cluster) if entry.complete
     )
     if (damaged_id := max(window.damaged_manifests, default="")) > max(complete_ids, default=""):
         raise window.damaged_manifests[damaged_id]
-    latest = find_latest_snapshot(manifests, source_cluster, repository.location)
-    _select_timelines(window, source_cluster)
+    latest = find_latest_snapshot(manifests or window.manifests, source_cluster, repository.location)
+    newest_timeline = rule.select_timelines(source_cluster)[0]
+    if newest_timeline.takeover is not None:
+        raise rule.build_choice_error([newest_timeline])
     return latest
 
 
@@ -117,7 +117,7 @@ def resolve_target(
         repository: has the snapshots and the archives.
         target: the target.
         snapshot_id: the snapshot to begin with. `latest`: the newest undamaged one before the target.
-        source_cluster: selects clusters, as in `find_snapshot`.
+        source_cluster: selects clusters, as in `find_snapshot`. An id also selects what a replaced cluster wrote later.
         lineage: without `source_cluster`, this cluster is meant, or else its ancestors.
         database: only its statements count, for the target and for warnings. Empty: those of all databases.
         live_log: the timeline and the change log of a running cluster. They tell that it was idle after its last file.
@@ -132,32 +132,88 @@ def resolve_target(
     kind = target.WhichOneof("kind")
     if kind is None or (kind == "end" and not target.end):
         raise InvalidRequest(detail="the target has no time, position, statement or end")
+    if source_cluster:
+        lineage = None
     if snapshot_id == LATEST:
-        window = compute_window(repository)
+        rule = LineageRule(compute_window(repository))
+        timelines = [timeline for timeline in rule.list_history(lineage) if timeline.snapshots] if lineage else []
+        if not timelines:
+            lineage = None
+            timelines = rule.select_timelines(source_cluster)
     else:
-        # A snapshot that is named counts even if it is damaged, because `--without-database` can restore the rest.
         snapshot = find_snapshot(repository, snapshot_id, source_cluster)
-        named = Timeline(Archive(repository, snapshot.timeline_id), [snapshot] if snapshot.complete else [])
-        if kind == "position" and snapshot.complete:
+        if not snapshot.complete:
+            raise UnknownSnapshot(snapshot_id="of all databases", repository=repository.location)
+        if kind == "position":
             # The caller has resolved its target before. The reader notices if changes are missing.
-            return _describe_point(named.archive, snapshot, ChangePosition.from_message(target.position))
-        window = RecoveryWindow(repository, [snapshot], set(), {}, {named.id: named})
-    own = window.list_timelines(*lineage.cluster_ids) if lineage and not source_cluster else []
-    timelines = [timeline for timeline in own if timeline.snapshots] or _select_timelines(window, source_cluster)
-    is_own = lineage is not None and is_timeline_of(timelines[0].id, lineage.cluster_id)
+            archive = Archive(repository, snapshot.timeline_id)
+            return _describe_point(archive, snapshot, ChangePosition.from_message(target.position))
+        timelines = [_open_snapshot_timeline(repository, snapshot, source_cluster, lineage)]
+        rule = LineageRule(RecoveryWindow(repository, [snapshot], set(), {}, {timelines[0].id: timelines[0]}))
+    newest = timelines[0]
+    is_own = lineage is not None and is_timeline_of(newest.id, lineage.cluster_id)
     if target.end:
-        _check_not_replaced(
-            timelines[0], target, source_cluster, is_chosen=snapshot_id != LATEST or lineage is not None
+        point = _resolve_end(rule, newest, target, newest.id if is_own else source_cluster)
+    elif (idle_point := _resolve_idle_time(newest, target.time_ms, live_log)) is not None:
+        return idle_point
+    else:
+        if on_wait is not None and newest.takeover is None:
+            _wait_for_time(newest, target.time_ms, on_wait)
+        point = _resolve_in_history(rule, timelines, target, database, is_own=is_own)
+    if snapshot_id == LATEST:
+        _check_choice(rule, point, target, source_cluster, lineage)
+    return point
+
+
+def _open_snapshot_timeline(
+    repository: Repository, snapshot: Manifest, source_cluster: str, lineage: Lineage | None
+) -> Timeline:
+    """Return the history after a snapshot. It counts even if it is damaged: `--without-database` restores the rest."""
+    timeline = Timeline(Archive(repository, snapshot.timeline_id), [snapshot])
+    if is_cluster_named([snapshot], source_cluster):
+        return timeline
+    rule = LineageRule.read_for_cluster(repository, snapshot.cluster_id)
+    # A snapshot from before a takeover belongs to both histories, so only a later one names the replaced cluster.
+    if rule.is_after_takeover(snapshot, lineage):
+        return timeline
+    rule.check_markers(snapshot.cluster_id)
+    return rule.cut_timeline(timeline, lineage)
+
+
+def _check_choice(
+    rule: LineageRule, point: ResolvedTarget, target: RecoveryTarget, source_cluster: str, lineage: Lineage | None
+) -> None:
+    """Refuse a point, or add a warning to it, if a restored cluster and its ancestor may have run at the same time."""
+    manifests = rule.window.manifests
+    snapshot = next(entry for entry in reversed(manifests) if entry.cluster_id == point.cluster_id)
+    if lineage is None:
+        if not is_cluster_named(manifests, source_cluster):
+            point.warnings.extend(rule.describe_idle_ancestors(snapshot))
+        return
+    number = lineage.cluster_ids.index(point.cluster_id)
+    if number == 0:
+        return
+    ancestor = lineage.ancestors[number - 1]
+    if ancestor.takeover is not None or point.position.index <= ancestor.index:
+        return
+    rule.check_markers(ancestor.cluster_id)
+    rival_ids = {entry.cluster_id for entry in manifests if entry.cluster_name == snapshot.cluster_name}
+    rival_ids.intersection_update(lineage.cluster_ids[:number])
+    if target.time_ms and rival_ids and 0 < ancestor.end_index < point.position.index:
+        detail = (
+            f"it is outside the recovery window of cluster {min(rival_ids)}. Its ancestor continued after the restore. "
+            f"For the state of the ancestor, use `--source-cluster {build_id_selector(ancestor.cluster_id)}`"
         )
-        return _resolve_end(window, timelines, target, timelines[0].id if is_own else source_cluster)
-    if (
-        live_log
-        and live_log[0] == timelines[0].id
-        and (idle := _resolve_idle_time(timelines[0], target.time_ms, live_log[1]))
-    ):
-        return idle
-    if on_wait is not None:
-        _wait_for_time(timelines[0], target.time_ms, on_wait)
+        raise _build_window_error(rule.window.repository, target, detail)
+
+
+def _resolve_in_history(
+    rule: LineageRule, timelines: Sequence[Timeline], target: RecoveryTarget, database: str, *, is_own: bool
+) -> ResolvedTarget:
+    """Return the point of a time, a position or a statement. With `is_own`, the first timeline that has it wins."""
+    window = rule.window
+    repository = window.repository
+    kind = target.WhichOneof("kind")
     matches: dict[Timeline, ResolvedTarget] = {}
     for timeline in timelines:
         # A writer can copy the id of an ancestor's statement, so the own cluster must not win then.
@@ -173,7 +229,7 @@ def resolve_target(
     (timeline, point), *others = matches.items()
     # A cluster that was set back has used the positions of its earlier timeline again.
     if others or (kind == "position" and len(window.list_timelines(point.cluster_id)) > 1 and window.is_left(timeline)):
-        raise _build_choice_error(window, timelines, {match: point.snapshot_id for match, point in matches.items()})
+        raise rule.build_choice_error(timelines, {match: point.snapshot_id for match, point in matches.items()})
     point.warnings.extend(_describe_cut_statements(timeline, point, database))
     return point
 
@@ -184,49 +240,18 @@ def check_no_later_changes(snapshot: Manifest, end: ResolvedTarget) -> None:
         raise reasons.later_changes_exist(time=format_time(end.time_ms), snapshot_id=snapshot.snapshot_id)
 
 
-def _select_timelines(window: RecoveryWindow, selector: str) -> list[Timeline]:
-    """Return the timelines of one cluster, and then those of its ancestors. Each has a snapshot."""
-    selected = [manifest for manifest in select_cluster_snapshots(window.manifests, selector) if manifest.complete]
-    if not selected:
-        for damage in window.damaged_manifests.values():
-            raise damage
-        text = "of all databases" + (f" of cluster {selector}" if selector else "")
-        raise UnknownSnapshot(snapshot_id=text, repository=window.repository.location)
-    lineages = {manifest.cluster_id: Lineage.from_manifest(manifest) for manifest in selected}
-    youngest = max(lineages.values(), key=lambda lineage: len(lineages.keys() & lineage.cluster_ids))
-    lineage_ids = [cluster_id for cluster_id in youngest.cluster_ids if cluster_id in lineages]
-    is_named = len(lineages) == 1 and selector not in ("", youngest.name)
-    continued = [] if is_named else list(window.list_continued_ancestors(youngest))
-    # A staging cluster descends from production, but does not continue it. Its name selects only itself.
-    rivals = [rival for rival in continued if not rival.snapshots or rival.snapshots[0].cluster_id in lineages]
-    if rivals or len(lineage_ids) < len(lineages) or len({lineage.name for lineage in lineages.values()}) > 1:
-        raise _build_choice_error(window, [*window.list_timelines(*lineages), *rivals])
-    return [timeline for timeline in window.list_timelines(*lineage_ids) if timeline.snapshots]
-
-
-def _check_not_replaced(timeline: Timeline, target: RecoveryTarget, selector: str, *, is_chosen: bool) -> None:
-    """Before the first snapshot of a promoted standby, `--at end` must not silently mean its old primary."""
-    repository, snapshot = timeline.archive.repository, timeline.snapshots[-1]
-    if is_chosen or selector not in ("", snapshot.cluster_name):
-        return
-    if successors := PromotionMarkers(repository, snapshot.cluster_id).list_successors():
-        detail = (
-            f"the standby {min(successors)} was promoted, and has no snapshot here yet. For the last state of the old "
-            f"primary, use `--source-cluster id:{snapshot.cluster_id}`"
-        )
-        raise _build_window_error(repository, target, detail)
-
-
-def _resolve_end(
-    window: RecoveryWindow, timelines: Sequence[Timeline], target: RecoveryTarget, selector: str
-) -> ResolvedTarget:
+def _resolve_end(rule: LineageRule, timeline: Timeline, target: RecoveryTarget, selector: str) -> ResolvedTarget:
     """Return the newest point. If no change follows the newest snapshot, its position is that of the snapshot."""
-    timeline, repository = timelines[0], window.repository
+    window = rule.window
+    repository = window.repository
+    if timeline.takeover is not None:
+        detail = "the promoted standby has no snapshot here yet, or the arguments exclude it"
+        raise _build_window_error(repository, target, f"{detail}. {_describe_takeover(timeline, timeline.takeover)}")
     # To name a cluster means the cluster as it is now, without the timelines that it has left.
     siblings = window.list_timelines(timeline.snapshots[-1].cluster_id)
     rivals = [other for other in siblings if not (window.is_left(other) and (selector or not other.snapshots))]
     if rivals != [timeline] or timeline.list_foreign_snapshots():
-        raise _build_choice_error(window, siblings)
+        raise rule.build_choice_error(siblings)
     if reason := timeline.explain_lost_end() or _explain_hidden_end(window, timeline, selector):
         for last in timeline.ranges[-1:]:
             reason += (
@@ -264,8 +289,13 @@ def _explain_hidden_end(window: RecoveryWindow, timeline: Timeline, selector: st
     return ""
 
 
-def _resolve_idle_time(timeline: Timeline, time_ms: int, change_log: ChangeLogStatus) -> ResolvedTarget | None:
+def _resolve_idle_time(
+    timeline: Timeline, time_ms: int, live_log: tuple[str, ChangeLogStatus] | None
+) -> ResolvedTarget | None:
     """Return the end of the archive for a later time, if the cluster's change log shows that nothing has happened."""
+    if live_log is None or live_log[0] != timeline.id or timeline.takeover is not None:
+        return None
+    change_log = live_log[1]
     for span in timeline.outline.spans[-1:]:
         is_idle = (
             span.until_ms <= time_ms < change_log.time_ms and ChangePosition.from_message(change_log.last) <= span.until
@@ -279,7 +309,7 @@ def _wait_for_time(timeline: Timeline, time_ms: int, on_wait: Callable[[str], No
     """Wait until an archive has passed a recent time. In the repository, an idle cluster looks like a lost one."""
     outline, archive = timeline.outline, timeline.archive
     end_ms = outline.spans[-1].until_ms if outline.spans else 0
-    if end_ms <= time_ms <= clock_ms() and (wait_s := (end_ms - clock_ms()) / 1000 + _MAX_IDLE_S) > 0:
+    if end_ms <= time_ms <= clock_ms() and (wait_s := (end_ms - clock_ms()) / 1000 + MAX_IDLE_S) > 0:
         on_wait(
             f"The archive ends at {format_time(end_ms)}. Waiting up to {wait_s:.0f} s for its next file. "
             "If the cluster is lost, use `--at end`."
@@ -419,31 +449,21 @@ def _describe_nearest(timelines: Sequence[Timeline], target: RecoveryTarget) -> 
         )
         if point is not None
     )
-    return ". ".join((reason, *nearest))
+    takeovers = (
+        _describe_takeover(timeline, takeover)
+        for timeline in timelines
+        if (takeover := timeline.takeover) and (time_ms >= takeover.time_ms or position > takeover.position)
+    )
+    return ". ".join((reason, *nearest, *islice(takeovers, 1)))
+
+
+def _describe_takeover(timeline: Timeline, takeover: Takeover) -> str:
+    return (
+        f"Cluster {timeline.successor_id} took over from cluster {takeover.cluster_id} at "
+        f"{format_time(takeover.time_ms)} (position {takeover.position}). For a later state of the old primary, which "
+        f"lacks the writes of its successor, use `--source-cluster {build_id_selector(takeover.cluster_id)}`"
+    )
 
 
 def _build_window_error(repository: Repository, target: RecoveryTarget, detail: str) -> QuiesceError:
     return reasons.outside_recovery_window(repository=repository.location, target=format_target(target), detail=detail)
-
-
-def _build_choice_error(
-    window: RecoveryWindow, timelines: Sequence[Timeline], base_ids: dict[Timeline, str] | None = None
-) -> QuiesceError:
-    """Return the error that says how to choose each timeline. `base_ids` are the snapshots that give the target."""
-    choices = []
-    for timeline in dict.fromkeys(timelines):
-        if not timeline.ranges:
-            choices.append(f"a copy of the repository for {timeline.id}, which has no usable snapshot here")
-            continue
-        last, foreign = timeline.ranges[-1], timeline.list_foreign_snapshots()
-        lineage, snapshot_id = Lineage.from_manifest(last.snapshot), last.snapshot.snapshot_id
-        facts = f"cluster {lineage.name}, up to {format_time(last.end_ms)}"
-        if foreign or len(window.list_timelines(lineage.cluster_id)) > 1:
-            facts += ", before it was set back" if window.is_left(timeline) else ""
-            choices.append(f"snapshot {(base_ids or {}).get(timeline, snapshot_id)} with the same `--at` ({facts})")
-            choices += (f"snapshot {other.snapshot_id} alone (it does not fit the archive)" for other in foreign[-1:])
-        else:
-            facts += "".join(f", restored from {ancestor.cluster_id}" for ancestor in lineage.ancestors[:1])
-            selector = build_exact_selector(window.manifests, lineage.cluster_id)
-            choices.append(f"--source-cluster {selector} ({facts}, newest snapshot {snapshot_id})")
-    return reasons.several_clusters(repository=window.repository.location, clusters=", or ".join(choices))

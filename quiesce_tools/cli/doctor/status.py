@@ -72,6 +72,8 @@ def _format_archive(archive: ArchiveStatus) -> list[str]:
     """Return the lag, and the newest parts of the recovery window with the gaps between them."""
     lines = [f"Continuous backup of policy {archive.policy}: {_format_progress(archive)}."]
     lines += format_periods(archive.periods[-_MAX_PERIODS:], "Recovery window")
+    if archive.successor_id:
+        lines.append(f"The window ends where cluster {archive.successor_id} took over.")
     for earlier in archive.earlier:
         lines.append(f"Earlier timeline, of cluster {earlier.cluster_id}, with snapshot {earlier.snapshot_id}:")
         lines += (f"  {line}" for line in format_periods(earlier.periods[-_MAX_PERIODS:], "Window"))

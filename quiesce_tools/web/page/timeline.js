@@ -79,7 +79,8 @@ function WindowChart({ timeline, repository }) {
   const selectedCount = counts[Math.floor((selectedMs - start_ms) / step_ms)] ?? 0;
 
   function buildLink(unixMs) {
-    const target = unixMs >= endMs ? "end" : new Date(unixMs).toISOString();
+    // The history goes on in the successor, so `end` would not mean this timeline.
+    const target = unixMs >= endMs && !timeline.successor_id ? "end" : new Date(unixMs).toISOString();
     return `#/data/${encodeURIComponent(`@at:${target}@${repository}`)}`;
   }
   function getPointerTime(event) {

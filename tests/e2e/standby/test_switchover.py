@@ -183,12 +183,11 @@ def test_unreadable_repository_prevents_promotion(primary: Cluster, standby: Clu
     )
     assert all(str(rid) in differences.output for rid in late_ids), differences
 
-    # The way back. The repository now has two histories.
+    # The way back. The late writes of the old primary are no reason to ask.
     Shop(standby).run("policies", "update", CONTINUOUS_POLICY, "--resume")
     until(lambda: read_newest_status(standby).change_log.enabled, 60, "the change log is on")
     wait_until_restorable(standby)
-    source = ("--source-cluster", read_newest_status(standby).cluster_id)
-    with open_standby(tmp_path / "back", str(primary.repository), *source, size=1) as back:
+    with open_standby(tmp_path / "back", str(primary.repository), size=1) as back:
         assert accepts_writes(standby)
         wait_for_standby(standby, back)
         with standby.client() as new, back.client() as follower:

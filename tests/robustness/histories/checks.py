@@ -3,13 +3,14 @@
 1. A restore equals the model, or is refused.
 2. What the checked window calls restorable is not refused.
 3. What the model knows to be retained, undamaged and unambiguous is called restorable.
+4. Unless the user names a cluster, the answer is from the history that lineage_model.py allows.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from typing import Any
@@ -21,17 +22,37 @@ from quiesce.errors import QuiesceError, is_error
 from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import parse_target
 from quiesce.text import format_exact_time
-from quiesce.v1.recovery_target_pb2 import ResolvedTarget
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.repository import RecoveryPoint
 from quiesce_core.repository.archive import archive_format
-from quiesce_core.repository.archive.window import Timeline, compute_window
-from quiesce_core.repository.snapshots.targets import resolve_target
+from quiesce_core.repository.archive.lineage_rule import LineageRule
+from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, compute_window
+from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_target
 from quiesce_core.repository.storage.request_pool import RequestPool
+from tests.robustness.histories.lineage_model import LineageModel
 from tests.robustness.histories.world import RECORD_IDS, WINDOW_MS, Cluster, Records, Site, World
 
-_ROUTINE = {"write": 10, "archive": 9, "back_up": 3, "prune": 2, "copy": 2}
-_FAULTS = {"damage": 4.0, "jump_clocks": 2.0, "set_back": 2.0, "restore_trial": 1.0, "lose_changes": 0.5}
-_STEPS = 36
+_ROUTINE = {
+    "write": 10,
+    "archive": 9,
+    "back_up": 3,
+    "prune": 2,
+    "copy": 2,
+    "check_repository": 1,
+    "announce_promotions": 0.5,
+}
+_FAULTS = {
+    "damage": 4.0,
+    "jump_clocks": 2.0,
+    "set_back": 2.0,
+    "restore_trial": 1.0,
+    "lose_changes": 0.5,
+    "switch_over": 1.2,
+    "fail_over": 1.5,
+    "promote_obsolete_standby": 0.6,
+    "lose_cluster": 1.0,
+}
+_STEPS = 40
 
 
 def run_history(seed: int) -> Counter[str]:
@@ -81,6 +102,7 @@ def _requests_without_threads() -> AbstractContextManager[object]:
 class _Checker:
     def __init__(self, world: World, site: Site) -> None:
         self.world, self.site = world, site
+        self.lineages = LineageModel(world, site)
         self.answers: Counter[str] = Counter()
         self._restored: dict[tuple[str, ChangePosition], Records] = {}
 
@@ -139,6 +161,10 @@ class _Checker:
         stored += (snapshot for snapshot in cluster.snapshots if self.site.is_intact(snapshot.names[0]))
         return max((entry.indexes[-1] for entry in stored), default=0)
 
+    def find_cluster(self, snapshot_id: str) -> Cluster:
+        clusters = self.world.clusters
+        return next(cluster for cluster in clusters for entry in cluster.snapshots if entry.snapshot_id == snapshot_id)
+
     # --- the product
 
     def restore(self, text: str, **options: Any) -> tuple[ResolvedTarget, Records]:
@@ -151,10 +177,10 @@ class _Checker:
             self._restored[key] = {(record.cluster, record.position): record.body for record in records}
         return point, self._restored[key]
 
-    def compare(self, text: str, **options: Any) -> QuiesceError | None:
+    def compare(self, text: str, asker: Cluster | None = None, **options: Any) -> QuiesceError | None:
         """Restore a target, and compare it with the model. Return the refusal, if there is one."""
         try:
-            point, records = self.restore(text, **options)
+            point, records = self.restore(text, lineage=asker and asker.lineage, **options)
         except QuiesceError as error:
             self.answers[error.name] += 1
             return error
@@ -162,7 +188,7 @@ class _Checker:
         if point.snapshot_id in self.world.foreign_snapshots:
             assert records == self.world.foreign_snapshots[point.snapshot_id], f"{text} joins two histories"
             return None
-        [cluster] = (c for c in self.world.clusters if any(s.snapshot_id == point.snapshot_id for s in c.snapshots))
+        cluster = self.find_cluster(point.snapshot_id)
         target, states = parse_target(text), cluster.states
         if target.time_ms:
             expected = [state.records for state in states if state.true_ms <= target.time_ms][-1:]
@@ -173,14 +199,17 @@ class _Checker:
             index = target.position.index or self.find_last_stored_index(cluster)
             expected = [state.records for state in states if state.log_index == index]
         assert records in expected, f"{text} {options} in {self.site.location} gives wrong records: {point}"
-        if target.end and not options:
+        if not options:
+            self.lineages.check_choice(cluster, target, point, asker)
+        if target.end and not options and asker is None:
             for other in self.world.clusters:
                 left_at = {entry.cluster_id: entry.index for entry in cluster.lineage.ancestors}.get(
                     other.lineage.cluster_id, 0
                 )
                 is_left = any(other.timeline_id in later.earlier_timelines for later in self.world.clusters)
+                is_left |= self.lineages.is_replaced_by(other, cluster)
                 # Without any manifest, only the times of an archive can tell that it is newer.
-                is_unknown = not any(self.site.is_intact(snapshot.names[0]) for snapshot in other.snapshots)
+                is_unknown = not self.site.has_manifest(other)
                 is_left |= (
                     is_unknown
                     and not left_at
@@ -200,7 +229,70 @@ class _Checker:
         shared, own = compute_window(self.site.repository), compute_window(self.site.repository)
         with patch("quiesce_core.repository.snapshots.targets.compute_window", lambda _: shared):
             for cluster in self.world.clusters:
-                self.check_cluster(cluster, own.get_timeline(cluster.timeline_id), is_checked=is_checked)
+                if cluster.files:
+                    self.check_cluster(cluster, own.get_timeline(cluster.timeline_id), is_checked=is_checked)
+            if is_checked and len(self.world.clusters) > 1:
+                others = [cluster for cluster in self.world.clusters if cluster is not self.world.production]
+                for asker in (None, self.world.production, self.world.random.choice(others)):
+                    self.check_unnamed_targets(own, asker)
+                    self.check_latest(asker)
+
+    def check_unnamed_targets(self, window: RecoveryWindow, asker: Cluster | None) -> None:
+        """Ask for each time and position of all clusters, without `--source-cluster`."""
+        viewer = asker or self.world.production
+        states = [state for cluster in self.world.clusters for state in cluster.states]
+        times_ms = {state.true_ms for state in states}
+        promised = set[str]()
+        # The status of a cluster applies to its own commands, and to a restore if that has no choice.
+        is_single = self.lineages.is_single_history()
+        if not self.world.excursions and (is_single or (asker and self.has_only_promotions(asker))):
+            for status in map(describe_timeline, LineageRule(window).list_history(viewer.lineage)):
+                for period in (period for period in status.periods if not period.gap):
+                    inner_ms = (time_ms for time_ms in times_ms if period.start_ms <= time_ms <= period.end_ms)
+                    promised.update(map(format_exact_time, (period.start_ms, period.end_ms, *inner_ms)))
+        if is_single:
+            promised.update(self.list_certain_targets(viewer))
+        positions = (str(state.log_index) for state in states)
+        for text in sorted({"end", *promised, *positions, *map(format_exact_time, times_ms)}):
+            error = self.compare(text, asker)
+            assert not (error and text in promised), f"{text} must be restorable for {asker and asker.id}, but: {error}"
+        self.answers["promised without a name"] += len(promised)
+
+    def has_only_promotions(self, cluster: Cluster) -> bool:
+        """Return whether no restore and no rollback has led to a cluster."""
+        relatives = [other for other in self.world.clusters if other.id in cluster.lineage.cluster_ids]
+        promoted = [entry for entry in self.world.promotions if entry.new.id in cluster.lineage.cluster_ids]
+        return len(relatives) == len(promoted) + 1
+
+    def list_certain_targets(self, viewer: Cluster) -> Iterator[str]:
+        """Yield what the model knows to be restorable in a history without forks."""
+        for cluster in self.world.clusters:
+            if cluster.id not in viewer.lineage.cluster_ids:
+                continue
+            good = self.list_good_indexes(cluster)
+            promotions = self.lineages.list_known_promotions(cluster, viewer)
+            for promotion in promotions:
+                good = {index for index in good if index <= promotion.last.log_index}
+            yield from map(str, good)
+            if self.world.excursions:
+                continue
+            for state in cluster.states:
+                if {state.log_index, state.log_index + 1} <= good:
+                    yield format_exact_time(state.true_ms)
+            if not promotions and not self.site.damaged and self.find_last_stored_index(cluster) in good:
+                yield "end"
+
+    def check_latest(self, asker: Cluster | None) -> None:
+        try:
+            manifest = find_snapshot(self.site.repository, "latest", lineage=asker.lineage if asker else None)
+        except QuiesceError:
+            is_certain = self.lineages.is_single_history() and self.site.has_manifest(self.world.production)
+            if is_certain and not self.site.damaged:
+                raise
+            return
+        if manifest.snapshot_id not in self.world.foreign_snapshots:
+            point = ResolvedTarget(position=ChangePosition(manifest.log_position.index).to_message())
+            self.lineages.check_choice(self.find_cluster(manifest.snapshot_id), RecoveryTarget(), point, asker)
 
     def check_cluster(self, cluster: Cluster, timeline: Timeline, *, is_checked: bool) -> None:
         periods = [period for period in describe_timeline(timeline).periods if not period.gap]
@@ -229,7 +321,7 @@ class _Checker:
         for text, base_id in targets.items():
             error = self.compare(text, source_cluster=selector)
             if is_error(error, reasons.several_clusters) and has_sibling and base_id:
-                error = self.compare(text, snapshot_id=base_id)
+                error = self.compare(text, snapshot_id=base_id, source_cluster=selector)
             assert not (is_checked and base_id and error), f"{text} is called restorable, but: {error}"
         self.compare("end")
         error = self.compare("end", source_cluster=selector)

@@ -1,6 +1,7 @@
 """Clusters, clocks and two repositories. All that touches a repository is the product's code.
 
-The objects are in memory, and so are the records. The model is `Cluster.states`, and the notes of `Site`.
+The objects are in memory, and so are the records. The model is `Cluster.states`, `World.promotions`,
+and the notes of `Site`.
 """
 
 from __future__ import annotations
@@ -23,12 +24,14 @@ from nodes.state import change_log
 from nodes.store.change_log import ChangeLogState, build_change_log_status
 from quiesce.errors import DamagedObject
 from quiesce.records.changes import ChangePosition, WatchToken
-from quiesce.v1.change_pb2 import Change, WatchResponse
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY, ArchiveCursor, Change, Replication, StandbySource, WatchResponse
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce.v1.peer_pb2 import Command
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
+from quiesce_core.repository.archive.lineage_rule import LineageRule
 from quiesce_core.repository.archive.outline import summarize_full_groups
+from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
 from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.repository import list_snapshot_objects
 from quiesce_core.repository.storage import storage
@@ -36,13 +39,14 @@ from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
 from quiesce_core.repository.upkeep.copying import copy_snapshot, heal_copy
 from quiesce_core.repository.upkeep.damage import scrub_repository
 from quiesce_core.snapshot.checksums import RecordTally
-from quiesce_core.snapshot.lineage import Lineage
+from quiesce_core.snapshot.lineage import Lineage, build_takeover
 from quiesce_core.snapshot.manifest import ManifestPosition, build_snapshot_id
 from scripts.harness.archives import MemoryObjects
 from tests.support.coordinator.specs import make_rules
 from tests.support.nodes.snapshots import MemoryStore, take_snapshot
 
 START_MS, WINDOW_MS = 1_700_000_000_000, 15_000
+_MAX_CLUSTERS = 4
 RECORD_IDS = [(cluster, position) for cluster in (3, 4, 5) for position in (0, 1)]
 Records = dict[tuple[int, int], bytes]
 
@@ -57,6 +61,9 @@ class Site(MemoryObjects):
 
     def is_intact(self, name: str) -> bool:
         return name in self.objects and name not in self.damaged
+
+    def has_manifest(self, cluster: Cluster) -> bool:
+        return any(self.is_intact(snapshot.names[0]) for snapshot in cluster.snapshots)
 
     def replace(self, name: str, data: bytes) -> None:
         super().replace(name, data)
@@ -83,6 +90,8 @@ class Stored(NamedTuple):
     indexes: range
     names: list[str]
     snapshot_id: str = ""
+    # For a change file: it has all changes before this time.
+    until_ms: int = 0
 
 
 @dataclass
@@ -100,6 +109,15 @@ class Cluster:
     snapshots: list[Stored] = field(default_factory=list)
     end: ArchiveEnd | None = None
     is_running: bool = True
+    accepts_writes: bool = True
+
+    @property
+    def id(self) -> str:
+        return self.lineage.cluster_id
+
+    @property
+    def is_archiving(self) -> bool:
+        return self.is_running and self.end is not None
 
     @property
     def pending(self) -> Cluster:
@@ -121,6 +139,30 @@ class Cluster:
         yield WatchResponse(changes=self.list_changes(after.position) if after else [], token=token)
 
 
+class Promotion(NamedTuple):
+    """The cluster `new` began with the state `last` of `old`. Only the product reads `marker`."""
+
+    old: Cluster
+    new: Cluster
+    last: State
+    marker: PromotionMarker
+    marker_names: list[str]
+
+
+def _follow_archive(primary: Cluster, last_file: Stored) -> Replication:
+    """Return the state of a standby that was promoted after it had applied a file."""
+    source = StandbySource(cluster_id=primary.id, timeline_id=primary.timeline_id)
+    cursor = ArchiveCursor(position=ChangePosition(last_file.indexes[-1]).to_message(), time_ms=last_file.until_ms)
+    return Replication(role=CLUSTER_ROLE_PRIMARY, source=source, cursor=cursor)
+
+
+def _create_store() -> MemoryStore:
+    store = MemoryStore()
+    clusters = [RecordCluster(id=number, name=f"c{number}", next_position=2) for number in (3, 4, 5)]
+    store.add_database(Database(name="shop", state=DATABASE_STATE_ONLINE, clusters=clusters))
+    return store
+
+
 class World:
     """Each public method without arguments is a step that a history can draw."""
 
@@ -134,16 +176,20 @@ class World:
         # By id: the records of snapshots that a cluster has put into the timeline from which it was set back.
         self.foreign_snapshots: dict[str, Records] = {}
         self._old_disk: Cluster | None = None
-        store, clusters = MemoryStore(), [RecordCluster(id=n, name=f"c{n}", next_position=2) for n in (3, 4, 5)]
-        store.add_database(Database(name="shop", state=DATABASE_STATE_ONLINE, clusters=clusters))
-        self.production = self._start_cluster(Lineage("aaaa", "shop"), store)
+        self.promotions: list[Promotion] = []
+        # The clusters that kept running after a restore, each with its trial cluster.
+        self.trials: list[tuple[Cluster, Cluster]] = []
+        # The ids of the trial clusters that their original has seen, by the location of the repository.
+        self.seen_trials: dict[str, set[str]] = {site.location: set() for site in self.sites}
+        self.production = self._start_cluster(Lineage("aaaa", "shop"), _create_store())
+        self._begin_archive(self.production)
 
     def _start_cluster(self, lineage: Lineage, store: MemoryStore) -> Cluster:
         position, now_ms = ChangePosition(store.index), self.true_ms + self.node_error_ms
         log = ChangeLogState(position, position, position, time_ms=now_ms, clock_ms=now_ms)
         state = SimpleNamespace(change_log=log, log_time_ms=now_ms, databases=None)
         self.clusters.append(cluster := Cluster(lineage, lineage.cluster_id, store, state))
-        self._begin_archive(cluster)
+        self._tick()
         return cluster
 
     def _open_archive(self, cluster: Cluster) -> Archive:
@@ -162,6 +208,13 @@ class World:
     def _choose_cluster(self) -> Cluster:
         return self.random.choice([cluster for cluster in self.clusters if cluster.is_running])
 
+    def _choose_archiving_cluster(self) -> Cluster | None:
+        """A promoted cluster has no backups until an operator resumes its policy."""
+        cluster = self._choose_cluster()
+        if not cluster.is_archiving and self.random.random() < 0.4:
+            self._begin_archive(cluster)
+        return cluster if cluster.is_archiving else None
+
     def _tick(self, *, jumped: bool = False) -> None:
         """Let time pass, and add an entry to the log of each running cluster."""
         self.true_ms += (elapsed_ms := self.random.randrange(400, 2_000))
@@ -178,6 +231,8 @@ class World:
     def write(self, cluster: Cluster | None = None) -> None:
         self._tick()
         cluster, rid = cluster or self._choose_cluster(), self.random.choice(RECORD_IDS)
+        if not cluster.accepts_writes:
+            return
         store, records = cluster.store, cluster.states[-1].records
         body = None if records.pop(rid, None) and self.random.random() < 0.3 else b'{"at":%d}' % self.true_ms
         records.update({rid: body} if body else {})
@@ -195,10 +250,12 @@ class World:
         cluster.changes.append(change)
 
     def archive(self) -> None:
-        self._archive(self._choose_cluster())
+        if cluster := self._choose_archiving_cluster():
+            self._archive(cluster)
 
     def lose_changes(self) -> None:
-        self._archive(self._choose_cluster(), is_gap=True)
+        if cluster := self._choose_archiving_cluster():
+            self._archive(cluster, is_gap=True)
 
     def _archive(self, cluster: Cluster, *, is_gap: bool = False) -> None:
         self._tick()
@@ -212,12 +269,14 @@ class World:
         else:
             cluster.end = archive.append(end, cluster.list_changes(end.position), until, log.time_ms)
         names = [] if is_gap else [archive.format_name(cluster.end.number)]
-        cluster.files.append(Stored(range(end.position.log_index + 1, until.log_index + 1), names))
+        indexes = range(end.position.log_index + 1, until.log_index + 1)
+        cluster.files.append(Stored(indexes, names, until_ms=cluster.end.time_ms))
         cluster.set_change_log(replace(log, archived=until))
         summarize_full_groups(archive)
 
     def back_up(self) -> None:
-        self._back_up(self._choose_cluster())
+        if cluster := self._choose_archiving_cluster():
+            self._back_up(cluster)
 
     def _back_up(self, cluster: Any) -> None:
         self._tick()
@@ -240,6 +299,8 @@ class World:
 
     def prune(self) -> None:
         cluster, repository = self._choose_cluster(), self.random.choice(self.sites).repository
+        if not cluster.is_archiving:
+            return
         decisions, constraints = LineageDecisions(timeline=cluster.timeline_id), pruner.CopyConstraints()
         owner = pruner.SnapshotOwner(
             cluster.lineage.cluster_id, make_rules(keep_last=1, continuous_ms=WINDOW_MS), decisions
@@ -272,18 +333,102 @@ class World:
 
     def restore_trial(self) -> None:
         """Restore production into a cluster that goes on writing. Production may be lost at that moment."""
-        if len(self.clusters) < 3:
+        if len(self.clusters) < _MAX_CLUSTERS and self.production.is_archiving:
             old = self.production
             self._archive(old)
             lineage = old.lineage.derive_successor(f"bbb{len(self.clusters)}", old.store.index, "", old.store.index)
             store, old.is_running = copy.deepcopy(old.store), self.random.random() < 0.6
             store.index += 10**9
             trial = self._start_cluster(lineage, store)
-            if not old.is_running:
+            self._begin_archive(trial)
+            if old.is_running:
+                self.trials.append((old, trial))
+            else:
                 self.production, self._old_disk = trial, None
+
+    def check_repository(self) -> None:
+        """Let the coordinator of production look at a repository, as it does for `quiesce status`."""
+        site = self.random.choice(self.sites)
+        if self.production.is_archiving:
+            LineageRule(compute_window(site.repository)).record_trials(self.production.id)
+            for original, trial in self.trials:
+                if original is self.production and site.has_manifest(trial):
+                    self.seen_trials[site.location].add(trial.id)
+
+    def switch_over(self) -> None:
+        """Demote production, and promote a standby that has all its writes. The old primary keeps running."""
+        old = self.production
+        if len(self.clusters) >= _MAX_CLUSTERS or not old.is_archiving:
+            return
+        old.accepts_writes = False
+        self._archive(old)
+        demotion = old.files[-1]
+        if self.random.random() < 0.3:
+            # The standby applies an idle file between its first marker and its change of the role.
+            self._archive(old)
+        site = self.random.choice(self.sites)
+        if site is self.second:
+            self.copy()
+        promotion = self._promote(old, old.files[-1])
+        position = ChangePosition(demotion.indexes[-1])
+        marker = replace(promotion.marker, takeover=build_takeover(_follow_archive(old, demotion)))
+        PromotionMarkers(site.repository, old.id).put(marker, position)
+        promotion.marker_names.append(f"promotions/{old.id}/{position}.json")
+
+    def fail_over(self) -> None:
+        """Promote a standby that may lag. The old primary is lost, or is fenced, or keeps writing."""
+        old = self.production
+        if self._force_promotion(old):
+            old.is_running &= self.random.random() < 0.75
+            old.accepts_writes = self.random.random() < 0.7
+
+    def promote_obsolete_standby(self) -> None:
+        """Promote a standby of a cluster that has a successor already, or that was restored or set back."""
+        if others := [cluster for cluster in self.clusters if cluster is not self.production]:
+            self._force_promotion(self.random.choice(others))
+
+    def _force_promotion(self, old: Cluster) -> bool:
+        site = self.random.choice(self.sites)
+        files = [file for file in old.files if file.names and file.names[0] in site.ever_stored]
+        if len(self.clusters) >= _MAX_CLUSTERS or not files:
+            return False
+        self._promote(old, self.random.choice(files[-2:]))
+        return True
+
+    def _promote(self, old: Cluster, last_file: Stored) -> Promotion:
+        [last] = (state for state in old.states if state.log_index == last_file.indexes[-1])
+        store = _create_store()
+        for rid, body in last.records.items():
+            store.put(1, *rid, body)
+        seed_index = old.files[0].indexes[-1]
+        store.index = seed_index + 10**9
+        replication = _follow_archive(old, last_file)
+        seeded = old.lineage.derive_successor(f"ccc{len(self.clusters)}", seed_index, "", seed_index)
+        new = self._start_cluster(seeded.advance_ancestor(replication), store)
+        marker = PromotionMarker(new.id, takeover=build_takeover(replication))
+        promotion = Promotion(old, new, last, marker, [f"promotions/{old.id}/{new.id}.json"])
+        self.promotions.append(promotion)
+        self.production = new
+        self._old_disk = None
+        self.announce_promotions()
+        return promotion
+
+    def announce_promotions(self) -> None:
+        """Write the markers that are missing, except in a repository that is unreachable at this moment."""
+        for site in self.sites:
+            if self.random.random() < 0.8:
+                for promotion in self.promotions:
+                    with contextlib.suppress(DamagedObject):
+                        PromotionMarkers(site.repository, promotion.old.id).put(promotion.marker)
+
+    def lose_cluster(self) -> None:
+        if sum(cluster.is_running for cluster in self.clusters) > 1:
+            self._choose_cluster().is_running = False
 
     def set_back(self) -> None:
         """Copy the disks of production. The next time, start from that copy, and confirm a new lineage."""
+        if not self.production.is_archiving:
+            return
         lost, cluster, self._old_disk = self.production, self._old_disk, None
         if cluster is None or len(self.clusters) > 2:
             self._old_disk = copy.deepcopy(lost)
@@ -330,7 +475,8 @@ class World:
 
     def damage(self) -> None:
         site = self.random.choice(self.sites)
-        folder = self.random.choice(["changes"] * 5 + ["snapshots", "packs", "tables", "summaries", "ends", "starts"])
+        folders = ["snapshots", "packs", "tables", "summaries", "ends", "starts", "promotions"]
+        folder = self.random.choice(["changes"] * 5 + folders)
         if names := [info.name for info in site.list_objects(folder) if site.is_intact(info.name)]:
             name, kind = self.random.choice([*names, names[-1]]), self.random.choice(("vanish", "empty", "flip"))
             data = bytearray(site.objects.pop(name))

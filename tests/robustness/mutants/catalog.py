@@ -709,6 +709,13 @@ self.store.commit(self.pending.drain_to_batch(), state)
         changes={"roles.check_role_allows(working.state.replication, command)": "pass"},
     ),
     Mutant(
+        "history-ignores-the-takeover",
+        breaks="a time after a promotion restores the old primary",
+        kill="pytest tests/integration/test_histories.py",
+        where="quiesce_core.repository.archive.window:RecoveryRange.end_at",
+        changes={"min(self.end_ms, takeover.time_ms - 1)": "self.end_ms"},
+    ),
+    Mutant(
         "failover-reuses-record-ids",
         breaks="the id of a lost record names another record",
         kill="pytest tests/integration/nodes/state/test_standby.py -k forced_promotion",

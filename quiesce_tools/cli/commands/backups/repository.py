@@ -29,6 +29,7 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
 from quiesce_core.repository.archive.outline import describe_archive
+from quiesce_core.repository.archive.promotions import PromotionMarkers, list_marked_clusters
 from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.keys import keys as repository_keys
 from quiesce_core.repository.keys.encrypted import EncryptedStore
@@ -307,6 +308,10 @@ def copy_repository_snapshots(
             snapshot_id=f"of cluster {source_cluster}" if source_cluster else "to copy", repository=source.location
         )
     copied, change_files, throttle = list[str](), 0, Throttle(rate_limit)
+    # The markers come first, so that an interrupted copy does not offer the history of a replaced cluster.
+    for cluster_id in sorted(list_marked_clusters(source) & {manifest.cluster_id for manifest in manifests}):
+        with _collect_damage(damages):
+            PromotionMarkers(source, cluster_id).copy_to(destination)
     for manifest in manifests:
         with output.show_progress(f"Copy {manifest.snapshot_id}", unit="objects") as bar, _collect_damage(damages):
             if copy_snapshot(source, destination, manifest, bar.update, throttle):

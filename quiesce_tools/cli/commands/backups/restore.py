@@ -277,7 +277,9 @@ def restore_snapshot(
 def _restore_from_address(output: Output, source: Source, local: _LocalCluster, options: RestoreOptions) -> None:
     route = DirectRoute(source)
     manifest, point = route.find_point()
-    resolve_end = partial(resolve_target, route.repository, _END, snapshot_id=manifest.snapshot_id)
+    resolve_end = partial(
+        resolve_target, route.repository, _END, snapshot_id=manifest.snapshot_id, source_cluster=source.source_cluster
+    )
     _check_later_changes(output, source, manifest, resolve_end)
     print_point(output, point)
     with _suggest_earlier_snapshot(output, point):
@@ -560,7 +562,8 @@ def _restore_into_waiting_nodes(
     if earlier_request is None:
         with node_client() as client:
             _wait_for_members(client, addresses, wait)
-        _check_later_changes(output, source, manifest, lambda: get_snapshot(manifest.snapshot_id, at=_END).point)
+        get_end = partial(get_snapshot, manifest.snapshot_id, source_cluster=source.source_cluster, at=_END)
+        _check_later_changes(output, source, manifest, lambda: get_end().point)
     print_point(output, point)
     until = point and ChangePosition.from_message(point.position)
     has_changes = until is not None and until != ChangePosition(manifest.log_position.index)

@@ -1,0 +1,121 @@
+"""Markers of earlier versions, invalid markers and copies. tests/robustness/histories covers the rest of the rule."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from quiesce import reasons
+from quiesce.records.changes import END_OF_ENTRY, ChangePosition
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
+from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_target
+from quiesce_core.snapshot.containers import seal_json
+from quiesce_core.snapshot.lineage import Lineage
+from quiesce_core.snapshot.manifest import Ancestor, Takeover
+from quiesce_tools.cli.main import run
+from scripts.harness.archives import START_MS, make_change, publish_empty_snapshot, write_archive
+from tests.support.errors import raises_error
+
+pytestmark = pytest.mark.promise("P17")
+END = RecoveryTarget(end=True)
+EARLY = RecoveryTarget(time_ms=START_MS + 3_000)
+LATE = RecoveryTarget(time_ms=START_MS + 8_000)
+TAKEOVER = Takeover("old", "old", 4, END_OF_ENTRY, START_MS + 5_000)
+MARKER = PromotionMarker("new", "signature", TAKEOVER)
+MARKER_NAME = "promotions/old/new.json"
+EARLIER_MARKER = seal_json({"successor_id": "new", "signature": "signature"})
+
+
+@pytest.fixture
+def repository(tmp_path: Path) -> Repository:
+    """Cluster `old` writes up to the takeover, and is then idle until second 10."""
+    repository = open_repository(tmp_path / "repository", create=True)
+    publish_empty_snapshot(repository, "old", 1, cluster_name="shop", authority_fingerprints=["a" * 64])
+    end = write_archive(repository, "old", [make_change(index) for index in (2, 3, 4)]).read_end()
+    assert end is not None
+    Archive(repository, "old", lambda: START_MS + 10_000).append(end, [], ChangePosition(10), START_MS + 10_000)
+    return repository
+
+
+def add_descendant(repository: Repository, takeover: Takeover | None) -> Lineage:
+    ancestors = [Ancestor("old", 4, 4, takeover)]
+    return Lineage.from_manifest(
+        publish_empty_snapshot(repository, "new", 20, cluster_name="shop", ancestors=ancestors)
+    )
+
+
+def choose(repository: Repository, target: RecoveryTarget, **options: Any) -> str:
+    return resolve_target(repository, target, **options).cluster_id
+
+
+def check_history_ends_at_takeover(repository: Repository) -> None:
+    assert choose(repository, EARLY) == "old"
+    assert choose(repository, END) == find_snapshot(repository, "latest").cluster_id == "new"
+    for options in ({}, {"source_cluster": "shop"}, {"snapshot_id": "old-1"}):
+        with raises_error(reasons.outside_recovery_window, match="new took over.*--source-cluster id:old"):
+            choose(repository, LATE, **options)
+    assert choose(repository, LATE, source_cluster="old") == "old"
+
+
+def test_history_ends_at_the_takeover_also_in_a_copy(repository: Repository, tmp_path: Path) -> None:
+    add_descendant(repository, TAKEOVER)
+    PromotionMarkers(repository, "old").put(MARKER)
+    write_archive(repository, "old", [make_change(30)])
+    publish_empty_snapshot(repository, "old", 30, cluster_name="shop")
+    check_history_ends_at_takeover(repository)
+    assert choose(repository, END, snapshot_id="old-30") == "old"
+    assert run(["repository", "copy", repository.location, str(tmp_path / "copy")]) == 0
+    check_history_ends_at_takeover(open_repository(tmp_path / "copy"))
+
+
+def test_marker_of_an_earlier_version_counts_unless_it_hides_a_write(repository: Repository) -> None:
+    add_descendant(repository, None)
+    repository.objects.put_if_absent(MARKER_NAME, EARLIER_MARKER)
+    check_history_ends_at_takeover(repository)
+    write_archive(repository, "old", [make_change(30)])
+    with raises_error(reasons.several_clusters):
+        choose(repository, END)
+
+
+@pytest.mark.parametrize(
+    ("data", "has_trial"),
+    [
+        pytest.param(b"?", False, id="damaged"),
+        pytest.param(EARLIER_MARKER, False, id="no position"),
+        pytest.param(seal_json(replace(MARKER, takeover=replace(TAKEOVER, cluster_id="other"))), False, id="misplaced"),
+        pytest.param(seal_json(MARKER), True, id="names a trial"),
+        pytest.param(seal_json(PromotionMarker("new")), True, id="unsigned"),
+    ],
+)
+def test_invalid_marker_needs_a_choice(repository: Repository, data: bytes, has_trial: bool) -> None:
+    if has_trial:
+        add_descendant(repository, None)
+    repository.objects.put_if_absent(MARKER_NAME, data)
+    for target in (LATE, END):
+        with raises_error(reasons.several_clusters, match=f"--source-cluster old.*{MARKER_NAME}"):
+            choose(repository, target)
+        assert choose(repository, target, source_cluster="old") == "old"
+        assert choose(repository, target, lineage=Lineage("old", "shop")) == "old"
+
+
+@pytest.mark.parametrize("takeover", [TAKEOVER, None])
+def test_descendant_without_a_marker_is_another_history(repository: Repository, takeover: Takeover | None) -> None:
+    lineage = add_descendant(repository, takeover)
+    with raises_error(reasons.several_clusters, match="--source-cluster old.*--source-cluster new"):
+        choose(repository, END)
+    with raises_error(reasons.outside_recovery_window, match="--source-cluster id:old"):
+        choose(repository, LATE, lineage=lineage)
+    assert choose(repository, EARLY, lineage=lineage) == "old"
+
+
+def test_latest_is_refused_until_the_successor_has_a_snapshot(repository: Repository) -> None:
+    PromotionMarkers(repository, "old").put(MARKER)
+    with raises_error(reasons.several_clusters, match="replaced by new"):
+        find_snapshot(repository, "latest")
+    assert find_snapshot(repository, "latest", "old").snapshot_id == "old-1"
