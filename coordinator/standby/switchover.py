@@ -91,7 +91,8 @@ class StandbyService(StandbyServicer):
         policy = find_continuous_policy(await self._policies.load_policies())
         cancel = partial(self._cancel_token, replication, force=request.force)
         if request.force:
-            names = policy.repositories if policy else ()
+            # A marker that stays would end the history of this cluster in that repository.
+            names = self._repositories.configured
             await asyncio.gather(*(self._try_repository(name, cancel) for name in names))
         elif replication.role == CLUSTER_ROLE_DEMOTED:
             if replication.successor_id:

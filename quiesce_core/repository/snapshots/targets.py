@@ -81,21 +81,23 @@ def find_snapshot(
     window = compute_window(repository)
     rule = LineageRule(window)
     manifests = window.manifests
-    if not is_cluster_named(manifests, source_cluster):
-        manifests = [entry for entry in manifests if not rule.is_after_takeover(entry, lineage)]
+    is_named = is_cluster_named(manifests, source_cluster)
     own = [entry for entry in manifests if lineage and entry.complete and lineage.includes(entry)]
     if lineage and own and not source_cluster:
         manifests = own
         source_cluster = build_id_selector(min({entry.cluster_id for entry in own}, key=lineage.cluster_ids.index))
+    elif not is_named:
+        # If no snapshot remains, the check below names the successor.
+        manifests = [entry for entry in manifests if not rule.is_after_takeover(entry)] or manifests
     # Ids begin with the time, so an old manifest cannot matter.
     complete_ids = (
         entry.snapshot_id for entry in select_cluster_snapshots(manifests, source_cluster) if entry.complete
     )
     if (damaged_id := max(window.damaged_manifests, default="")) > max(complete_ids, default=""):
         raise window.damaged_manifests[damaged_id]
-    latest = find_latest_snapshot(manifests or window.manifests, source_cluster, repository.location)
+    latest = find_latest_snapshot(manifests, source_cluster, repository.location)
     newest_timeline = rule.select_timelines(source_cluster)[0]
-    if newest_timeline.takeover is not None:
+    if not is_named and (newest_timeline.takeover is not None or rule.is_after_takeover(latest, lineage)):
         raise rule.build_choice_error([newest_timeline])
     return latest
 

@@ -287,7 +287,7 @@ class _Checker:
             manifest = find_snapshot(self.site.repository, "latest", lineage=asker.lineage if asker else None)
         except QuiesceError:
             is_certain = self.lineages.is_single_history() and self.site.has_manifest(self.world.production)
-            if is_certain and not self.site.damaged:
+            if is_certain and not self.site.damaged and (asker is None or asker is self.world.production):
                 raise
             return
         if manifest.snapshot_id not in self.world.foreign_snapshots:

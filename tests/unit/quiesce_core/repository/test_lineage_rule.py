@@ -70,6 +70,8 @@ def test_history_ends_at_the_takeover_also_in_a_copy(repository: Repository, tmp
     publish_empty_snapshot(repository, "old", 30, cluster_name="shop")
     check_history_ends_at_takeover(repository)
     assert choose(repository, END, snapshot_id="old-30") == "old"
+    with raises_error(reasons.several_clusters, match="replaced by new"):
+        find_snapshot(repository, "latest", lineage=Lineage("old", "shop"))
     assert run(["repository", "copy", repository.location, str(tmp_path / "copy")]) == 0
     check_history_ends_at_takeover(open_repository(tmp_path / "copy"))
 
