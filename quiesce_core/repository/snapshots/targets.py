@@ -346,8 +346,12 @@ def _resolve_time(timeline: Timeline, time_ms: int) -> ResolvedTarget | None:
         return None
     # The archive has evidence about the clocks, and a single snapshot has none.
     part = max(reversed(parts), key=lambda part: part.span is not None)
+    jumps = [jump for span in timeline.outline.spans for jump in span.clock_jumps]
+    if part.span is None and any(jump.after_ms <= time_ms < jump.before_ms for jump in jumps):
+        # The clocks showed this time twice, and the snapshot may be from when they were behind.
+        return None
     point = _describe_range_point(timeline, part, _find_position(timeline.archive, part, time_ms), time_ms)
-    if any(jump.is_certain for span in timeline.outline.spans for jump in span.clock_jumps):
+    if any(jump.is_certain for jump in jumps):
         point.warnings.append("the clocks of the nodes jumped within this archive. The time is as they showed it")
     return point
 
