@@ -47,6 +47,7 @@ from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
 from quiesce_core.repository.archive.standby_reports import MAX_STANDBYS
 from quiesce_core.server.calls import Context
+from quiesce_core.snapshot.lineage import build_takeover
 
 STANDBY_SERVICE = standby_pb2.DESCRIPTOR.services_by_name["Standby"].full_name
 _CATCH_UP_POLL_S = 0.2
@@ -143,7 +144,8 @@ class StandbyService(StandbyServicer):
         policy = find_continuous_policy(await self._policies.load_policies())
         cancel = partial(self._cancel_token, replication, force=request.force)
         if request.force:
-            names = policy.repositories if policy else ()
+            # A marker that stays would end the history of this cluster in that repository.
+            names = self._repositories.configured
             await asyncio.gather(*(self._try_repository(name, cancel) for name in names))
         elif replication.role == CLUSTER_ROLE_DEMOTED:
             if replication.successor_id:
@@ -241,7 +243,8 @@ class StandbyService(StandbyServicer):
             successor_id = min(markers.list_successors() - {own_id}, default="")
             # Later writes show a cancellation even if its marker is missing.
             if not successor_id and not archive.has_data_changes(token.position):
-                successor_id = markers.put(sign_marker(source.cluster_id, own_id), token.position).successor_id
+                marker = sign_marker(source.cluster_id, own_id, takeover)
+                successor_id = markers.put(marker, token.position).successor_id
             if not successor_id:
                 detail = "the demotion was cancelled. Finish `quiesce standby demote --cancel`, and demote again"
                 raise reasons.role_change_refused(detail=detail)
@@ -249,6 +252,7 @@ class StandbyService(StandbyServicer):
                 raise reasons.standby_was_promoted(cluster_id=successor_id)
 
         await self._wait_for_catch_up(token.position, wait_ms)
+        takeover = build_takeover(await self._admin.get_replication())
         await self._repositories.get(source.repository).run(claim_demotion)
 
     async def _wait_for_catch_up(self, position: ChangePosition, wait_ms: int) -> None:
