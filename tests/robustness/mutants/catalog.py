@@ -792,7 +792,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="a failover loses writes that a readable repository contains",
         kill="pytest tests/e2e/standby/test_failover.py -k all_repositories",
         where="coordinator.standby.failover:Failover.catch_up",
-        changes={"target = max(": "target = min("},
+        changes={"max(end.position for end in self.archive_ends.values())": "ChangePosition(0)"},
     ),
     Mutant(
         "failover-ignores-versions-of-the-seed",
