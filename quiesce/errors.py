@@ -315,6 +315,12 @@ class WrongCluster(NotApplied, status=Status.FAILED_PRECONDITION, scope=Scope.CL
     """
 
 
+class ClusterReplaced(NotApplied, status=Status.FAILED_PRECONDITION, scope=Scope.CLUSTER):
+    """This cluster is out of date, because cluster {successor_id} is the primary now. Repeat the request there, and
+    begin a watch again with a scan. A client that has the addresses of both sites finds the new primary by itself.
+    """
+
+
 class InvalidRequest(NotApplied, status=Status.INVALID_ARGUMENT):
     """The request is not valid: {detail}."""
 

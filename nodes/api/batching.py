@@ -39,6 +39,7 @@ from quiesce.v1.record_pb2 import (
     LookupResponse,
     WriteRequest,
 )
+from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import OK, ClientLatencies, get_cancellation_code, is_client_request
@@ -211,7 +212,7 @@ class BatchExecutor:
     ) -> None:
         """Read single records from one view. Those that take too long for the event loop are read like single calls."""
         async with self._calls.admit_read(context) as timeout_s:
-            with await self._reads.open_view(READ_CONSISTENCY_LINEARIZABLE, timeout_s) as view:
+            with await self._reads.open_view(READ_CONSISTENCY_LINEARIZABLE, timeout_s, for_user_data=True) as view:
                 async with self._scheduler.run_inline(view, len(gets)):
                     _add_get_parts(view, gets, response, min(limit_bytes, BATCHED_RESPONSE_BYTES))
         for part_index in list(gets)[len(response.parts) :]:
@@ -255,7 +256,9 @@ def _is_small_write(request: WriteRequest) -> bool:
 
 
 def _reads_current_state(request: GetRequest) -> bool:
-    """Return whether a get reads the current state, so that it can share a view."""
+    """Return whether a get reads the current state of user data, so that it can share a view."""
+    if request.database == SYSTEM:
+        return False
     return request.consistency != READ_CONSISTENCY_STALE and not request.min_index and not request.view
 
 

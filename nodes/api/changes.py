@@ -27,6 +27,7 @@ from nodes.store.change_log import ChangeLogView, build_change_log_status
 from nodes.store.store import Store
 from quiesce import reasons
 from quiesce.errors import (
+    ClusterReplaced,
     DamagedStore,
     DiskFailed,
     InvalidRequest,
@@ -220,6 +221,7 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
         confirm_at_s = time.monotonic() + _PROGRESS_INTERVAL_S
         send_at_s, poll_interval_s = 0.0, _POLL_INTERVAL_S if request.database else _ARCHIVER_POLL_INTERVAL_S
         while True:
+            self._check_not_replaced(request, position)
             step = await self._send_next_answer(request, context, position, max_bytes, time.monotonic() >= send_at_s)
             if step.has_answer:
                 send_at_s = time.monotonic() + _PROGRESS_INTERVAL_S
@@ -232,6 +234,14 @@ class ChangesService(change_pb2_grpc.ChangesServicer):
                 # Otherwise a node that is cut off would report for ever that nothing happens.
                 await self._consensus.await_read_barrier(timeout_s=_CONSENSUS_TIMEOUT_S)
                 confirm_at_s = time.monotonic() + _PROGRESS_INTERVAL_S
+
+    def _check_not_replaced(self, request: WatchRequest, position: ChangePosition) -> None:
+        """Raise ClusterReplaced once a watch has the last write of a replaced cluster. The archiver continues."""
+        replication = self._state.store.state.replication
+        if not (request.database and replication.successor_id):
+            return
+        if position >= ChangePosition.from_message(replication.demoted_at):
+            raise ClusterReplaced(successor_id=replication.successor_id)
 
     def _check_may_serve(self) -> None:
         """Raise OutOfService if this node stops, or has diverged."""

@@ -117,7 +117,10 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
     ) -> database_pb2.ListDatabasesResponse:
         """List the databases of the caller."""
         async with self._calls.admit_read(context) as timeout_s:
-            with await self._reads.open_view(record_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s) as view:
+            # The list of all databases includes `system`, and the coordinator needs it in every role.
+            with await self._reads.open_view(
+                record_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s, for_user_data=not request.all
+            ) as view:
                 async with self._scheduler.run_inline(view):
                     listed = (
                         view.list_databases() if request.all else filter(_is_listed_by_default, view.list_databases())
@@ -130,7 +133,9 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
         """Return one database, even if it is being imported."""
         validate_database_name(request.name)
         async with self._calls.admit_read(context) as timeout_s:
-            with await self._reads.open_view(record_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s) as view:
+            with await self._reads.open_view(
+                record_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s, for_user_data=request.name != SYSTEM
+            ) as view:
                 async with self._scheduler.run_inline(view):
                     return view.get_database(request.name)
 

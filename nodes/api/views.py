@@ -25,11 +25,12 @@ from nodes.state.sessions import check_same_request
 from nodes.store import StoreView
 from nodes.store.engine import INDEXES, RECORDS
 from quiesce import reasons
-from quiesce.errors import DeadlineExceeded, QuiesceError
+from quiesce.errors import ClusterReplaced, DeadlineExceeded, QuiesceError
 from quiesce.limits import VIEW_S
 from quiesce.records.changes import WatchToken
 from quiesce.v1 import change_pb2, database_pb2, record_pb2
 from quiesce.v1.peer_pb2 import Outcome
+from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
@@ -75,17 +76,26 @@ class ViewProvider:
         self._applied = AppliedIndexWaiter(self._get_applied_index)
 
     async def open_view(
-        self, consistency: record_pb2.ReadConsistency.ValueType, timeout_s: float, min_index: int = 0
+        self,
+        consistency: record_pb2.ReadConsistency.ValueType,
+        timeout_s: float,
+        min_index: int = 0,
+        *,
+        for_user_data: bool = False,
     ) -> StoreView:
         """Return a view at log index `min_index` or later. The caller must close it (`with`).
 
         Raises:
             NoLeader, DeadlineExceeded: a majority did not confirm in time that this node is up to date.
             DeadlineExceeded: this node has not applied `min_index` in time.
+            ClusterReplaced: the read is linearizable and `for_user_data`, and a successor may have newer writes. The
+                cluster's own state stays readable, because its coordinator still archives, and reports its status.
         """
         deadline = time.monotonic() + timeout_s
         if consistency != record_pb2.READ_CONSISTENCY_STALE:
             await self._consensus.await_read_barrier(timeout_s=timeout_s)
+            if for_user_data and (successor_id := self._state.store.state.replication.successor_id):
+                raise ClusterReplaced(successor_id=successor_id)
         if min_index:
             await self._applied.wait(min_index, max(0.0, deadline - time.monotonic()))
         return self._state.store.open_view()
@@ -247,7 +257,7 @@ class OpenViews:
         """
         validate_database_name(request.database)
         async with self._calls.admit_scan(context) as timeout_s:
-            view = await self._reads.open_view(request.consistency, timeout_s, request.min_index)
+            view = await self._open_view(request, timeout_s)
             shared_view = SharedView(view, request.database)
             # Random, so that an id from before a restart never names a new view.
             view_id = 1 + secrets.randbelow((1 << 63) - 1)
@@ -270,6 +280,11 @@ class OpenViews:
                 self._shared_views.pop(view_id, None)
                 shared_view.close()
 
+    async def _open_view(self, request: ReadRequest | record_pb2.OpenViewRequest, timeout_s: float) -> StoreView:
+        return await self._reads.open_view(
+            request.consistency, timeout_s, request.min_index, for_user_data=request.database != SYSTEM
+        )
+
     def build_watch_token(self, view: StoreView) -> change_pb2.WatchToken | None:
         """Return the token from which a watch continues after a view, or None if the change log is off."""
         position = view.watch_position
@@ -285,7 +300,7 @@ class OpenViews:
         if not request.view:
             admit = self._calls.admit_scan if isinstance(request, _STREAMING_REQUESTS) else self._calls.admit_read
             async with admit(context) as timeout_s:
-                yield await self._reads.open_view(request.consistency, timeout_s, request.min_index)
+                yield await self._open_view(request, timeout_s)
             return
         async with self._calls.admit_read_in_view(context):
             shared_view = self._shared_views.get(request.view)

@@ -19,7 +19,7 @@ from quiesce import __version__, reasons
 from quiesce.addresses import split_address, to_client_address, to_internal_address
 from quiesce.errors import ClusterDegraded, InvalidRequest, QuiesceError, is_error
 from quiesce.v1 import node_pb2
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_STANDBY
 from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.snapshot.lineage import Lineage
@@ -77,6 +77,7 @@ class ClusterMembers:
         replication = store_state.replication
         # The identity of the node says only where a standby began.
         lineage = self._lineage.advance_ancestor(replication)
+        may_replace_source = replication.role == CLUSTER_ROLE_STANDBY and not replication.source.staging
         return node_pb2.MemberList(
             members=members,
             leader_id=self._consensus.get_status().leader_id,
@@ -84,6 +85,9 @@ class ClusterMembers:
             cluster_name=self._lineage.name,
             ancestors=map(_build_ancestor_message, lineage.ancestors),
             standby=replication.role == CLUSTER_ROLE_STANDBY,
+            primary_id=replication.source.cluster_id if may_replace_source else "",
+            demoted=replication.role == CLUSTER_ROLE_DEMOTED,
+            successor_id=replication.successor_id,
             removed_node_ids=current.removed if current is not None else (),
             replacements=current.replacements if current is not None else (),
             level=self._state.level,

@@ -288,6 +288,7 @@ class Client(BlockingClient[AsyncClient]):
         timeout_s: float = 10.0,
         attempt_timeout_s: float = ATTEMPT_TIMEOUT_S,
         name: str = "",
+        follow_primary: bool = True,
     ) -> None:
         """Create a client. AsyncClient describes the arguments."""
         super().__init__(
@@ -299,6 +300,7 @@ class Client(BlockingClient[AsyncClient]):
                 timeout_s=timeout_s,
                 attempt_timeout_s=attempt_timeout_s,
                 name=name,
+                follow_primary=follow_primary,
             )
         )
         self.admin = Admin(self._thread, self._async_client.admin)

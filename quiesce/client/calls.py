@@ -2,7 +2,7 @@
 
 `RetryState` decides how long an attempt may take, whether to retry, and which error to raise at the end. `Discovery`
 finds the members, follows which of them is drained, and probes nodes that do not serve until they serve again.
-`quiesce.client.routing` chooses the node.
+`quiesce.client.routing` chooses the node, and `quiesce.client.sites` chooses the cluster.
 """
 
 from __future__ import annotations
@@ -28,7 +28,9 @@ from quiesce.client.routing import (
     RoutingEvent,
     RoutingTarget,
 )
+from quiesce.client.sites import PrimaryTracker, choose_first_cluster
 from quiesce.errors import (
+    ClusterReplaced,
     DeadlineExceeded,
     NoAnswer,
     NoLeader,
@@ -48,6 +50,7 @@ from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials
 from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
 from quiesce.v1 import node_pb2
+from quiesce.v1.record_pb2 import READ_CONSISTENCY_LINEARIZABLE
 
 if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
@@ -56,26 +59,39 @@ ATTEMPT_TIMEOUT_S = 2.0
 ELECTION_WAIT_S = 5.0
 # The refusal of a retry says nothing about the attempts before it.
 LOST_ATTEMPT = "An attempt got no answer, and may have been applied"
+# The refusals of a cluster that is not the primary, and of addresses that the client's cluster no longer has.
+_ROLE_REFUSALS = (reasons.read_only_cluster, ClusterReplaced)
+_ADDRESS_REFUSALS = (WrongCluster, reasons.cluster_awaits_restore)
+# The part of its time for which a call waits for a promotion. It needs the rest on the new primary.
+_PROMOTION_WAIT_FRACTION = 0.8
 
 
 class CallDispatcher:
-    """The calls of one client to one cluster."""
+    """The calls of one client. They go to one cluster at a time."""
 
     def __init__(
-        self, seeds: list[str], credentials: Credentials, *, timeout_s: float, attempt_timeout_s: float
+        self,
+        seeds: list[str],
+        credentials: Credentials,
+        *,
+        timeout_s: float,
+        attempt_timeout_s: float,
+        follow_primary: bool,
     ) -> None:
         self.timeout_s = arguments.check_seconds("timeout_s", timeout_s)
         self._attempt_timeout_s = arguments.check_seconds("attempt_timeout_s", attempt_timeout_s)
         self._random = Random()  # noqa: S311  for load balancing, not for security
         self.connections = ConnectionPool(credentials)
         self.router = Router(seeds, self._random)
-        self.discovery = Discovery(self.router, self.connections)
+        self.tracker = PrimaryTracker(self.router, self.connections, self._move_to if follow_primary else None)
+        self.discovery = Discovery(self.router, self.connections, self.tracker)
         self._slots = {target: asyncio.Semaphore(CLIENT_REQUESTS) for target in RoutingTarget}
         # The node that gets the reads that wait now.
         self._batch_address: str | None = None
 
     async def close(self) -> None:
         """Cancel running calls and close the connections."""
+        await self.tracker.close()
         await self.discovery.close()
         await self.connections.close()
 
@@ -89,9 +105,15 @@ class CallDispatcher:
         attempts = self.new_retry_state(call.method.operation, call.idempotency)
         return await self.call_with_retries(build_selector(call), call.request, attempts)
 
-    async def call_leader(self, call: RpcCall[ResponseT], timeout_s: float | None = None) -> ResponseT:
-        """Make a call that only the leader answers."""
+    async def call_leader(
+        self, call: RpcCall[ResponseT], timeout_s: float | None = None, *, may_move: bool = False
+    ) -> ResponseT:
+        """Make a call that only the leader answers.
+
+        It continues on a new primary only with `may_move`, because a node id, for example, means another node there.
+        """
         attempts = self.new_retry_state(call.method.operation, call.idempotency, timeout_s)
+        attempts.may_move = may_move
         return await self.call_with_retries(build_selector(call), call.request, attempts, target=RoutingTarget.LEADER)
 
     async def call_with_retries(
@@ -105,18 +127,20 @@ class CallDispatcher:
         """Call until a node answers, an error cannot be retried, or the time is over."""
         await self.discovery.wait_for_members(attempts)
         self.discovery.refresh_members_if_stale()
+        attempts.cluster_id = attempts.cluster_id or self.connections.cluster_id
         slots = self._slots[target]
         await _acquire_request_slot(slots, attempts)
         try:
             while True:
                 address = await self._choose_next_node(target, attempts)
+                self._assign_cluster(attempts, request)
                 timeout_s = attempts.start_attempt(time.monotonic())
                 try:
                     response = await self.connections.call_unary(
                         address, select_method, request, attempts.operation, timeout_s
                     )
                 except QuiesceError as error:
-                    self.handle_failed_attempt(attempts, address, error)
+                    await self._prepare_retry(attempts, address, error)
                 else:
                     self.router.handle_event(NodeResponded(address), time.monotonic())
                     return response
@@ -139,6 +163,7 @@ class CallDispatcher:
         self.discovery.refresh_members_if_stale()
         while True:
             address = await self._choose_next_node(target, attempts)
+            self._assign_cluster(attempts, request)
             first_timeout_s = attempts.start_attempt(time.monotonic())
             responses = self.connections.read_stream(
                 address,
@@ -158,9 +183,61 @@ class CallDispatcher:
                     attempts.started_s = time.monotonic()
                 return
             except QuiesceError as error:
-                self.handle_failed_attempt(attempts, address, error, final=delivered)
+                await self._prepare_retry(attempts, address, error, final=delivered)
             finally:
                 await responses.aclose()
+
+    def _move_to(self, primary: node_pb2.MemberList) -> None:
+        """Send all further attempts to another cluster."""
+        self.connections.set_cluster_id(primary.cluster_id)
+        self._batch_address = None
+        self.router.forget_members()
+        self.discovery.update_members(primary)
+
+    def check_not_moved(self, cluster_id: str) -> None:
+        """Raise ClusterReplaced if the client has moved away from a cluster."""
+        if cluster_id in self.tracker.former_ids:
+            raise ClusterReplaced(successor_id=self.connections.cluster_id)
+
+    def _assign_cluster(self, attempts: RetryState, request: Any) -> None:
+        """Direct the next attempt to the current cluster.
+
+        Raises:
+            ClusterReplaced: the call belongs to a cluster that the client has left.
+            FailedAfterChange: that cluster may have applied the call, and the new one would not recognize the retry.
+        """
+        if self.tracker.former_ids:
+            if attempts.maybe_changed:
+                with wrap_errors_after_change(LOST_ATTEMPT):
+                    self.check_not_moved(attempts.cluster_id)
+            elif not attempts.may_move:
+                self.check_not_moved(attempts.cluster_id)
+            if getattr(request, "min_index", 0):
+                # The index may be from the log of a former cluster. A linearizable read is recent enough in any case.
+                request.min_index = 0
+                request.consistency = READ_CONSISTENCY_LINEARIZABLE
+        attempts.cluster_id = self.connections.cluster_id
+
+    async def _prepare_retry(
+        self, attempts: RetryState, address: str, error: QuiesceError, *, final: bool = False
+    ) -> None:
+        """Record a failed attempt. Raise the error of the call, unless another node or a new primary may answer."""
+        try:
+            self.handle_failed_attempt(attempts, address, error, final=final)
+        except NotApplied as refusal:
+            if final or not attempts.may_move or not await self.wait_for_primary(attempts, refusal):
+                raise
+
+    async def wait_for_primary(self, attempts: RetryState, refusal: NotApplied) -> bool:
+        """If a refusal shows that the primary may be elsewhere, search for it. Return whether to retry."""
+        if not attempts.cluster_id or not is_error(refusal, *_ROLE_REFUSALS, *_ADDRESS_REFUSALS):
+            return False
+        attempts.last_error = refusal
+        attempts.tried_in_round.clear()
+        deadline_s = attempts.started_s + attempts.timeout_s * _PROMOTION_WAIT_FRACTION
+        return await self.tracker.wait_for_primary(
+            attempts.cluster_id, deadline_s, expects_promotion=is_error(refusal, *_ROLE_REFUSALS)
+        )
 
     async def _choose_next_node(self, target: RoutingTarget, attempts: RetryState) -> str:
         """Return the next node to ask. If all nodes were asked already, pause first."""
@@ -211,10 +288,11 @@ class CallDispatcher:
             self.discovery.start_probing()
         if self.router.members_stale:
             self.discovery.refresh_members_if_stale()
+        is_down = is_unanswered(error) or isinstance(error, NoLeader)
+        if is_error(error, *_ROLE_REFUSALS, *_ADDRESS_REFUSALS) or (is_down and self.tracker.list_foreign_addresses()):
+            self.tracker.start_search()
         if final or not can_retry:
-            with wrap_errors_after_change(
-                LOST_ATTEMPT, has_changed=attempts.maybe_applied and attempts.idempotency is not Idempotency.READ_ONLY
-            ):
+            with wrap_errors_after_change(LOST_ATTEMPT, has_changed=attempts.maybe_changed):
                 raise attempts.choose_final_error(error, now_s)
 
 
@@ -319,6 +397,19 @@ class RetryState:
     contacted: dict[str, None] = field(default_factory=dict)
     # For error messages: the seconds of the whole call, if these attempts are a part of it.
     reported_timeout_s: float = 0.0
+    # The cluster that was asked last, and whether the call may continue on a cluster that has replaced it.
+    cluster_id: str = ""
+    may_move: bool = True
+
+    @property
+    def maybe_changed(self) -> bool:
+        """Whether a failed attempt may have changed something."""
+        return self.maybe_applied and self.idempotency is not Idempotency.READ_ONLY
+
+    def pin_to_cluster(self, cluster_id: str) -> None:
+        """Keep the call on the cluster from which its session or position comes. An empty id allows any cluster."""
+        self.cluster_id = cluster_id
+        self.may_move = not cluster_id
 
     def derive_with_timeout(self, timeout_s: float) -> RetryState:
         """Return the attempts for a part of this call. Their errors name the time and the nodes of the whole call."""
@@ -389,7 +480,7 @@ class RetryState:
         """
         addresses = ", ".join(self.contacted) or "any node"
         seconds = f"{round(waited_s or self.reported_timeout_s or self.timeout_s, 1):g}"
-        if self.maybe_applied and self.idempotency is not Idempotency.READ_ONLY:
+        if self.maybe_changed:
             return OutcomeUnknown(
                 detail=f"no answer from {addresses} within {seconds} s: {describe_failure(self.last_error)}"
             )
@@ -434,7 +525,8 @@ IDLE_S = 30.0
 class Discovery:
     """Asks nodes for the members, and whether they serve."""
 
-    def __init__(self, router: Router, connections: ConnectionPool) -> None:
+    def __init__(self, router: Router, connections: ConnectionPool, tracker: PrimaryTracker) -> None:
+        self._tracker = tracker
         self._router = router
         self._random = router.random
         self._connections = connections
@@ -446,7 +538,12 @@ class Discovery:
         self._drain_known = asyncio.Event()
         self._refreshed_s = self._last_used_s = 0.0
         self._closed = False
-        self.cluster_id: str | None = None
+        self._has_members = False
+
+    @property
+    def cluster_id(self) -> str | None:
+        """The id of the cluster that gets the calls, or None until its members are known."""
+        return self._connections.cluster_id if self._has_members else None
 
     async def wait_for_members(self, attempts: RetryState) -> None:
         """Wait until the members and the drained node are known, or until the call has no time left.
@@ -460,7 +557,7 @@ class Discovery:
             remaining_s = attempts.check_remaining_s(time.monotonic())
             # All callers share one task, because many tasks may make their first call at the same time.
             if self._discover_task is None or self._discover_task.done():
-                self._discover_task = asyncio.create_task(self._discover_members(self._seeds))
+                self._discover_task = asyncio.create_task(self._discover_cluster(grace_s=remaining_s / 4))
             discover_task = self._discover_task
             await asyncio.wait({discover_task}, timeout=remaining_s)
             if not discover_task.done() or (error := discover_task.result()) is None:
@@ -540,6 +637,15 @@ class Discovery:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
+    async def _discover_cluster(self, grace_s: float) -> QuiesceError | None:
+        """Choose the first cluster among those at the given addresses. Return the error if no node answers."""
+        survey = await self._tracker.survey_addresses(PROBE_TIMEOUT_S, grace_s)
+        if not survey.clusters:
+            return self._merge_discovery_errors(survey.errors)
+        self.update_members(choose_first_cluster(survey.clusters))
+        self._tracker.schedule_search()
+        return None
+
     async def _discover_members(self, addresses: Iterable[str]) -> QuiesceError | None:
         """Ask all addresses at once, and use the first answer. Return the error if no node answers.
 
@@ -581,7 +687,8 @@ class Discovery:
             WrongCluster: the node belongs to another cluster.
         """
         if self.cluster_id is None:
-            self.cluster_id = self._connections.cluster_id = member_list.cluster_id
+            self._connections.set_cluster_id(member_list.cluster_id)
+            self._has_members = True
         elif member_list.cluster_id != self.cluster_id:
             raise WrongCluster(actual=member_list.cluster_id, expected=self.cluster_id)
         members = tuple((member.node_id, member.address) for member in member_list.members)

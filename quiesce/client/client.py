@@ -78,11 +78,13 @@ class AsyncClient:
         timeout_s: float = 10.0,
         attempt_timeout_s: float = ATTEMPT_TIMEOUT_S,
         name: str = "",
+        follow_primary: bool = True,
     ) -> None:
         """Create a client. It connects on first use.
 
         Args:
             addresses: `host:port` of at least one node, as a list or separated by commas. The client finds the others.
+                If there is a standby, give the addresses of both sites. The client chooses the primary.
             ca: the file with the certificate of the cluster's authority, for TLS. Empty: no TLS. The default is
                 QUIESCE_CA, or else comes from the user's context with one of the addresses.
             token: the token of a user, or a function that returns the current one. Empty: none. The default is
@@ -92,6 +94,8 @@ class AsyncClient:
             attempt_timeout_s: seconds after which the first attempt is given up and another node is asked; at most a
                 third of `timeout_s`. After a timeout, the next attempt gets more time.
             name: the name of this client. The cluster stores it with the client's sessions.
+            follow_primary: move to a promoted standby at one of the addresses. Pass False in a program that administers
+                one particular cluster.
 
         Raises:
             SecretWithoutTls: there is a token, but no TLS.
@@ -101,7 +105,9 @@ class AsyncClient:
         self.timeout_s = timeout_s
         seeds = split_addresses(addresses)
         credentials = resolve_credentials(",".join(seeds), ca=ca, token=token, insecure=insecure)
-        self._calls = CallDispatcher(seeds, credentials, timeout_s=timeout_s, attempt_timeout_s=attempt_timeout_s)
+        self._calls = CallDispatcher(
+            seeds, credentials, timeout_s=timeout_s, attempt_timeout_s=attempt_timeout_s, follow_primary=follow_primary
+        )
         name = arguments.check_text("name", name or f"{socket.gethostname()}:{os.getpid()}", "a name for this client")
         self._writes = SessionWriter(self._calls, name)
         # For queries without a view, by the name of the database. The oldest comes first.
@@ -128,7 +134,7 @@ class AsyncClient:
 
     @property
     def cluster_id(self) -> str | None:
-        """The id of the cluster, or None before the first call. The client then refuses all other clusters."""
+        """The id of the cluster, or None before the first call. It changes only if the client follows the primary."""
         return self._calls.discovery.cluster_id
 
     # --- records
@@ -261,6 +267,7 @@ class AsyncClient:
         database: str,
         operations: Sequence[Operation],
         *,
+        cluster_id: str = "",
         database_id: int = 0,
         statement_id: int = 0,
         timeout_s: float | None = None,
@@ -273,6 +280,8 @@ class AsyncClient:
         Args:
             database: the name of the database.
             operations: 10,000 at most, for example `[create({"name": "Ada"}, class_name="Person")]`.
+            cluster_id: the client's `cluster_id` when the records were read. If the client has moved to a new primary
+                since then, the write fails with ClusterReplaced (default: the write follows the primary).
             database_id: the `id` of the database whose records were read. If another database has the name now, the
                 write fails with DatabaseReplaced (default: any database of this name).
             statement_id: writes with the same id are one statement for `quiesce history` and `quiesce undo`. Take it
@@ -291,7 +300,12 @@ class AsyncClient:
         database = arguments.check_database_name(database)
         return WriteResult.from_proto(
             await self._writes.write(
-                database, operations, timeout_s, database_id=database_id, statement_id=statement_id
+                database,
+                operations,
+                timeout_s,
+                cluster_id=cluster_id,
+                database_id=database_id,
+                statement_id=statement_id,
             )
         )
 
@@ -341,6 +355,7 @@ class AsyncClient:
         Raises:
             ChangeLogOff: no policy has turned the change log on.
             ChangesTrimmed: the changes after the token are no longer in the change log.
+            ClusterReplaced: a standby was promoted. Scan again, because the token is not valid on the new primary.
             WrongCluster: the token is from another cluster, for example from before a restore.
             UnknownDatabase: no database has the name, and all its changes were yielded.
         """
@@ -427,7 +442,7 @@ class AsyncClient:
         """
         arguments.check_text("name", name, "the name of a database")
         call = rpc.Databases.Create(name=name, importing=importing, request_id=request_id or uuid.uuid4().hex)
-        return await self._calls.call_leader(call)
+        return await self._calls.call_leader(call, may_move=True)
 
     async def drop_database(self, name: str) -> None:
         """Remove a database with all its records and definitions.
@@ -436,7 +451,7 @@ class AsyncClient:
             OutcomeUnknown: the answer was lost. The database may be removed some seconds later.
         """
         arguments.check_text("name", name, "the name of a database")
-        await self._calls.call_leader(rpc.Databases.Drop(name=name))
+        await self._calls.call_leader(rpc.Databases.Drop(name=name), may_move=True)
 
     async def create_class(
         self,
@@ -633,7 +648,7 @@ class AsyncClient:
             changes=arguments.check_list("changes", changes, "SchemaChange messages"),
             max_response_bytes=MESSAGE_BYTES,
         )
-        database = await self._calls.call_leader(call, timeout_s)
+        database = await self._calls.call_leader(call, timeout_s, may_move=True)
         with wrap_errors_after_change(
             "The schema was changed, except for an index", has_changed=len(call.request.changes) > 1
         ):
@@ -664,7 +679,7 @@ class AsyncClient:
         # A second attempt is refused. The definition then shows whether the change is applied.
         call.idempotency = Idempotency.IDEMPOTENT
         try:
-            definition = await self._calls.call_leader(call, timeout_s)
+            definition = await self._calls.call_leader(call, timeout_s, may_move=True)
         except (InvalidSchemaChange, FailedAfterChange) as error:
             retried = isinstance(error, FailedAfterChange)
             if retried and not isinstance(error.__cause__, InvalidSchemaChange):

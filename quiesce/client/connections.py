@@ -93,6 +93,12 @@ class ConnectionPool:
         self._channels: list[grpc.aio.Channel] = []
         self._closed = False
 
+    def set_cluster_id(self, cluster_id: str) -> None:
+        """Send further calls with this id. Waiting requests leave first, because a batch has only one id."""
+        self.read_batcher.flush()
+        self._write_batcher.flush()
+        self.cluster_id = cluster_id
+
     def get_connection(self, address: str) -> Connection:
         """Return the connection to an address."""
         if self._authorities and self._trusted_certificates != (certificates := self._authorities.load_certificates()):
@@ -165,12 +171,13 @@ class ConnectionPool:
         *,
         first_timeout_s: float,
         idle_timeout_s: float,
+        any_cluster: bool = False,
         metadata: Metadata = (),
     ) -> AsyncGenerator[Response, None]:
         """Yield the responses. The first may take `first_timeout_s`, each further one `idle_timeout_s`."""
         method = select_method(self.get_connection(address))
         # The stream as a whole has no deadline: it may last as long as answers arrive, and the caller may be slow.
-        stream = method(request, metadata=metadata + self._build_metadata())
+        stream = method(request, metadata=metadata + self._build_metadata(any_cluster=any_cluster))
         timeout_s = first_timeout_s
         try:
             while True:

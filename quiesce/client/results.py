@@ -127,8 +127,11 @@ async def scan_batches(
 
     The records after a failure may be of a later state than the records before it. So the caller must ask for it.
     """
+    cluster_id = ""
     while True:
         attempts = calls.new_retry_state("the scan", Idempotency.READ_ONLY, timeout_s)
+        # After a failover, the new primary may lack records that the scan has delivered.
+        attempts.pin_to_cluster(cluster_id)
         batches = calls.stream_with_retries(lambda node: node.packed_scan, request, attempts)
         resume_request: ScanRequest | None = None
         try:
@@ -149,6 +152,7 @@ async def scan_batches(
         if request.limit and not resume_request.limit:
             return
         request = resume_request
+        cluster_id = attempts.cluster_id
 
 
 def _build_resume_request(request: ScanRequest, batch: ScanResponse) -> ScanRequest | None:

@@ -149,6 +149,14 @@ class Router:
                 if peer := self._peers.get(address):
                     peer.failed_until, peer.not_serving_until = 0.0, now_s + BLOCK_S
 
+    def forget_members(self) -> None:
+        """Start again with the seeds, because the node ids and log indexes of one cluster mean nothing in another."""
+        self.leader = ""
+        self._peers = {address: _NodeHealth() for address in self.seeds}
+        self._addresses = {}
+        self._removed_ids = frozenset()
+        self._drain = _NO_DRAIN
+
     def mark_serving(self, address: str) -> None:
         """Record that a probe found that a node serves."""
         if address in self._peers:

@@ -23,7 +23,7 @@ from quiesce.client.calls import CallDispatcher, RetryState, is_outcome_ambiguou
 from quiesce.client.connections import Connection, Request, Response
 from quiesce.client.results import WriteResult
 from quiesce.client.single_reads import KnownDefinition, SingleRead, ViewNeeded, may_need_one_read
-from quiesce.errors import QuiesceError, ServerOverloaded, is_error
+from quiesce.errors import ClusterReplaced, QuiesceError, ServerOverloaded, is_error
 from quiesce.indexing import KeyInterval
 from quiesce.limits import INDEX_PAGE_ENTRIES, INDEX_RANGES, MESSAGE_BYTES
 from quiesce.records import RID, Record, arguments, encode_key
@@ -73,7 +73,13 @@ class StatementClient(Protocol):
     _definitions: dict[str, KnownDefinition]
 
     async def write(
-        self, database: str, operations: Sequence[Operation], *, database_id: int = 0, statement_id: int = 0
+        self,
+        database: str,
+        operations: Sequence[Operation],
+        *,
+        cluster_id: str = "",
+        database_id: int = 0,
+        statement_id: int = 0,
     ) -> WriteResult:
         """Apply operations as one transaction."""
 
@@ -269,6 +275,9 @@ class ClientDatabase:
 
     It stays with the database that its first view has found. If another database gets the name, later views and writes
     raise DatabaseReplaced, because the record ids and versions that were read mean nothing there.
+
+    A move to a new primary counts as the loss of the view, because a failover may have lost what the statement has read
+    or written. So a statement begins again if it has written nothing, and fails otherwise.
     """
 
     def __init__(self, client: StatementClient, loop: CoroutineRunner, name: str) -> None:
@@ -279,6 +288,8 @@ class ClientDatabase:
         self._view_error: QuiesceError | None = None
         # The id of the database in the first view. 0: there was no view yet.
         self._database_id = 0
+        # The cluster of the last view. Empty: there was none since the start, or since the last move.
+        self._cluster_id = ""
 
     @contextmanager
     def open_view(self) -> Iterator[ClientView]:
@@ -286,6 +297,11 @@ class ClientDatabase:
         node_view = self._loop.run(self._client._open_view(self._name))  # noqa: SLF001  one library
         self._open_views.add(node_view)
         try:
+            if self._cluster_id not in ("", node_view.cluster_id):
+                error = ClusterReplaced(successor_id=node_view.cluster_id)
+                self._record_move(error)
+                raise error
+            self._cluster_id = node_view.cluster_id
             if self._database_id not in (0, node_view.database.id):
                 raise reasons.database_replaced(database=self._name)
             self._database_id = node_view.database.id
@@ -303,7 +319,13 @@ class ClientDatabase:
         """Apply all writes exactly once, or none."""
         operations = build_operations(writes)
         return self._send_change(
-            self._client.write(self._name, operations, database_id=self._database_id, statement_id=statement_id)
+            self._client.write(
+                self._name,
+                operations,
+                cluster_id=self._cluster_id,
+                database_id=self._database_id,
+                statement_id=statement_id,
+            )
         )
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
@@ -313,7 +335,15 @@ class ClientDatabase:
     def _send_change(self, call: Coroutine[Any, Any, Result]) -> Result:
         if isinstance(self._loop, StatementThread):
             self._loop.has_sent_change = True
-        return self._loop.run(call)
+        try:
+            return self._loop.run(call)
+        except ClusterReplaced as error:
+            self._record_move(error)
+            raise
+
+    def _record_move(self, error: ClusterReplaced) -> None:
+        self._view_error = error
+        self._cluster_id = ""
 
 
 class ClientView(DatabaseView):
@@ -426,7 +456,8 @@ class NodeView:
     """One state of a database, which a node keeps open for this client. All reads see this state.
 
     It ends if the node fails, stops, is drained by an operator, or gets no read for a minute. Then reads raise the
-    reason, and `end_error` has it. A backup does not end it.
+    reason, and `end_error` has it. A backup does not end it. Neither does a move of the client to a new primary: the
+    reads name no cluster, because the random id of the view is exact enough.
     """
 
     @classmethod
@@ -436,15 +467,17 @@ class NodeView:
         request = record_pb2.OpenViewRequest(database=database, max_response_bytes=MESSAGE_BYTES)
         open_stream = calls.stream_with_retries(lambda node: node.records.OpenView, request, attempts)
         response = await anext(open_stream)
-        return cls(calls, attempts.address, open_stream, response)
+        return cls(calls, attempts.cluster_id, attempts.address, open_stream, response)
 
     def __init__(
         self,
         calls: CallDispatcher,
+        cluster_id: str,
         address: str,
         open_stream: AsyncGenerator[record_pb2.OpenViewResponse, None],
         response: record_pb2.OpenViewResponse,
     ) -> None:
+        self.cluster_id = cluster_id
         self.database = response.database
         self.definition_digest = response.definition_digest
         self.end_error: QuiesceError | None = None
@@ -466,7 +499,7 @@ class NodeView:
             timeout_s = attempts.check_remaining_s(time.monotonic())
             try:
                 return await self._calls.connections.call_unary(
-                    self._address, select_method, request, _OPERATION, timeout_s
+                    self._address, select_method, request, _OPERATION, timeout_s, any_cluster=True
                 )
             except ServerOverloaded as error:
                 attempts.last_error = error
@@ -481,7 +514,13 @@ class NodeView:
         attempts = self._prepare_read(request)
         timeout_s = attempts.timeout_s
         responses = self._calls.connections.read_stream(
-            self._address, select_method, request, _OPERATION, first_timeout_s=timeout_s, idle_timeout_s=timeout_s
+            self._address,
+            select_method,
+            request,
+            _OPERATION,
+            first_timeout_s=timeout_s,
+            idle_timeout_s=timeout_s,
+            any_cluster=True,
         )
         try:
             async for response in responses:

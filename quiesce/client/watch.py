@@ -90,10 +90,14 @@ async def stream_changes(calls: CallDispatcher, request: WatchRequest) -> AsyncG
     fruitless_streams = 0
     while True:
         attempts = calls.new_retry_state("the watch", Idempotency.READ_ONLY)
+        attempts.pin_to_cluster(request.after.cluster_id)
         responses = join_fragments(calls.stream_with_retries(build_selector(call), request, attempts))
         answer_count = 0
         try:
             async for response in responses:
+                if not response.changes:
+                    # An old primary that is not fenced would report progress for ever.
+                    calls.check_not_moved(attempts.cluster_id)
                 answer_count += 1
                 request.after.CopyFrom(response.token)
                 yield response

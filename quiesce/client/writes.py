@@ -3,6 +3,9 @@
 The cluster keeps the outcome of each write so that it recognises a repeated request. It keeps an outcome until the
 client acknowledges the answer. The client therefore acknowledges the greatest number up to which it has every answer
 (Ongaro, "Consensus: Bridging Theory and Practice", 6.3).
+
+A session belongs to one cluster. A promoted standby has the writes of the old primary, but not its sessions. So a write
+is sent to a new primary only if the old primary has certainly not applied it.
 """
 
 from __future__ import annotations
@@ -20,9 +23,11 @@ from quiesce.client.routing import RoutingTarget
 from quiesce.errors import (
     FINAL_OUTCOME_FIELD,
     BatchTooLarge,
+    ClusterReplaced,
     FailedAfterChange,
     InvalidRequest,
     NoAnswer,
+    NotApplied,
     NotAuthenticated,
     OutcomeUnknown,
     QuiesceError,
@@ -42,7 +47,8 @@ SESSION_WINDOW = 1024
 class ClientSession:
     """Assigns the sequence numbers of a session's writes, and tracks which writes are open."""
 
-    def __init__(self, session_id: int, window: int = SESSION_WINDOW) -> None:
+    def __init__(self, session_id: int, window: int = SESSION_WINDOW, *, cluster_id: str = "") -> None:
+        self.cluster_id = cluster_id
         self.session_id = session_id
         self._window = window
         self._next_sequence = 1
@@ -61,6 +67,11 @@ class ClientSession:
         outcomes after the oldest open write, also those of settled writes.
         """
         return self._window - (self._next_sequence - 1 - self.acknowledged_through)
+
+    def check_cluster(self, required_id: str) -> None:
+        """Raise ClusterReplaced if a write requires another cluster than the session's. An empty id allows any."""
+        if required_id not in ("", self.cluster_id):
+            raise ClusterReplaced(successor_id=self.cluster_id)
 
     def allocate_sequence(self) -> int:
         """Return the number of a new write. Call this only if `free_slots` is above 0."""
@@ -127,6 +138,7 @@ class SessionWriter:
         operations: Iterable[Operation],
         timeout_s: float | None,
         *,
+        cluster_id: str = "",
         database_id: int = 0,
         statement_id: int = 0,
     ) -> WriteResponse:
@@ -137,8 +149,22 @@ class SessionWriter:
             WriteRequest, database_id=database_id, statement_id=statement_id, database=database, operations=operations
         )
         while True:
+            try:
+                return await self._write_in_session(request, call_attempts, cluster_id)
+            except NotApplied as refusal:
+                # The session stores the refusal, so even a retry on the same cluster needs a new sequence number.
+                if not await self._calls.wait_for_primary(call_attempts, refusal):
+                    raise
+
+    async def _write_in_session(
+        self, request: WriteRequest, call_attempts: RetryState, required_cluster_id: str
+    ) -> WriteResponse:
+        """Send a write to the current cluster. `call_attempts.cluster_id` names the cluster that has got it, if any."""
+        while True:
+            call_attempts.cluster_id = ""
             session = await self._wait_for_session_slot(call_attempts)
             try:
+                session.check_cluster(required_cluster_id)
                 attempts = call_attempts.derive_with_timeout(
                     call_attempts.check_remaining_s(time.monotonic()) * (1 - SETTLE_TIME_FRACTION)
                 )
@@ -146,7 +172,9 @@ class SessionWriter:
                 # Another write can have its number.
                 self._wake_waiting_writes()
                 raise
-            pending = _PendingWrite(session, session.allocate_sequence(), database)
+            call_attempts.cluster_id = session.cluster_id
+            attempts.pin_to_cluster(session.cluster_id)
+            pending = _PendingWrite(session, session.allocate_sequence(), request.database)
             request.session_id = session.session_id
             request.sequence = pending.sequence
             request.acknowledged_through = session.acknowledged_through
@@ -230,10 +258,11 @@ class SessionWriter:
         """Close a number, and return the answer to its write. The answer has no records if nothing was applied.
 
         Raises:
-            OutcomeUnknown: the cluster did not answer, refused to answer, or has deleted the outcome.
+            OutcomeUnknown: the cluster did not answer, refused to answer, has deleted the outcome, or was replaced.
             QuiesceError: the error with which the write was refused.
         """
         session = pending.session
+        attempts.pin_to_cluster(session.cluster_id)
         request = WriteRequest(
             database=pending.database,
             session_id=session.session_id,
@@ -254,6 +283,10 @@ class SessionWriter:
             if error.fields.pop(FINAL_OUTCOME_FIELD, None):
                 pending.close()
                 raise error from None
+            if session.cluster_id in self._calls.tracker.former_ids:
+                # The new primary takes no more changes from the old one, so a read there is final.
+                pending.close()
+                raise OutcomeUnknown(detail="another cluster has become the primary meanwhile") from None
             if error.retryable or is_outcome_ambiguous(error):
                 attempts.maybe_applied = True
                 raise attempts.build_timeout_error() from None
@@ -291,6 +324,8 @@ class SessionWriter:
 
     async def _wait_for_session_slot(self, attempts: RetryState) -> ClientSession:
         """Return the session as soon as it accepts another write."""
+        if self._session is not None and self._session.cluster_id in self._calls.tracker.former_ids:
+            self._session = None
         while (session := self._session) is None or session.free_slots <= self._woken_waiters:
             if session is None:
                 await self._wait_for_session(attempts)
@@ -353,7 +388,7 @@ class SessionWriter:
             )
         except QuiesceError as error:
             return error
-        self._session = ClientSession(response.session_id)
+        self._session = ClientSession(response.session_id, cluster_id=attempts.cluster_id)
         return None
 
 

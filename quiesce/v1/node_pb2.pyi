@@ -790,6 +790,9 @@ class MemberList(_message.Message):
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     ANCESTORS_FIELD_NUMBER: _builtins.int
     STANDBY_FIELD_NUMBER: _builtins.int
+    DEMOTED_FIELD_NUMBER: _builtins.int
+    SUCCESSOR_ID_FIELD_NUMBER: _builtins.int
+    PRIMARY_ID_FIELD_NUMBER: _builtins.int
     REPLACEMENTS_FIELD_NUMBER: _builtins.int
     leader_id: _builtins.int
     """0: no leader is known."""
@@ -805,6 +808,12 @@ class MemberList(_message.Message):
     """The name that the operator chose."""
     standby: _builtins.bool
     """The cluster is a standby, so the index of an ancestor still advances."""
+    demoted: _builtins.bool
+    """The cluster was a primary, and refuses writes."""
+    successor_id: _builtins.str
+    """The promoted standby that has replaced this cluster. Empty: none is known."""
+    primary_id: _builtins.str
+    """Only for a standby that is not for staging: the cluster that it follows."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
@@ -834,11 +843,14 @@ class MemberList(_message.Message):
         cluster_name: _builtins.str = ...,
         ancestors: _abc.Iterable[Global___ClusterAncestor] | None = ...,
         standby: _builtins.bool = ...,
+        demoted: _builtins.bool = ...,
+        successor_id: _builtins.str = ...,
+        primary_id: _builtins.str = ...,
         replacements: _abc.Iterable[Global___NodeReplacement] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["level", b"level"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ancestors", b"ancestors", "applied_index", b"applied_index", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "drained_node_id", b"drained_node_id", "leader_id", b"leader_id", "level", b"level", "members", b"members", "removed_node_ids", b"removed_node_ids", "replacements", b"replacements", "standby", b"standby"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ancestors", b"ancestors", "applied_index", b"applied_index", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "demoted", b"demoted", "drained_node_id", b"drained_node_id", "leader_id", b"leader_id", "level", b"level", "members", b"members", "primary_id", b"primary_id", "removed_node_ids", b"removed_node_ids", "replacements", b"replacements", "standby", b"standby", "successor_id", b"successor_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -43,12 +43,15 @@ STREAM_IDLE_S = 60.0
 
 
 class DaemonClient(AsyncClient):
-    """A client that presents the certificate of this daemon, unless it gets other `credentials`."""
+    """A client that presents the certificate of this daemon, unless it gets other `credentials`.
+
+    It never follows a promotion, because a daemon works for its own cluster in every role.
+    """
 
     admin: DaemonAdmin
 
     def __init__(self, addresses: str | Sequence[str], credentials: Credentials | None = None, **options: Any) -> None:
-        super().__init__(addresses, **(credentials or get_daemon_credentials()), **options)
+        super().__init__(addresses, follow_primary=False, **(credentials or get_daemon_credentials()), **options)
         self.admin = DaemonAdmin(self._calls)
 
 

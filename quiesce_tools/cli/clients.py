@@ -10,8 +10,8 @@ from quiesce_tools.cli.options import TIMEOUT_S, find_credentials
 
 
 def connect_cluster(addresses: str, timeout_s: float = TIMEOUT_S) -> Client:
-    """Return a new client of the nodes."""
-    client = Client(addresses, timeout_s=timeout_s, **find_credentials(addresses))
+    """Return a new client of the nodes. It never moves, so all steps of a command reach the same cluster."""
+    client = Client(addresses, timeout_s=timeout_s, follow_primary=False, **find_credentials(addresses))
     return click.get_current_context().with_resource(client)
 
 

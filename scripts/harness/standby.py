@@ -45,7 +45,7 @@ def wait_for_indexes(standby: RunningCluster) -> None:
 def read_newest_status(cluster: RunningCluster) -> NodeStatus:
     """Return the status of a node that has all confirmed writes."""
     with cluster.client() as client:
-        client.list_databases()
+        client.list_databases(all=True)
         statuses = [status for _, status in client.admin.statuses() if isinstance(status, NodeStatus)]
     return max(statuses, key=lambda status: status.applied_index)
 

@@ -56,7 +56,7 @@ def show_status(output: Output, cluster: str, coordinator: str) -> int:
 
 async def read_health(cluster: str, coordinator: str) -> tuple[HealthReport, HealthState]:
     """Return the result of `fetch_health`, with the credentials of the running command."""
-    async with AsyncClient(cluster, name="quiesce status", **find_credentials(cluster)) as client:
+    async with AsyncClient(cluster, name="quiesce status", follow_primary=False, **find_credentials(cluster)) as client:
         return await fetch_health(client, cluster, coordinator, find_credentials(coordinator), refresh=True)
 
 

@@ -92,7 +92,7 @@ def switch_under_load(old: Cluster, new: Cluster, first_number: int) -> list[Wri
             for writer in writers:
                 writer.end()
         with new.client() as new_client:
-            assert contents(new_client) == contents(client)
+            assert contents(new_client) == contents(client, stale=True)
     assert all(is_error(error, reasons.read_only_cluster) for writer in writers for error in writer.failures)
     assert (accepts_writes(old), accepts_writes(new)) == (False, True)
     return writers
@@ -175,8 +175,8 @@ def test_unreadable_repository_prevents_promotion(primary: Cluster, standby: Clu
     wait_until_restorable(primary)
     old_id = read_newest_status(primary).cluster_id
     with primary.client() as old, standby.client() as new:
-        assert len(contents(old).keys() & contents(new).keys()) == 20, "no id is used twice"
-        late_ids = contents(old).keys() - contents(new).keys()
+        assert len(contents(old, stale=True).keys() & contents(new).keys()) == 20, "no id is used twice"
+        late_ids = contents(old, stale=True).keys() - contents(new).keys()
     primary.kill()
     differences = Shop(standby).try_run(
         "snapshots", "diff", "--at", "end", "--source-cluster", old_id, "--database", DATABASE, "--records"

@@ -47,9 +47,9 @@ def write_people(client: Client, count: int, *, database: str = DATABASE) -> lis
     return made
 
 
-def contents(client: Client, database: str = DATABASE) -> dict[RID, tuple[int, bytes]]:
+def contents(client: Client, database: str = DATABASE, *, stale: bool = False) -> dict[RID, tuple[int, bytes]]:
     """Return every record of a database, as (version, body)."""
-    return {record.rid: (record.version, record.body) for record in client.scan(database)}
+    return {record.rid: (record.version, record.body) for record in client.scan(database, stale=stale)}
 
 
 @dataclass(eq=False)

@@ -87,7 +87,7 @@ class FakeRecordsNode:
             self.calls, reads, proposals, self.scheduler, latencies, scan_stall_s=stall_s
         )
 
-    async def open_view(self, *_: object) -> StoreView:
+    async def open_view(self, *_: object, **_options: object) -> StoreView:
         return self.replica.state.store.open_view()
 
     async def open_client_view(self) -> tuple[int, asyncio.Task[None]]:

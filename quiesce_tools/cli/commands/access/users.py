@@ -227,7 +227,9 @@ def login(output: Output, user: str | None, password_file: TextIO | None, cluste
     user = user or output.prompt_user_name()
     name, _ = _find_tls_context(cluster)
     token = connect_cluster(cluster, _PASSWORD_TIMEOUT_S).users.log_in(user, read_password(password_file))
-    with Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster) | {"token": token.token}) as client:
+    with Client(
+        cluster, timeout_s=TIMEOUT_S, follow_primary=False, **find_credentials(cluster) | {"token": token.token}
+    ) as client:
         _store_token(name, token.token, client.admin.members().cluster_id)
     output.print_result(
         {"user": user, "context": name, "info": token.info},
@@ -247,7 +249,12 @@ def logout(output: Output, cluster: str) -> None:
     if context.token:
         # The token may have expired, or may be revoked. The token of `quiesce init` has no user.
         with (
-            Client(cluster, timeout_s=TIMEOUT_S, **find_credentials(cluster) | {"token": context.token}) as client,
+            Client(
+                cluster,
+                timeout_s=TIMEOUT_S,
+                follow_primary=False,
+                **find_credentials(cluster) | {"token": context.token},
+            ) as client,
             suppress_errors(NotAuthenticated, reasons.unknown_token, reasons.unknown_user),
         ):
             client.users.revoke_tokens()

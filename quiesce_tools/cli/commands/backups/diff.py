@@ -78,7 +78,9 @@ def run_diff(
         else:
             # With the address of a repository, the option has not looked for a cluster.
             cluster = cluster or resolve_addresses(click.get_current_context(), "cluster")
-            client = stack.enter_context(Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)))
+            client = stack.enter_context(
+                Client(cluster, timeout_s=LONG_TIMEOUT_S, follow_primary=False, **find_credentials(cluster))
+            )
             view = _open_live_view(stack, client, database)
             diff = DatabaseDiff(PointView(before.database), view, classes)
             after_text = "now"

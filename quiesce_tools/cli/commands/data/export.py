@@ -122,7 +122,9 @@ class _ExportedDatabase:
         return opened
 
     async def export_from_cluster(self, export: Callable[[ExportClient], Awaitable[Report]]) -> Report:
-        async with AsyncClient(self.cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(self.cluster)) as client:
+        async with AsyncClient(
+            self.cluster, timeout_s=LONG_TIMEOUT_S, follow_primary=False, **find_credentials(self.cluster)
+        ) as client:
             return await export(client)
 
 

@@ -354,7 +354,10 @@ async def _import_locally(
     file_only = options.dry_run and not options.merge
     try:
         async with AsyncClient(
-            cluster, timeout_s=DRY_RUN_TIMEOUT_S if file_only else TIMEOUT_S, **find_credentials(cluster)
+            cluster,
+            timeout_s=DRY_RUN_TIMEOUT_S if file_only else TIMEOUT_S,
+            follow_primary=False,
+            **find_credentials(cluster),
         ) as client:
             await client.list_databases()
     except (Unavailable, DeadlineExceeded):
@@ -364,7 +367,9 @@ async def _import_locally(
             f"No node answers, so only the file is checked, and not whether database `{database}` exists."
         )
         return await import_database(None, file, database, options, progress=progress)
-    async with AsyncClient(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
+    async with AsyncClient(
+        cluster, timeout_s=LONG_TIMEOUT_S, follow_primary=False, **find_credentials(cluster)
+    ) as client:
         return await import_database(client, file, database, options, progress=progress)
 
 

@@ -225,7 +225,7 @@ class FakeLog:
         self.proposed.append(len(writes))
         return self.replica(*(Command(write=WriteRequest.FromString(one)) for one in writes))
 
-    async def open_view(self, consistency: ReadConsistency.ValueType, *_: object) -> StoreView:
+    async def open_view(self, consistency: ReadConsistency.ValueType, *_: object, **_options: object) -> StoreView:
         self.barriers += consistency != READ_CONSISTENCY_STALE
         return self.replica.state.store.open_view()
 

@@ -30,7 +30,7 @@ class ViewTrackingNode(FakeRecordsNode):
         super().__init__(replica, threads, stall_s=0.02)
         self.views: list[StoreView] = []
 
-    async def open_view(self, *_: object) -> StoreView:
+    async def open_view(self, *_: object, **_options: object) -> StoreView:
         self.views.append(await super().open_view())
         return self.views[-1]
 

@@ -1,0 +1,230 @@
+"""Finds the primary among the clusters at a client's addresses, and follows it after a promotion.
+
+A client uses one cluster at a time, and sends that cluster's id with each call. `choose_first_cluster` and
+`choose_next_cluster` are the rules, and `PrimaryTracker` applies them in the background, so calls pay nothing for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from itertools import takewhile
+
+from quiesce.client.connections import ConnectionPool
+from quiesce.client.routing import Router
+from quiesce.errors import QuiesceError
+from quiesce.rpc import methods_pb2 as rpc
+from quiesce.v1.node_pb2 import MemberList
+
+# An old primary that is not fenced refuses nothing, so only a regular search finds its successor.
+SEARCH_INTERVAL_S = 5.0
+# The minimum time between two searches while calls fail.
+_SEARCH_PAUSE_S = 0.3
+_ANSWER_TIMEOUT_S = 1.0
+
+
+def _accepts_writes(cluster: MemberList) -> bool:
+    return not (cluster.standby or cluster.demoted)
+
+
+def _collect_addresses(cluster: MemberList) -> set[str]:
+    return {member.address for member in cluster.members}
+
+
+def _list_replaced_ids(cluster: MemberList) -> list[str]:
+    """Return the ancestors that promotions have replaced since the last restore, the nearest first."""
+    # A standby has not replaced its own primary yet.
+    ancestors = cluster.ancestors[1:] if cluster.primary_id else cluster.ancestors
+    return [ancestor.cluster_id for ancestor in takewhile(lambda ancestor: ancestor.HasField("takeover"), ancestors)]
+
+
+def _is_trial_of(cluster: MemberList, original: MemberList) -> bool:
+    """Return whether a cluster was restored from the history of another one, and runs beside it."""
+    followed_ids = {cluster.primary_id, *_list_replaced_ids(cluster)}
+    restored_ids = (ancestor.cluster_id for ancestor in cluster.ancestors if ancestor.cluster_id not in followed_ids)
+    source_id = next(restored_ids, None)
+    if source_id not in (original.cluster_id, *_list_replaced_ids(original)):
+        return False
+    # A restore or a salvage that takes over an address of the original is its replacement.
+    return _collect_addresses(cluster).isdisjoint(_collect_addresses(original))
+
+
+def choose_first_cluster(clusters: Sequence[MemberList]) -> MemberList:
+    """Return the cluster for a new client: the newest primary, if there is one. Among equals, the first one wins."""
+    replaced_ids = {cluster_id for cluster in clusters for cluster_id in _list_replaced_ids(cluster)}
+
+    def list_drawbacks(cluster: MemberList) -> list[bool]:
+        """The most serious drawback comes first."""
+        is_trial = any(_is_trial_of(cluster, other) for other in clusters)
+        is_replaced = bool(cluster.successor_id) or cluster.cluster_id in replaced_ids
+        return [is_trial, is_replaced, cluster.standby, cluster.demoted, not cluster.leader_id]
+
+    return min(clusters, key=list_drawbacks)
+
+
+def choose_next_cluster(current_id: str, clusters: Sequence[MemberList]) -> MemberList | None:
+    """Return the cluster to which a client must move, or None if it stays.
+
+    A client moves to a cluster that has replaced its own through one or more promotions. A client that is on a standby,
+    because no primary answered at its start, counts as a client of that standby's primary.
+    """
+    primary_id = current_id
+    for cluster in clusters:
+        # A node without a leader may have missed the promotion of its own cluster.
+        if cluster.cluster_id == current_id and cluster.primary_id and cluster.leader_id:
+            primary_id = cluster.primary_id
+
+    def is_candidate(cluster: MemberList) -> bool:
+        if cluster.cluster_id == current_id or cluster.standby:
+            return False
+        if cluster.cluster_id == primary_id:
+            return _accepts_writes(cluster)
+        return primary_id in _list_replaced_ids(cluster)
+
+    candidates = list(filter(is_candidate, clusters))
+    return choose_first_cluster(candidates) if candidates else None
+
+
+@dataclass(slots=True)
+class AddressSurvey:
+    """What the addresses of a client have answered."""
+
+    # The newest answer of each cluster, in the order of the addresses.
+    clusters: list[MemberList] = field(default_factory=list)
+    errors: list[QuiesceError] = field(default_factory=list)
+
+
+class PrimaryTracker:
+    """Asks the addresses that the application gave for their clusters, and decides when the client moves.
+
+    Args:
+        move: makes the client use another cluster. None: the client stays with its first cluster.
+    """
+
+    def __init__(self, router: Router, connections: ConnectionPool, move: Callable[[MemberList], None] | None) -> None:
+        self._router = router
+        self._connections = connections
+        self._move = move
+        # The clusters from which the client has moved away.
+        self.former_ids: set[str] = set()
+        # The cluster that has last answered at each address.
+        self._cluster_ids: dict[str, str] = {}
+        self._search_task: asyncio.Task[bool] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._next_search_s = 0.0
+
+    async def close(self) -> None:
+        """Stop searching."""
+        self._move = None
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._search_task is not None:
+            self._search_task.cancel()
+            await asyncio.gather(self._search_task, return_exceptions=True)
+
+    def list_foreign_addresses(self) -> list[str]:
+        """Return the given addresses that no member has. They belong to another site, or are aliases in DNS."""
+        return [address for address in self._router.seeds if address not in self._router.addresses]
+
+    def _has_other_site(self) -> bool:
+        own_id = self._connections.cluster_id
+        return any(self._cluster_ids.get(address) != own_id for address in self.list_foreign_addresses())
+
+    async def survey_addresses(self, timeout_s: float, grace_s: float) -> AddressSurvey:
+        """Ask all addresses at once. After the first answer, wait at most `grace_s` for other clusters.
+
+        A hanging node causes no delay if another node of its cluster answers, and knows a leader.
+        """
+        survey = AddressSurvey()
+        answers: dict[str, MemberList] = {}
+        awaited = set(self._router.seeds)
+
+        async def ask(address: str) -> None:
+            try:
+                answer = await self._connections.call(address, rpc.Node.ListMembers(), timeout_s, any_cluster=True)
+            except QuiesceError as error:
+                survey.errors.append(error)
+            else:
+                answers[address] = answer
+                self._cluster_ids[address] = answer.cluster_id
+                if answer.leader_id:
+                    awaited.difference_update(_collect_addresses(answer))
+            awaited.discard(address)
+
+        tasks = [asyncio.create_task(ask(address)) for address in self._router.seeds]
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(None) as grace:
+                    for finished in asyncio.as_completed(tasks):
+                        await finished
+                        if not awaited:
+                            break
+                        if answers and grace.when() is None:
+                            grace.reschedule(asyncio.get_running_loop().time() + grace_s)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        survey.clusters = _keep_newest([answers[address] for address in self._router.seeds if address in answers])
+        return survey
+
+    def schedule_search(self) -> None:
+        """Plan the next regular search, if the client has the addresses of another site."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._move is not None and self._has_other_site():
+            self._timer = asyncio.get_running_loop().call_later(SEARCH_INTERVAL_S, self.start_search)
+
+    def start_search(self) -> asyncio.Task[bool] | None:
+        """Search in the background. Concurrent callers share the returned task. None: this client never moves."""
+        if self._move is None:
+            return None
+        if self._search_task is None or self._search_task.done():
+            self._search_task = asyncio.create_task(self._search(self._move))
+        return self._search_task
+
+    async def wait_for_primary(self, cluster_id: str, deadline_s: float, *, expects_promotion: bool) -> bool:
+        """After a cluster has refused a call, search for the primary. Return whether another attempt is useful.
+
+        With `expects_promotion`, a client that knows another site searches until the deadline, and otherwise only once.
+        """
+        while cluster_id not in self.former_ids:
+            remaining_s = deadline_s - time.monotonic()
+            if remaining_s <= 0 or (search := self.start_search()) is None:
+                break
+            await asyncio.wait({search}, timeout=remaining_s)
+            if not (expects_promotion and self._has_other_site()):
+                break
+            if search.done() and search.result():
+                # The demotion was cancelled, or the client's own cluster was promoted.
+                return True
+        return cluster_id in self.former_ids
+
+    async def _search(self, move: Callable[[MemberList], None]) -> bool:
+        """Move if there is a new primary. Return whether the client's cluster then accepts writes."""
+        try:
+            await asyncio.sleep(max(0.0, self._next_search_s - time.monotonic()))
+            self._next_search_s = time.monotonic() + _SEARCH_PAUSE_S
+            survey = await self.survey_addresses(_ANSWER_TIMEOUT_S, _ANSWER_TIMEOUT_S)
+            if (primary := choose_next_cluster(self._connections.cluster_id, survey.clusters)) is not None:
+                self.former_ids.add(self._connections.cluster_id)
+                # A client returns to the standby on which it began if that is promoted later.
+                self.former_ids.discard(primary.cluster_id)
+                move(primary)
+        finally:
+            self.schedule_search()
+        own_id = self._connections.cluster_id
+        return any(cluster.cluster_id == own_id and _accepts_writes(cluster) for cluster in survey.clusters)
+
+
+def _keep_newest(answers: Sequence[MemberList]) -> list[MemberList]:
+    """Return one answer for each cluster, because a node that lags may still report an earlier role."""
+    newest: dict[str, MemberList] = {}
+    for answer in answers:
+        known = newest.setdefault(answer.cluster_id, answer)
+        if (answer.applied_index, answer.leader_id) > (known.applied_index, known.leader_id):
+            newest[answer.cluster_id] = answer
+    return list(newest.values())
