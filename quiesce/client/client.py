@@ -270,6 +270,7 @@ class AsyncClient:
         cluster_id: str = "",
         database_id: int = 0,
         statement_id: int = 0,
+        statement_continues: bool = False,
         timeout_s: float | None = None,
     ) -> WriteResult:
         """Apply operations (of `quiesce.records`) as one transaction: all of them, or none.
@@ -286,6 +287,7 @@ class AsyncClient:
                 write fails with DatabaseReplaced (default: any database of this name).
             statement_id: writes with the same id are one statement for `quiesce history` and `quiesce undo`. Take it
                 from `quiesce.records.changes.generate_statement_id` (default: the write is a statement of its own).
+            statement_continues: the statement has further writes. A failover that loses them names the statement.
             timeout_s: seconds for the whole call (default: the client's timeout).
 
         Returns:
@@ -306,6 +308,7 @@ class AsyncClient:
                 cluster_id=cluster_id,
                 database_id=database_id,
                 statement_id=statement_id,
+                statement_continues=statement_continues,
             )
         )
 

@@ -80,6 +80,7 @@ class StatementClient(Protocol):
         cluster_id: str = "",
         database_id: int = 0,
         statement_id: int = 0,
+        statement_continues: bool = False,
     ) -> WriteResult:
         """Apply operations as one transaction."""
 
@@ -315,7 +316,9 @@ class ClientDatabase:
         """Return whether a view has ended with this error."""
         return error is self._view_error or any(error is view.end_error for view in self._open_views)
 
-    def write_records(self, writes: Sequence[RecordWrite], statement_id: int) -> Sequence[tuple[RID, int]]:
+    def write_records(
+        self, writes: Sequence[RecordWrite], statement_id: int, *, continues: bool = False
+    ) -> Sequence[tuple[RID, int]]:
         """Apply all writes exactly once, or none."""
         operations = build_operations(writes)
         return self._send_change(
@@ -325,6 +328,7 @@ class ClientDatabase:
                 cluster_id=self._cluster_id,
                 database_id=self._database_id,
                 statement_id=statement_id,
+                statement_continues=continues,
             )
         )
 
