@@ -216,8 +216,8 @@ class AsyncUsers:
         """
         require_tls(self._calls.connections.credentials, "password")
         call = rpc.Users.LogIn(name=name, password=password)
-        # Only users may ask for the members. So ask the nodes that the caller has named, which name the leader.
-        addresses = deque(self._calls.router.seeds)
+        # Only users may ask for the members. So ask the nodes that are known so far, which name the leader.
+        addresses = deque(self._calls.router.addresses)
         attempts = self._calls.new_retry_state(call.method.operation, call.idempotency)
         while True:
             # A busy node takes seconds to check a password, and counts an abandoned attempt as a failed one.

@@ -10,7 +10,6 @@ import re
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -55,7 +54,7 @@ class StoreClient:
         return Scan(batch for batch in batches)
 
     def watch(self, database: str, *, after: WatchToken, progress: bool) -> Iterator[WatchEvent]:
-        calls: Any = SimpleNamespace(new_retry_state=lambda *_: None, stream_with_retries=self._stream_until_idle)
+        calls: Any = Mock(stream_with_retries=self._stream_until_idle)
         events = stream_events(calls, build_watch_request(database, after), progress=progress)
         while True:
             yield self._loop.run_until_complete(anext(events))
