@@ -171,7 +171,7 @@ class RunningCoordinator:
             self._server.admission,
         )
         self._backups = BackupHandler(client, backups, repositories, context.lineage_checker, config.timeouts)
-        self._statements = StatementSearch(client, context.lineage_checker)
+        self._statements = StatementSearch(client, context.lineage_checker, context.policies.is_archive_paused)
         processes = RecoveryProcesses(
             cluster=config.cluster,
             repositories=repositories,

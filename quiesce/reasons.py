@@ -381,6 +381,25 @@ def schema_change_not_undone(*, statement: object, database: object, remedy: obj
 
 
 @_row(NotApplied, Status.FAILED_PRECONDITION)
+def undo_in_selection(*, statement: object, undone: object) -> None:
+    """The selected time contains statement {statement}, which is the undo of {undone}. Reverting it would bring the
+    undone changes back. Nothing was changed.
+
+    To repeat or finish that undo, give an earlier `--since` that includes its statements. To undo only newer
+    statements, give a later one. To revert the undo itself, give its id.
+    """
+
+
+@_row(NotApplied, Status.FAILED_PRECONDITION)
+def promotion_not_archived() -> None:
+    """The writes since the promotion of this cluster are not archived yet, so an undo could overwrite them. Nothing was
+    changed.
+
+    Resume the policy with continuous backup: `quiesce policies update NAME --resume`. Then repeat the undo.
+    """
+
+
+@_row(NotApplied, Status.FAILED_PRECONDITION)
 def statement_running(*, statement: object) -> None:
     """Statement {statement} still writes, so an undo would revert only a part of it. Nothing was changed.
 

@@ -9,7 +9,7 @@ from functools import partial
 import msgspec
 from google.protobuf.json_format import MessageToDict
 
-from coordinator.policies.policies import BackupPolicy
+from coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from coordinator.policies.spec import decode_spec
 from coordinator.state.documents import ConfirmedDocumentStore, DocumentClass, StoredDocument, retry_on_conflict
 from quiesce import reasons
@@ -40,6 +40,11 @@ class PolicyStore(ConfirmedDocumentStore[BackupPolicy]):
         """Write a policy if it has not changed since it was read."""
         await super().compare_and_set(entry, value)
         self.changed.set()
+
+    async def is_archive_paused(self) -> bool:
+        """Return whether a policy has continuous backup, and is paused."""
+        policy = find_continuous_policy(await self.load_policies())
+        return policy is not None and policy.paused
 
     async def add_policy(self, policy: BackupPolicy) -> None:
         """Write a new policy.

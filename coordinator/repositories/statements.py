@@ -1,4 +1,4 @@
-"""Searches the archive of this cluster for `quiesce history` and `quiesce undo`.
+"""Searches the history of this cluster, and of the primaries before it, for `quiesce history` and `quiesce undo`.
 
 A user asks right after a mistake, when the archive is seconds behind. So each search first waits until the archive has
 all writes that were confirmed before the call (neondatabase/neon#2579).
@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from coordinator.repositories.access import Lane, RepositoryHandle
 from coordinator.repositories.lineage import LineageChecker
-from coordinator.state.change_log import fetch_change_log
+from coordinator.state.change_log import fetch_change_log, is_unchanged_since_promotion
 from quiesce import reasons
 from quiesce.errors import ArchiveDiverged, QuiesceError, is_error, suppress_errors
 from quiesce.limits import ARCHIVE_WAIT_S, RECOVERY_S, SNAPSHOT_READ_S
@@ -22,13 +22,14 @@ from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import clock_ms, format_duration, format_time
 from quiesce.v1.change_pb2 import ChangeLogStatus
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, StatementSummary
-from quiesce.v1.recovery_pb2 import RecoverRequest
+from quiesce.v1.recovery_pb2 import ArchiveRange, RecoverRequest
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce.v1.snapshot_records_pb2 import OpenSnapshotDatabaseRequest
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.undo_selection import resolve_undo
 from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.chain import ArchiveChain, open_chain
 from quiesce_core.repository.snapshots.targets import find_point
 from quiesce_core.server.access import CALLER
 from quiesce_core.server.daemon_client import DaemonClient
@@ -45,11 +46,17 @@ _HISTORY_S = SNAPSHOT_READ_S - ARCHIVE_WAIT_S - 5
 
 
 class StatementSearch:
-    """Finds statements and times in the archive of the running cluster. Searches raise ChangeLogOff and NoArchive."""
+    """Finds statements and times in the archive of the running cluster. Searches raise ChangeLogOff and NoArchive.
 
-    def __init__(self, client: DaemonClient, lineage_checker: LineageChecker) -> None:
+    `is_archive_paused` returns whether the policy with continuous backup is paused.
+    """
+
+    def __init__(
+        self, client: DaemonClient, lineage_checker: LineageChecker, is_archive_paused: Callable[[], Awaitable[bool]]
+    ) -> None:
         self._client = client
         self._lineage_checker = lineage_checker
+        self._is_archive_paused = is_archive_paused
 
     async def find_point(
         self, repository: RepositoryHandle, request: RecoverRequest | OpenSnapshotDatabaseRequest, lineage: Lineage
@@ -91,14 +98,15 @@ class StatementSearch:
         """Answer a request. If the archive stays behind, the answer has a warning. Raises HistoryTimeout."""
         warnings, timeline_id = [], await self._lineage_checker.fetch_timeline_id()
         try:
-            await self._wait_for_archive(repository, timeline_id, request.until_ms)
+            if not await self._is_paused_since_promotion(await self._fetch_change_log()):
+                await self._wait_for_archive(repository, timeline_id, request.until_ms)
         except QuiesceError as error:
             if not is_error(error, reasons.archive_behind):
                 raise
             warnings.append(error.message())
         timeout = reasons.history_timeout(seconds=_HISTORY_S)
         response = await self._search(
-            repository, timeline_id, lambda archive: read_history(archive, request, _HISTORY_S / 2), _HISTORY_S, timeout
+            repository, timeline_id, lambda chain: read_history(chain, request, _HISTORY_S / 2), _HISTORY_S, timeout
         )
         response.warnings.extend(warnings)
         return response
@@ -108,10 +116,18 @@ class StatementSearch:
 
         Raises:
             ArchiveBehind: the archive may lack a part of a statement, or later writes.
+            PromotionNotArchived: the cluster has changed since its promotion, and its policy is still paused.
             StatementRunning: a statement still writes.
             QuiesceError: the errors of `resolve_undo`. Statements in databases of other users are unknown.
         """
         timeline_id = await self._lineage_checker.check_archive(repository)
+        change_log = await self._fetch_change_log()
+        if await self._is_paused_since_promotion(change_log):
+            if not await is_unchanged_since_promotion(self._client, change_log):
+                raise reasons.promotion_not_archived()
+            unarchived = ArchiveRange(timeline_id=timeline_id, after=change_log.enabled_at)
+            await self._find_statements(repository, timeline_id, request, unarchived)
+            return
         now_ms = (await self._wait_for_archive(repository, timeline_id)).time_ms
         total = await self._find_statements(repository, timeline_id, request)
         if now_ms - total.last_ms < _QUIET_S * 1000:
@@ -130,8 +146,20 @@ class StatementSearch:
             repository, await self._lineage_checker.fetch_timeline_id(), extra_s=_ARCHIVER_START_S
         )
 
+    async def _is_paused_since_promotion(self, change_log: ChangeLogStatus) -> bool:
+        return await self._has_archived_nothing_since_promotion(change_log) and await self._is_archive_paused()
+
+    async def _has_archived_nothing_since_promotion(self, change_log: ChangeLogStatus) -> bool:
+        if change_log.HasField("archived"):
+            return False
+        return bool((await self._lineage_checker.fetch_lineage()).list_takeovers())
+
     async def _find_statements(
-        self, repository: RepositoryHandle, timeline_id: str, request: RecoverRequest
+        self,
+        repository: RepositoryHandle,
+        timeline_id: str,
+        request: RecoverRequest,
+        unarchived: ArchiveRange | None = None,
     ) -> StatementSummary:
         caller = CALLER.get()
 
@@ -140,7 +168,11 @@ class StatementSearch:
 
         timeout = reasons.recovery_too_large(limit=format_duration(RECOVERY_S))
         await self._search(
-            repository, timeline_id, lambda archive: resolve_undo(archive, request, is_allowed), RECOVERY_S, timeout
+            repository,
+            timeline_id,
+            lambda chain: resolve_undo(chain, request, is_allowed, unarchived),
+            RECOVERY_S,
+            timeout,
         )
         return request.undo.resolved.total
 
@@ -151,13 +183,18 @@ class StatementSearch:
         wait_s = ARCHIVE_WAIT_S + extra_s
         change_log, deadline_s = await self._fetch_change_log(), time.monotonic() + wait_s
         last = ChangePosition.from_message(change_log.last)
+        # Just after the policy of a promoted standby is resumed, its archiver has not written the first file yet.
+        is_starting = (
+            await self._has_archived_nothing_since_promotion(change_log) and not await self._is_archive_paused()
+        )
         while True:
             end = await repository.in_lane(Lane.SEARCHES).run(lambda opened: Archive(opened, timeline_id).read_end())
             if end is None:
-                raise reasons.no_archive(repository=repository.location)
-            if end.position >= last or 0 < until_ms < end.time_ms:
+                if not is_starting or time.monotonic() > deadline_s:
+                    raise reasons.no_archive(repository=repository.location)
+            elif end.position >= last or 0 < until_ms < end.time_ms:
                 return change_log
-            if time.monotonic() > deadline_s:
+            elif time.monotonic() > deadline_s:
                 raise reasons.archive_behind(
                     repository=repository.location, time=format_time(end.time_ms), seconds=wait_s
                 )
@@ -173,11 +210,12 @@ class StatementSearch:
         self,
         repository: RepositoryHandle,
         timeline_id: str,
-        search: Callable[[Archive], Result],
+        search: Callable[[ArchiveChain], Result],
         timeout_s: float,
         timeout: QuiesceError,
     ) -> Result:
         """Run a search in a thread. It stops at its next file after the deadline, or after the caller has gone."""
+        takeovers = (await self._lineage_checker.fetch_lineage()).list_takeovers()
         deadline_s, is_abandoned = time.monotonic() + timeout_s, threading.Event()
 
         def check_deadline() -> None:
@@ -186,7 +224,7 @@ class StatementSearch:
 
         try:
             return await repository.in_lane(Lane.SEARCHES).run(
-                lambda opened: search(Archive(opened, timeline_id, on_read=check_deadline))
+                lambda opened: search(open_chain(Archive(opened, timeline_id, on_read=check_deadline), takeovers))
             )
         finally:
             is_abandoned.set()

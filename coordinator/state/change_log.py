@@ -36,6 +36,20 @@ async def fetch_log_end(client: DaemonClient, cluster_id: str) -> ChangePosition
     return token.position
 
 
+async def is_unchanged_since_promotion(client: DaemonClient, change_log: ChangeLogStatus) -> bool:
+    """Return whether the change log reaches back to the promotion of the cluster, and has no change of a database."""
+    start = WatchToken(client.cluster_id or "", ChangePosition.from_message(change_log.complete_after))
+    has_promotion = False
+    async with contextlib.aclosing(client.admin.watch_all(start)) as responses:
+        async for response in responses:
+            if any(change.database for change in response.changes):
+                return False
+            has_promotion |= any(change.event.promoted for change in response.changes)
+            if ChangePosition.from_message(response.token.position) >= ChangePosition.from_message(change_log.last):
+                return has_promotion
+    raise NoLeader
+
+
 async def has_diverged(
     client: DaemonClient,
     cluster_id: str,

@@ -155,13 +155,20 @@ class ArchiveSupervisor:
         raise WorkPostponed
 
     async def _turn_off(self) -> None:
-        # Without the document, no coordinator has turned the change log on.
-        for entry in await self._states.load_all():
-            self._leadership.check_is_leader()
-            await self._client.admin.set_change_log(enabled=False)
-            hit_failpoint("archive.disabled")
+        entries = await self._states.load_all()
+        # Without the document, no coordinator has turned the change log on. But a promotion may have.
+        if not entries and not await self._has_change_log_of_promotion():
+            return
+        self._leadership.check_is_leader()
+        await self._client.admin.set_change_log(enabled=False)
+        hit_failpoint("archive.disabled")
+        for entry in entries:
             await self._states.remove(entry)
-            log.info("continuous backup is off")
+        log.info("continuous backup is off")
+
+    async def _has_change_log_of_promotion(self) -> bool:
+        was_standby = (await self._client.admin.get_replication()).HasField("source")
+        return was_standby and (await fetch_change_log(self._client)).enabled
 
     async def _load_or_begin_state(self, spec: PolicySpec) -> ArchiveState:
         location, cluster_id = self._context.get_repository(spec.repository).location, self._client.cluster_id or ""

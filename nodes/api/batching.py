@@ -18,7 +18,7 @@ import structlog
 
 from nodes.api.validation import validate_get_request
 from nodes.api.views import ReadScheduler, ViewProvider
-from nodes.api.writes import WriteHandler, has_put, is_control_write, may_use_reserve
+from nodes.api.writes import WriteHandler, is_control_write, may_use_reserve, needs_restore_right
 from nodes.serving.calls import ClientCalls, get_remaining_timeout_s
 from nodes.serving.proposals import Proposer, build_outcome_error
 from nodes.store import StoreView
@@ -251,7 +251,7 @@ class BatchExecutor:
 
 def _is_small_write(request: WriteRequest) -> bool:
     """Return whether a write can share a log entry. One that puts records back needs another right."""
-    return request.ByteSize() <= _SMALL_WRITE_BYTES and not has_put(request)
+    return request.ByteSize() <= _SMALL_WRITE_BYTES and not needs_restore_right(request)
 
 
 def _reads_current_state(request: GetRequest) -> bool:

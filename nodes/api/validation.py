@@ -16,7 +16,15 @@ from nodes.state.commands import encode_rejecting_unknown_fields
 from nodes.store import StoreView
 from quiesce import reasons
 from quiesce.errors import BatchTooLarge, InvalidRequest
-from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, INDEX_BUILD_BATCH_RECORDS, INDEX_RANGES, RECORD_BYTES
+from quiesce.limits import (
+    BATCH_BYTES,
+    BATCH_OPERATIONS,
+    GET_IDS,
+    INDEX_BUILD_BATCH_RECORDS,
+    INDEX_RANGES,
+    RECORD_BYTES,
+    UNDO_STATEMENTS,
+)
 from quiesce.records.temporary_ids import is_valid_temporary_id
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.unicode import to_lower_case
@@ -184,6 +192,8 @@ def validate_and_encode_write(request: record_pb2.WriteRequest) -> bytes:
         raise InvalidRequest(detail="the batch is empty")
     if (count := len(request.operations)) > BATCH_OPERATIONS:
         raise BatchTooLarge(size=count, unit="operations", limit=BATCH_OPERATIONS)
+    if len(request.undoes) > UNDO_STATEMENTS:
+        raise BatchTooLarge(size=len(request.undoes), unit="undone statements", limit=UNDO_STATEMENTS)
     if request.session_id and request.sequence <= request.acknowledged_through:
         raise InvalidRequest(
             detail=f"sequence {request.sequence} is not above acknowledged_through, {request.acknowledged_through}"

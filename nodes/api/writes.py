@@ -23,9 +23,9 @@ _LARGE_WRITE_BYTES = 64 << 10
 _PUT_TAG = Operation(put=Put()).SerializeToString()[:-1]
 
 
-def has_put(request: WriteRequest) -> bool:
-    """Return whether a write puts records back. Such a write needs `WriteHandler.execute`, which checks its right."""
-    return any(operation.HasField("put") for operation in request.operations)
+def needs_restore_right(request: WriteRequest) -> bool:
+    """Return whether a write puts records back, or claims to be an undo. `WriteHandler.execute` checks its right."""
+    return bool(request.undoes) or any(operation.HasField("put") for operation in request.operations)
 
 
 def may_use_reserve(request: WriteRequest) -> bool:
@@ -70,12 +70,13 @@ class WriteHandler:
         """Check one write of an admitted call, propose it, and return its result.
 
         Raises:
-            NotAllowed: it puts records back, and the caller may not do that.
+            NotAllowed: it puts records back or claims to be an undo, and the caller may not do that.
         """
         await self._reads.wait_for_session(request.session_id, context)
         encoded = self.validate_and_encode(request)
         # The search is much faster than the loop over the operations.
-        if _PUT_TAG not in encoded or not has_put(request):
+        is_ordinary = _PUT_TAG not in encoded and not request.undoes
+        if is_ordinary or not needs_restore_right(request):
             return await self._propose_write(encoded, request, context)
         self._put_access.authorize_request(request, context)
         propose_with_audit = self._put_access.wrap_with_audit(partial(self._propose_write, encoded))

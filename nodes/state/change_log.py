@@ -53,11 +53,25 @@ def apply_change_log_command(working: WorkingState, command: Command, position: 
     elif not command.set_change_log.enabled:
         delete_change_log(working)
     elif working.state.change_log is None:
-        working.store.engine.create_change_family()
-        limit_bytes, time_ms = command.set_change_log.limit_bytes, _get_calendar_ms(command)
-        working.set_change_log(
-            ChangeLogState(position, position, position, limit_bytes=limit_bytes, time_ms=time_ms, clock_ms=time_ms)
-        )
+        _create_change_log(working, command, position, command.set_change_log.limit_bytes)
+
+
+def begin_at_promotion(working: WorkingState, command: Command, position: ChangePosition) -> None:
+    """Turn the change log on, so that the history continues that of the old primary without a gap.
+
+    The event shows to readers of the archive that no write of this cluster is missing before it. The leader sets the
+    size limit when it next looks for changes to trim.
+    """
+    _create_change_log(working, command, position.previous(), limit_bytes=0)
+    append_event(working, position, LogEvent(promoted=True))
+
+
+def _create_change_log(working: WorkingState, command: Command, after: ChangePosition, limit_bytes: int) -> None:
+    working.store.engine.create_change_family()
+    time_ms = _get_calendar_ms(command)
+    working.set_change_log(
+        ChangeLogState(after, after, after, limit_bytes=limit_bytes, time_ms=time_ms, clock_ms=time_ms)
+    )
 
 
 def delete_change_log(working: WorkingState) -> None:
@@ -153,6 +167,8 @@ def record_write(
         write_set.meta,
     )
     # Joined messages are one message.
+    if command.write.undoes:
+        value += Change(undoes=command.write.undoes).SerializeToString(deterministic=True)
     if schema.dictionary_prefixes:
         _add_key_owners(owners := Change(), schema, write_set.indexes)
         value += owners.SerializeToString(deterministic=True)

@@ -146,7 +146,8 @@ def _apply_atomically(working: WorkingState, command: Command, kind: str | None,
     databases_before = working.state.databases
     try:
         outcome = _dispatch_command(working, command, kind, position)
-        if working.state.change_log is not None:
+        # What a promotion changes in the definitions is no statement, and is before the cluster's first snapshot.
+        if working.state.change_log is not None and kind != "change_role":
             # Only these commands change index entries. No earlier change is pending then.
             entries = working.pending.families[INDEXES] if kind in _DIRECT_STORE_COMMANDS else {}
             change_log.record_command(working, command, position.to_change_position(), databases_before, entries)
@@ -249,7 +250,7 @@ def _dispatch_command(working: WorkingState, command: Command, kind: str | None,
         standby.apply_changes(working, command.apply_changes, index)
         return Outcome(replication=working.state.replication)
     if kind == "change_role":
-        roles.change_role(working, command.change_role, position.to_change_position())
+        roles.change_role(working, command, position.to_change_position())
         return Outcome(replication=working.state.replication)
     if kind == "change_account":
         _change_account(working, command.change_account, index)

@@ -17,7 +17,6 @@ from quiesce.v1.change_pb2 import (
     CLUSTER_ROLE_DEMOTED,
     CLUSTER_ROLE_PRIMARY,
     CLUSTER_ROLE_STANDBY,
-    ChangeRoleRequest,
     LogEvent,
     Replication,
 )
@@ -48,18 +47,22 @@ def check_role_allows(replication: Replication, command: Command) -> None:
         raise reasons.read_only_cluster(role="demoted")
 
 
-def change_role(working: WorkingState, request: ChangeRoleRequest, position: ChangePosition) -> None:
+def change_role(working: WorkingState, command: Command, position: ChangePosition) -> None:
     """Demote or promote the cluster, or cancel its demotion. A repeated request changes nothing.
 
     Raises:
         RoleChangeRefused: the cluster has another role than the request needs.
     """
+    request = command.change_role
     replication = Replication()
     replication.CopyFrom(working.state.replication)
     if request.HasField("demote"):
         _demote(working, replication, request.demote.successor_id, position)
     elif request.HasField("promote"):
+        takes_over = replication.role == CLUSTER_ROLE_STANDBY and not replication.source.staging
         _promote(working, replication, forced=request.promote.forced)
+        if takes_over:
+            change_log.begin_at_promotion(working, command, position)
     elif request.HasField("cancel_demotion"):
         _cancel_demotion(replication, request.cancel_demotion)
     else:

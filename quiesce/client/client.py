@@ -263,6 +263,7 @@ class AsyncClient:
         *,
         database_id: int = 0,
         statement_id: int = 0,
+        undoes: Sequence[int] = (),
         timeout_s: float | None = None,
     ) -> WriteResult:
         """Apply operations (of `quiesce.records`) as one transaction: all of them, or none.
@@ -277,6 +278,7 @@ class AsyncClient:
                 write fails with DatabaseReplaced (default: any database of this name).
             statement_id: writes with the same id are one statement for `quiesce history` and `quiesce undo`. Take it
                 from `quiesce.records.changes.generate_statement_id` (default: the write is a statement of its own).
+            undoes: for `quiesce undo`, the statements that this statement reverts. It needs the right `restore`.
             timeout_s: seconds for the whole call (default: the client's timeout).
 
         Returns:
@@ -291,7 +293,7 @@ class AsyncClient:
         database = arguments.check_database_name(database)
         return WriteResult.from_proto(
             await self._writes.write(
-                database, operations, timeout_s, database_id=database_id, statement_id=statement_id
+                database, operations, timeout_s, database_id=database_id, statement_id=statement_id, undoes=undoes
             )
         )
 

@@ -129,12 +129,18 @@ class SessionWriter:
         *,
         database_id: int = 0,
         statement_id: int = 0,
+        undoes: Iterable[int] = (),
     ) -> WriteResponse:
         """Apply a transaction. AsyncClient.write describes arguments and errors."""
         call_attempts = self._calls.new_retry_state("the write", Idempotency.IDEMPOTENT, timeout_s)
         await self.wait_until_settled(call_attempts)
         request = arguments.build_message(
-            WriteRequest, database_id=database_id, statement_id=statement_id, database=database, operations=operations
+            WriteRequest,
+            database_id=database_id,
+            statement_id=statement_id,
+            undoes=undoes,
+            database=database,
+            operations=operations,
         )
         while True:
             session = await self._wait_for_session_slot(call_attempts)

@@ -116,6 +116,7 @@ class Change(_message.Message):
     HIDDEN_FIELD_NUMBER: _builtins.int
     KEY_OWNERS_FIELD_NUMBER: _builtins.int
     UPDATED_FIELDS_FIELD_NUMBER: _builtins.int
+    UNDOES_FIELD_NUMBER: _builtins.int
     ACCOUNT_FIELD_NUMBER: _builtins.int
     EVENT_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
@@ -156,6 +157,10 @@ class Change(_message.Message):
         """The fields that a write has changed in existing documents, sorted by class. Older archives lack them."""
 
     @_builtins.property
+    def undoes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """`WriteRequest.undoes`. It also applies to the later changes of this statement. Older archives lack it."""
+
+    @_builtins.property
     def account(self) -> Global___AccountChange:
         """Set if a user, its password or its tokens have changed. Such a change has no database."""
 
@@ -177,12 +182,13 @@ class Change(_message.Message):
         hidden: _builtins.bool = ...,
         key_owners: _abc.Iterable[Global___KeyOwnerChange] | None = ...,
         updated_fields: _abc.Iterable[Global___UpdatedFields] | None = ...,
+        undoes: _abc.Iterable[_builtins.int] | None = ...,
         account: Global___AccountChange | None = ...,
         event: Global___LogEvent | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "event", b"event", "position", b"position", "schema", b"schema"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "clusters", b"clusters", "database", b"database", "database_id", b"database_id", "event", b"event", "hidden", b"hidden", "key_owners", b"key_owners", "position", b"position", "schema", b"schema", "statement_id", b"statement_id", "time_ms", b"time_ms", "updated_fields", b"updated_fields", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "clusters", b"clusters", "database", b"database", "database_id", b"database_id", "event", b"event", "hidden", b"hidden", "key_owners", b"key_owners", "position", b"position", "schema", b"schema", "statement_id", b"statement_id", "time_ms", b"time_ms", "undoes", b"undoes", "updated_fields", b"updated_fields", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -230,6 +236,7 @@ class LogEvent(_message.Message):
     CLOCK_AFTER_MS_FIELD_NUMBER: _builtins.int
     CLOCK_JUMPED_FIELD_NUMBER: _builtins.int
     DEMOTED_FIELD_NUMBER: _builtins.int
+    PROMOTED_FIELD_NUMBER: _builtins.int
     checkpoint_log_time_ms: _builtins.int
     """Not 0: a backup took its checkpoint here, at this log time. The manifest of its snapshot has the same value."""
     clock_before_ms: _builtins.int
@@ -239,6 +246,8 @@ class LogEvent(_message.Message):
     """The leader has measured the jump with its monotonic clock. Otherwise the cluster may only have been down."""
     demoted: _builtins.bool
     """The cluster was demoted here."""
+    promoted: _builtins.bool
+    """The cluster was promoted here. This is the first entry of its change log."""
     def __init__(
         self,
         *,
@@ -247,10 +256,11 @@ class LogEvent(_message.Message):
         clock_after_ms: _builtins.int = ...,
         clock_jumped: _builtins.bool = ...,
         demoted: _builtins.bool = ...,
+        promoted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_log_time_ms", b"checkpoint_log_time_ms", "clock_after_ms", b"clock_after_ms", "clock_before_ms", b"clock_before_ms", "clock_jumped", b"clock_jumped", "demoted", b"demoted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_log_time_ms", b"checkpoint_log_time_ms", "clock_after_ms", b"clock_after_ms", "clock_before_ms", b"clock_before_ms", "clock_jumped", b"clock_jumped", "demoted", b"demoted", "promoted", b"promoted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -737,7 +747,7 @@ class ChangeLogStatus(_message.Message):
     """The time that the log has reached, as in `Change.time_ms`."""
     @_builtins.property
     def enabled_at(self) -> Global___ChangePosition:
-        """The command that turned the change log on."""
+        """The command that turned the change log on. For a promotion, the position just before it."""
 
     @_builtins.property
     def complete_after(self) -> Global___ChangePosition:

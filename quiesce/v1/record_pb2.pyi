@@ -755,6 +755,7 @@ class WriteRequest(_message.Message):
     SEQUENCE_FIELD_NUMBER: _builtins.int
     ACKNOWLEDGED_THROUGH_FIELD_NUMBER: _builtins.int
     DATABASE_ID_FIELD_NUMBER: _builtins.int
+    UNDOES_FIELD_NUMBER: _builtins.int
     STATEMENT_ID_FIELD_NUMBER: _builtins.int
     database: _builtins.str
     session_id: _builtins.int
@@ -778,6 +779,10 @@ class WriteRequest(_message.Message):
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:
         """At least one operation, unless the request has a session."""
 
+    @_builtins.property
+    def undoes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """In the first write of an undo: the statements that it reverts, at most 10,000. This needs RIGHT_RESTORE."""
+
     def __init__(
         self,
         *,
@@ -787,11 +792,12 @@ class WriteRequest(_message.Message):
         sequence: _builtins.int = ...,
         acknowledged_through: _builtins.int = ...,
         database_id: _builtins.int = ...,
+        undoes: _abc.Iterable[_builtins.int] | None = ...,
         statement_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_through", b"acknowledged_through", "database", b"database", "database_id", b"database_id", "operations", b"operations", "sequence", b"sequence", "session_id", b"session_id", "statement_id", b"statement_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_through", b"acknowledged_through", "database", b"database", "database_id", b"database_id", "operations", b"operations", "sequence", b"sequence", "session_id", b"session_id", "statement_id", b"statement_id", "undoes", b"undoes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

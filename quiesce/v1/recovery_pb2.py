@@ -22,12 +22,13 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from quiesce.v1 import change_pb2 as quiesce_dot_v1_dot_change__pb2
 from quiesce.v1 import history_pb2 as quiesce_dot_v1_dot_history__pb2
 from quiesce.v1 import record_pb2 as quiesce_dot_v1_dot_record__pb2
 from quiesce.v1 import recovery_target_pb2 as quiesce_dot_v1_dot_recovery__target__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19quiesce/v1/recovery.proto\x12\nquiesce.v1\x1a\x18quiesce/v1/history.proto\x1a\x17quiesce/v1/record.proto\x1a quiesce/v1/recovery_target.proto\"\x88\x04\n\x0eRecoverRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x17\n\x0ftarget_database\x18\x04 \x01(\t\x12\x0f\n\x07replace\x18\x05 \x01(\x08\x12\x30\n\tselection\x18\x06 \x01(\x0b\x32\x1d.quiesce.v1.RecoverySelection\x12(\n\x04undo\x18\xf5\x01 \x01(\x0b\x32\x19.quiesce.v1.UndoSelection\x12+\n\x0bon_conflict\x18\x07 \x01(\x0e\x32\x16.quiesce.v1.OnConflict\x12\x13\n\x0b\x61llow_steps\x18\x0e \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x08 \x01(\x08\x12\x1a\n\x12max_response_bytes\x18\t \x01(\r\x12\x16\n\x0esource_cluster\x18\n \x01(\t\x12\x12\n\nrequest_id\x18\x0b \x01(\t\x12\x11\n\tupload_id\x18\x0c \x01(\t\x12\x1b\n\x13\x65xpected_cluster_id\x18\r \x01(\t\x12\x15\n\x0c\x63hange_limit\x18\xb4\x01 \x01(\r\x12\'\n\x02\x61t\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.RecoveryTarget\x12*\n\x05point\x18\xe7\x01 \x01(\x0b\x32\x1a.quiesce.v1.ResolvedTarget\"\x8c\x01\n\rUploadRequest\x12\x32\n\x06header\x18\x01 \x01(\x0b\x32 .quiesce.v1.UploadRequest.HeaderH\x00\x12\x0e\n\x04\x64\x61ta\x18\x02 \x01(\x0cH\x00\x1a/\n\x06Header\x12\x11\n\tfile_name\x18\x01 \x01(\t\x12\x12\n\npassphrase\x18\x02 \x01(\tB\x06\n\x04part\"B\n\x0eUploadResponse\x12\x12\n\x08received\x18\x01 \x01(\x04H\x00\x12\x13\n\tupload_id\x18\x02 \x01(\tH\x00\x42\x07\n\x05\x65vent\"n\n\x11RecoverySelection\x12\x0f\n\x07\x63lasses\x18\x01 \x03(\t\x12%\n\x07records\x18\x02 \x03(\x0b\x32\x14.quiesce.v1.RecordId\x12\r\n\x05where\x18\x03 \x01(\t\x12\x12\n\nwith_links\x18\x04 \x01(\r\"\x98\x01\n\rUndoSelection\x12\x15\n\rstatement_ids\x18\x01 \x03(\x06\x12\x11\n\x04user\x18\x02 \x01(\tH\x00\x88\x01\x01\x12\x10\n\x08since_ms\x18\x04 \x01(\x04\x12\x10\n\x08until_ms\x18\x05 \x01(\x04\x12*\n\x08resolved\x18\x06 \x01(\x0b\x32\x18.quiesce.v1.ResolvedUndoB\x07\n\x05_userJ\x04\x08\x03\x10\x04\"o\n\x0cResolvedUndo\x12+\n\x05total\x18\x01 \x01(\x0b\x32\x1c.quiesce.v1.StatementSummary\x12\x0b\n\x03ids\x18\x02 \x03(\x06\x12\x12\n\nschema_ids\x18\x03 \x03(\x06\x12\x11\n\thad_steps\x18\x04 \x01(\x08\"\xd0\x01\n\x08Recovery\x12+\n\x07request\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.RecoverRequest\x12.\n\x08progress\x18\x04 \x01(\x0b\x32\x1c.quiesce.v1.RecoveryProgress\x12*\n\x06report\x18\x05 \x01(\x0b\x32\x1a.quiesce.v1.RecoveryReport\x12\x0f\n\x07writing\x18\x0c \x01(\x08\x12\x15\n\rversion_floor\x18\r \x01(\r\x12\x13\n\x0bstart_index\x18\x0e \x01(\x04\"=\n\x10RecoveryProgress\x12\x0c\n\x04step\x18\x01 \x01(\t\x12\x0c\n\x04\x64one\x18\x02 \x01(\x04\x12\r\n\x05total\x18\x03 \x01(\x04\"\xb6\x01\n\x0eRecoveryReport\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x0f\n\x07records\x18\x02 \x01(\x04\x12\x39\n\x0ewhole_database\x18\x03 \x01(\x0b\x32\x1f.quiesce.v1.WholeDatabaseReportH\x00\x12&\n\x04part\x18\x04 \x01(\x0b\x32\x16.quiesce.v1.PartReportH\x00\x12\x15\n\x0cstatement_id\x18\xf5\x01 \x01(\x06\x42\x07\n\x05scope\"c\n\x13WholeDatabaseReport\x12\x19\n\x11replaced_database\x18\x01 \x01(\t\x12\x18\n\x10replaced_records\x18\x02 \x01(\x04\x12\x17\n\x0fmissing_indexes\x18\x03 \x03(\t\"\xe7\x02\n\nPartReport\x12\x10\n\x08selected\x18\x01 \x01(\x04\x12\x10\n\x08put_back\x18\x02 \x01(\x04\x12\x13\n\x0boverwritten\x18\x03 \x01(\x04\x12\x10\n\x08relinked\x18\x04 \x01(\x04\x12\x0f\n\x07skipped\x18\x05 \x01(\x04\x12\x0f\n\x07omitted\x18\x06 \x01(\x04\x12\x16\n\x0e\x64\x61ngling_links\x18\x07 \x01(\x04\x12\x17\n\x0f\x63reated_classes\x18\x08 \x03(\t\x12\x1b\n\x13\x63reated_class_count\x18\t \x01(\r\x12\x0e\n\x06\x61tomic\x18\n \x01(\x08\x12\x11\n\x08reverted\x18\xf6\x01 \x01(\x04\x12\x10\n\x07\x64\x65leted\x18\xf7\x01 \x01(\x04\x12\x16\n\rwritten_since\x18\xf8\x01 \x01(\x04\x12\x1d\n\x14others_written_since\x18\xf9\x01 \x01(\x04\x12\x32\n\x0fskipped_records\x18\x0b \x03(\x0b\x32\x19.quiesce.v1.PlannedRecord\"9\n\x0bPartChanges\x12*\n\x07records\x18\x01 \x03(\x0b\x32\x19.quiesce.v1.PlannedRecord\"\xbd\x01\n\rPlannedRecord\x12 \n\x02id\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.RecordId\x12\x12\n\nclass_name\x18\x02 \x01(\t\x12(\n\x06\x61\x63tion\x18\x03 \x01(\x0e\x32\x18.quiesce.v1.RecordAction\x12\x0e\n\x06\x64\x65tail\x18\x04 \x01(\t\x12\'\n\x06\x66ields\x18\x05 \x03(\x0b\x32\x17.quiesce.v1.FieldChange\x12\x13\n\x0bmore_fields\x18\x06 \x01(\r*p\n\nOnConflict\x12\x1b\n\x17ON_CONFLICT_UNSPECIFIED\x10\x00\x12\x14\n\x10ON_CONFLICT_FAIL\x10\x01\x12\x14\n\x10ON_CONFLICT_SKIP\x10\x02\x12\x19\n\x15ON_CONFLICT_OVERWRITE\x10\x03*\xa7\x02\n\x0cRecordAction\x12\x1d\n\x19RECORD_ACTION_UNSPECIFIED\x10\x00\x12\x1a\n\x16RECORD_ACTION_PUT_BACK\x10\x01\x12\x1b\n\x17RECORD_ACTION_OVERWRITE\x10\x02\x12\x18\n\x14RECORD_ACTION_RELINK\x10\x03\x12\x16\n\x12RECORD_ACTION_SKIP\x10\x04\x12\x16\n\x12RECORD_ACTION_OMIT\x10\x05\x12\x1a\n\x16RECORD_ACTION_CONFLICT\x10\x06\x12\x18\n\x14RECORD_ACTION_REVERT\x10\x08\x12\x18\n\x14RECORD_ACTION_DELETE\x10\t\x12\x1f\n\x1bRECORD_ACTION_WRITTEN_SINCE\x10\n\"\x04\x08\x07\x10\x07\x42\x33\n\nquiesce.v1B\rRecoveryProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19quiesce/v1/recovery.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/change.proto\x1a\x18quiesce/v1/history.proto\x1a\x17quiesce/v1/record.proto\x1a quiesce/v1/recovery_target.proto\"\x88\x04\n\x0eRecoverRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x17\n\x0ftarget_database\x18\x04 \x01(\t\x12\x0f\n\x07replace\x18\x05 \x01(\x08\x12\x30\n\tselection\x18\x06 \x01(\x0b\x32\x1d.quiesce.v1.RecoverySelection\x12(\n\x04undo\x18\xf5\x01 \x01(\x0b\x32\x19.quiesce.v1.UndoSelection\x12+\n\x0bon_conflict\x18\x07 \x01(\x0e\x32\x16.quiesce.v1.OnConflict\x12\x13\n\x0b\x61llow_steps\x18\x0e \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x08 \x01(\x08\x12\x1a\n\x12max_response_bytes\x18\t \x01(\r\x12\x16\n\x0esource_cluster\x18\n \x01(\t\x12\x12\n\nrequest_id\x18\x0b \x01(\t\x12\x11\n\tupload_id\x18\x0c \x01(\t\x12\x1b\n\x13\x65xpected_cluster_id\x18\r \x01(\t\x12\x15\n\x0c\x63hange_limit\x18\xb4\x01 \x01(\r\x12\'\n\x02\x61t\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.RecoveryTarget\x12*\n\x05point\x18\xe7\x01 \x01(\x0b\x32\x1a.quiesce.v1.ResolvedTarget\"\x8c\x01\n\rUploadRequest\x12\x32\n\x06header\x18\x01 \x01(\x0b\x32 .quiesce.v1.UploadRequest.HeaderH\x00\x12\x0e\n\x04\x64\x61ta\x18\x02 \x01(\x0cH\x00\x1a/\n\x06Header\x12\x11\n\tfile_name\x18\x01 \x01(\t\x12\x12\n\npassphrase\x18\x02 \x01(\tB\x06\n\x04part\"B\n\x0eUploadResponse\x12\x12\n\x08received\x18\x01 \x01(\x04H\x00\x12\x13\n\tupload_id\x18\x02 \x01(\tH\x00\x42\x07\n\x05\x65vent\"n\n\x11RecoverySelection\x12\x0f\n\x07\x63lasses\x18\x01 \x03(\t\x12%\n\x07records\x18\x02 \x03(\x0b\x32\x14.quiesce.v1.RecordId\x12\r\n\x05where\x18\x03 \x01(\t\x12\x12\n\nwith_links\x18\x04 \x01(\r\"\x98\x01\n\rUndoSelection\x12\x15\n\rstatement_ids\x18\x01 \x03(\x06\x12\x11\n\x04user\x18\x02 \x01(\tH\x00\x88\x01\x01\x12\x10\n\x08since_ms\x18\x04 \x01(\x04\x12\x10\n\x08until_ms\x18\x05 \x01(\x04\x12*\n\x08resolved\x18\x06 \x01(\x0b\x32\x18.quiesce.v1.ResolvedUndoB\x07\n\x05_userJ\x04\x08\x03\x10\x04\"\xcd\x02\n\x0cResolvedUndo\x12+\n\x05total\x18\x01 \x01(\x0b\x32\x1c.quiesce.v1.StatementSummary\x12\x0b\n\x03ids\x18\x02 \x03(\x06\x12\x12\n\nschema_ids\x18\x03 \x03(\x06\x12\x11\n\thad_steps\x18\x04 \x01(\x08\x12\x13\n\x0b\x64\x61tabase_id\x18\x05 \x01(\r\x12\x30\n\x0e\x65\x61rlier_ranges\x18\x06 \x03(\x0b\x32\x18.quiesce.v1.ArchiveRange\x12\x31\n\x0fselected_ranges\x18\x07 \x03(\x0b\x32\x18.quiesce.v1.ArchiveRange\x12.\n\x0clater_ranges\x18\x08 \x03(\x0b\x32\x18.quiesce.v1.ArchiveRange\x12\x32\n\x10unarchived_range\x18\t \x01(\x0b\x32\x18.quiesce.v1.ArchiveRange\"y\n\x0c\x41rchiveRange\x12\x13\n\x0btimeline_id\x18\x01 \x01(\t\x12)\n\x05\x61\x66ter\x18\x02 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\x12)\n\x05until\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\"\xd0\x01\n\x08Recovery\x12+\n\x07request\x18\x03 \x01(\x0b\x32\x1a.quiesce.v1.RecoverRequest\x12.\n\x08progress\x18\x04 \x01(\x0b\x32\x1c.quiesce.v1.RecoveryProgress\x12*\n\x06report\x18\x05 \x01(\x0b\x32\x1a.quiesce.v1.RecoveryReport\x12\x0f\n\x07writing\x18\x0c \x01(\x08\x12\x15\n\rversion_floor\x18\r \x01(\r\x12\x13\n\x0bstart_index\x18\x0e \x01(\x04\"=\n\x10RecoveryProgress\x12\x0c\n\x04step\x18\x01 \x01(\t\x12\x0c\n\x04\x64one\x18\x02 \x01(\x04\x12\r\n\x05total\x18\x03 \x01(\x04\"\xb6\x01\n\x0eRecoveryReport\x12\x10\n\x08\x64\x61tabase\x18\x01 \x01(\t\x12\x0f\n\x07records\x18\x02 \x01(\x04\x12\x39\n\x0ewhole_database\x18\x03 \x01(\x0b\x32\x1f.quiesce.v1.WholeDatabaseReportH\x00\x12&\n\x04part\x18\x04 \x01(\x0b\x32\x16.quiesce.v1.PartReportH\x00\x12\x15\n\x0cstatement_id\x18\xf5\x01 \x01(\x06\x42\x07\n\x05scope\"c\n\x13WholeDatabaseReport\x12\x19\n\x11replaced_database\x18\x01 \x01(\t\x12\x18\n\x10replaced_records\x18\x02 \x01(\x04\x12\x17\n\x0fmissing_indexes\x18\x03 \x03(\t\"\xe7\x02\n\nPartReport\x12\x10\n\x08selected\x18\x01 \x01(\x04\x12\x10\n\x08put_back\x18\x02 \x01(\x04\x12\x13\n\x0boverwritten\x18\x03 \x01(\x04\x12\x10\n\x08relinked\x18\x04 \x01(\x04\x12\x0f\n\x07skipped\x18\x05 \x01(\x04\x12\x0f\n\x07omitted\x18\x06 \x01(\x04\x12\x16\n\x0e\x64\x61ngling_links\x18\x07 \x01(\x04\x12\x17\n\x0f\x63reated_classes\x18\x08 \x03(\t\x12\x1b\n\x13\x63reated_class_count\x18\t \x01(\r\x12\x0e\n\x06\x61tomic\x18\n \x01(\x08\x12\x11\n\x08reverted\x18\xf6\x01 \x01(\x04\x12\x10\n\x07\x64\x65leted\x18\xf7\x01 \x01(\x04\x12\x16\n\rwritten_since\x18\xf8\x01 \x01(\x04\x12\x1d\n\x14others_written_since\x18\xf9\x01 \x01(\x04\x12\x32\n\x0fskipped_records\x18\x0b \x03(\x0b\x32\x19.quiesce.v1.PlannedRecord\"9\n\x0bPartChanges\x12*\n\x07records\x18\x01 \x03(\x0b\x32\x19.quiesce.v1.PlannedRecord\"\xbd\x01\n\rPlannedRecord\x12 \n\x02id\x18\x01 \x01(\x0b\x32\x14.quiesce.v1.RecordId\x12\x12\n\nclass_name\x18\x02 \x01(\t\x12(\n\x06\x61\x63tion\x18\x03 \x01(\x0e\x32\x18.quiesce.v1.RecordAction\x12\x0e\n\x06\x64\x65tail\x18\x04 \x01(\t\x12\'\n\x06\x66ields\x18\x05 \x03(\x0b\x32\x17.quiesce.v1.FieldChange\x12\x13\n\x0bmore_fields\x18\x06 \x01(\r*p\n\nOnConflict\x12\x1b\n\x17ON_CONFLICT_UNSPECIFIED\x10\x00\x12\x14\n\x10ON_CONFLICT_FAIL\x10\x01\x12\x14\n\x10ON_CONFLICT_SKIP\x10\x02\x12\x19\n\x15ON_CONFLICT_OVERWRITE\x10\x03*\xa7\x02\n\x0cRecordAction\x12\x1d\n\x19RECORD_ACTION_UNSPECIFIED\x10\x00\x12\x1a\n\x16RECORD_ACTION_PUT_BACK\x10\x01\x12\x1b\n\x17RECORD_ACTION_OVERWRITE\x10\x02\x12\x18\n\x14RECORD_ACTION_RELINK\x10\x03\x12\x16\n\x12RECORD_ACTION_SKIP\x10\x04\x12\x16\n\x12RECORD_ACTION_OMIT\x10\x05\x12\x1a\n\x16RECORD_ACTION_CONFLICT\x10\x06\x12\x18\n\x14RECORD_ACTION_REVERT\x10\x08\x12\x18\n\x14RECORD_ACTION_DELETE\x10\t\x12\x1f\n\x1bRECORD_ACTION_WRITTEN_SINCE\x10\n\"\x04\x08\x07\x10\x07\x42\x33\n\nquiesce.v1B\rRecoveryProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,36 +36,38 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quiesce.v1.recovery_pb2', _
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\rRecoveryProtoP\001Z\024quiesce/v1;quiescev1'
-  _globals['_ONCONFLICT']._serialized_start=2413
-  _globals['_ONCONFLICT']._serialized_end=2525
-  _globals['_RECORDACTION']._serialized_start=2528
-  _globals['_RECORDACTION']._serialized_end=2823
-  _globals['_RECOVERREQUEST']._serialized_start=127
-  _globals['_RECOVERREQUEST']._serialized_end=647
-  _globals['_UPLOADREQUEST']._serialized_start=650
-  _globals['_UPLOADREQUEST']._serialized_end=790
-  _globals['_UPLOADREQUEST_HEADER']._serialized_start=735
-  _globals['_UPLOADREQUEST_HEADER']._serialized_end=782
-  _globals['_UPLOADRESPONSE']._serialized_start=792
-  _globals['_UPLOADRESPONSE']._serialized_end=858
-  _globals['_RECOVERYSELECTION']._serialized_start=860
-  _globals['_RECOVERYSELECTION']._serialized_end=970
-  _globals['_UNDOSELECTION']._serialized_start=973
-  _globals['_UNDOSELECTION']._serialized_end=1125
-  _globals['_RESOLVEDUNDO']._serialized_start=1127
-  _globals['_RESOLVEDUNDO']._serialized_end=1238
-  _globals['_RECOVERY']._serialized_start=1241
-  _globals['_RECOVERY']._serialized_end=1449
-  _globals['_RECOVERYPROGRESS']._serialized_start=1451
-  _globals['_RECOVERYPROGRESS']._serialized_end=1512
-  _globals['_RECOVERYREPORT']._serialized_start=1515
-  _globals['_RECOVERYREPORT']._serialized_end=1697
-  _globals['_WHOLEDATABASEREPORT']._serialized_start=1699
-  _globals['_WHOLEDATABASEREPORT']._serialized_end=1798
-  _globals['_PARTREPORT']._serialized_start=1801
-  _globals['_PARTREPORT']._serialized_end=2160
-  _globals['_PARTCHANGES']._serialized_start=2162
-  _globals['_PARTCHANGES']._serialized_end=2219
-  _globals['_PLANNEDRECORD']._serialized_start=2222
-  _globals['_PLANNEDRECORD']._serialized_end=2411
+  _globals['_ONCONFLICT']._serialized_start=2784
+  _globals['_ONCONFLICT']._serialized_end=2896
+  _globals['_RECORDACTION']._serialized_start=2899
+  _globals['_RECORDACTION']._serialized_end=3194
+  _globals['_RECOVERREQUEST']._serialized_start=152
+  _globals['_RECOVERREQUEST']._serialized_end=672
+  _globals['_UPLOADREQUEST']._serialized_start=675
+  _globals['_UPLOADREQUEST']._serialized_end=815
+  _globals['_UPLOADREQUEST_HEADER']._serialized_start=760
+  _globals['_UPLOADREQUEST_HEADER']._serialized_end=807
+  _globals['_UPLOADRESPONSE']._serialized_start=817
+  _globals['_UPLOADRESPONSE']._serialized_end=883
+  _globals['_RECOVERYSELECTION']._serialized_start=885
+  _globals['_RECOVERYSELECTION']._serialized_end=995
+  _globals['_UNDOSELECTION']._serialized_start=998
+  _globals['_UNDOSELECTION']._serialized_end=1150
+  _globals['_RESOLVEDUNDO']._serialized_start=1153
+  _globals['_RESOLVEDUNDO']._serialized_end=1486
+  _globals['_ARCHIVERANGE']._serialized_start=1488
+  _globals['_ARCHIVERANGE']._serialized_end=1609
+  _globals['_RECOVERY']._serialized_start=1612
+  _globals['_RECOVERY']._serialized_end=1820
+  _globals['_RECOVERYPROGRESS']._serialized_start=1822
+  _globals['_RECOVERYPROGRESS']._serialized_end=1883
+  _globals['_RECOVERYREPORT']._serialized_start=1886
+  _globals['_RECOVERYREPORT']._serialized_end=2068
+  _globals['_WHOLEDATABASEREPORT']._serialized_start=2070
+  _globals['_WHOLEDATABASEREPORT']._serialized_end=2169
+  _globals['_PARTREPORT']._serialized_start=2172
+  _globals['_PARTREPORT']._serialized_end=2531
+  _globals['_PARTCHANGES']._serialized_start=2533
+  _globals['_PARTCHANGES']._serialized_end=2590
+  _globals['_PLANNEDRECORD']._serialized_start=2593
+  _globals['_PLANNEDRECORD']._serialized_end=2782
 # @@protoc_insertion_point(module_scope)

@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from quiesce.v1 import change_pb2 as _change_pb2
 from quiesce.v1 import history_pb2 as _history_pb2
 from quiesce.v1 import record_pb2 as _record_pb2
 from quiesce.v1 import recovery_target_pb2 as _recovery_target_pb2
@@ -306,7 +307,7 @@ Global___RecoverySelection: _TypeAlias = RecoverySelection  # noqa: Y015
 
 @_typing.final
 class UndoSelection(_message.Message):
-    """Statements or transactions of one database in the archive of this cluster: by their ids, or by time."""
+    """Statements or transactions of one database in the history of this cluster: by their ids, or by time."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -319,7 +320,7 @@ class UndoSelection(_message.Message):
     """Only the statements of this user."""
     since_ms: _builtins.int
     """Without ids: each statement that wrote between these Unix milliseconds, as a whole. `until_ms` 0: until now. This
-    needs `user`, or a database and `until_ms`.
+    needs `user`, or a database and `until_ms`. It never selects an undo.
     """
     until_ms: _builtins.int
     @_builtins.property
@@ -359,8 +360,15 @@ class ResolvedUndo(_message.Message):
     IDS_FIELD_NUMBER: _builtins.int
     SCHEMA_IDS_FIELD_NUMBER: _builtins.int
     HAD_STEPS_FIELD_NUMBER: _builtins.int
+    DATABASE_ID_FIELD_NUMBER: _builtins.int
+    EARLIER_RANGES_FIELD_NUMBER: _builtins.int
+    SELECTED_RANGES_FIELD_NUMBER: _builtins.int
+    LATER_RANGES_FIELD_NUMBER: _builtins.int
+    UNARCHIVED_RANGE_FIELD_NUMBER: _builtins.int
     had_steps: _builtins.bool
     """One of the statements took several writes."""
+    database_id: _builtins.int
+    """The `Database.id` that the statements have changed."""
     @_builtins.property
     def total(self) -> _history_pb2.StatementSummary:
         """The sum of the statements, with the id of the oldest."""
@@ -373,6 +381,26 @@ class ResolvedUndo(_message.Message):
     def schema_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The selected changes of the schema. They cannot be undone, so the undo fails or skips them."""
 
+    @_builtins.property
+    def earlier_ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiveRange]:
+        """The history from the recovery point to the first write of the statements. Empty, unless they are between a
+        promotion and the first snapshot after it.
+        """
+
+    @_builtins.property
+    def selected_ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiveRange]:
+        """The history from their first write to their last one."""
+
+    @_builtins.property
+    def later_ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___ArchiveRange]:
+        """The rest of the history."""
+
+    @_builtins.property
+    def unarchived_range(self) -> Global___ArchiveRange:
+        """Set if the cluster has no archive yet, and no database has changed since its promotion. Only an attempt that
+        continues an interrupted one needs these changes.
+        """
+
     def __init__(
         self,
         *,
@@ -380,14 +408,50 @@ class ResolvedUndo(_message.Message):
         ids: _abc.Iterable[_builtins.int] | None = ...,
         schema_ids: _abc.Iterable[_builtins.int] | None = ...,
         had_steps: _builtins.bool = ...,
+        database_id: _builtins.int = ...,
+        earlier_ranges: _abc.Iterable[Global___ArchiveRange] | None = ...,
+        selected_ranges: _abc.Iterable[Global___ArchiveRange] | None = ...,
+        later_ranges: _abc.Iterable[Global___ArchiveRange] | None = ...,
+        unarchived_range: Global___ArchiveRange | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["total", b"total"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["total", b"total", "unarchived_range", b"unarchived_range"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["had_steps", b"had_steps", "ids", b"ids", "schema_ids", b"schema_ids", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database_id", b"database_id", "earlier_ranges", b"earlier_ranges", "had_steps", b"had_steps", "ids", b"ids", "later_ranges", b"later_ranges", "schema_ids", b"schema_ids", "selected_ranges", b"selected_ranges", "total", b"total", "unarchived_range", b"unarchived_range"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ResolvedUndo: _TypeAlias = ResolvedUndo  # noqa: Y015
+
+@_typing.final
+class ArchiveRange(_message.Message):
+    """The changes of one timeline after a position, up to and including `until`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TIMELINE_ID_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
+    timeline_id: _builtins.str
+    @_builtins.property
+    def after(self) -> _change_pb2.ChangePosition: ...
+    @_builtins.property
+    def until(self) -> _change_pb2.ChangePosition:
+        """Not set: up to the end of the archive."""
+
+    def __init__(
+        self,
+        *,
+        timeline_id: _builtins.str = ...,
+        after: _change_pb2.ChangePosition | None = ...,
+        until: _change_pb2.ChangePosition | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "until", b"until"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "timeline_id", b"timeline_id", "until", b"until"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ArchiveRange: _TypeAlias = ArchiveRange  # noqa: Y015
 
 @_typing.final
 class Recovery(_message.Message):

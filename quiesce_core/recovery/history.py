@@ -9,18 +9,20 @@ import math
 import time
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import replace
 from itertools import islice, product
+from typing import NamedTuple
 
 from quiesce import reasons
 from quiesce.errors import InvalidRequest
 from quiesce.limits import HISTORY_ENTRIES, HISTORY_NAMES
 from quiesce.records import RID, Record, RecordKind
+from quiesce.records.changes import format_statement_ids
 from quiesce.text import format_time
 from quiesce.v1.change_pb2 import Change, ClusterChange
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, RecordVersion, StatementSummary
 from quiesce_core.recovery.fields import add_field_changes, compare_fields
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
+from quiesce_core.repository.archive.chain import ArchiveChain, ChangeRange, Generation, open_chain
 from quiesce_core.repository.archive.history import (
     ArchivedStatement,
     ChangedClass,
@@ -28,11 +30,10 @@ from quiesce_core.repository.archive.history import (
     list_statements,
     read_record_changes,
 )
-from quiesce_core.repository.archive.outline import ArchiveOutline
-from quiesce_core.repository.archive.window import Timeline, compute_window
+from quiesce_core.repository.archive.promotions import PromotionMarkers
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
-from quiesce_core.snapshot.lineage import select_cluster_snapshots
+from quiesce_core.snapshot.lineage import Lineage, select_cluster_snapshots
 from quiesce_core.snapshot.manifest import Manifest
 
 _DEFAULT_LIMIT = 20
@@ -40,31 +41,41 @@ _NAMED_GAPS = 10
 _MAX_BODY_BYTES = 8 << 10
 
 
-def open_only_archive(repository: Repository, cluster: str) -> Archive:
-    """Return the archive of a cluster, given by its name or id. Empty: of the only cluster that has one.
+def open_only_chain(repository: Repository, cluster: str) -> ArchiveChain:
+    """Return the history of a cluster, given by its name or id. Empty: the only history in the repository.
+
+    A name means the newest primary. Only its id shows what a replaced primary has written after the takeover.
 
     Raises:
         NoArchive, SeveralClusters: there is none, or there are several.
     """
     manifests = repository.list_snapshots(lambda _: None)
-    selected_ids = {manifest.timeline_id for manifest in select_cluster_snapshots(manifests, cluster)} | {cluster}
-    ids = [
-        cluster_id for cluster_id in list_archived_timelines(repository) if not cluster or cluster_id in selected_ids
-    ]
+    lineages = {manifest.timeline_id: Lineage.from_manifest(manifest) for manifest in manifests}
+    takeovers = {timeline_id: lineage.list_takeovers() for timeline_id, lineage in lineages.items()}
+    ids = set(list_archived_timelines(repository))
+    if cluster in ids:
+        ids = {cluster}
+    elif cluster:
+        ids &= {manifest.timeline_id for manifest in select_cluster_snapshots(manifests, cluster)}
+    # Before the first snapshot of a promoted standby, only its marker shows the takeover.
+    for timeline_id in sorted(ids & lineages.keys()):
+        lineage = lineages[timeline_id]
+        for marker in PromotionMarkers(repository, lineage.cluster_id).read_promotions().values():
+            if marker is not None and marker.takeover is not None:
+                takeovers.setdefault(marker.successor_id, [marker.takeover, *lineage.list_takeovers()])
+                if cluster in ("", lineage.name):
+                    ids.add(marker.successor_id)
+    ids -= {takeover.timeline_id for timeline_id in ids for takeover in takeovers.get(timeline_id, ())}
     if not ids:
         raise reasons.no_archive(repository=repository.location)
-    if cluster not in ids and len(ids) > 1:
-        choices = ", or ".join(f"--source-cluster {cluster_id}" for cluster_id in ids)
+    if len(ids) > 1:
+        choices = ", or ".join(f"--source-cluster {timeline_id}" for timeline_id in sorted(ids))
         raise reasons.several_clusters(repository=repository.location, clusters=choices)
-    return Archive(repository, cluster if cluster in ids else ids[0])
+    [timeline_id] = ids
+    return open_chain(Archive(repository, timeline_id), takeovers.get(timeline_id, ()))
 
 
-def read_timeline(archive: Archive) -> Timeline:
-    """Return the timeline of an archive. It reads through that object, which may have `on_read`."""
-    return replace(compute_window(archive.repository).get_timeline(archive.timeline_id), archive=archive)
-
-
-def read_history(archive: Archive, request: GetHistoryRequest, search_s: float = math.inf) -> GetHistoryResponse:
+def read_history(chain: ArchiveChain, request: GetHistoryRequest, search_s: float = math.inf) -> GetHistoryResponse:
     """Return the newest statements or versions that a request selects.
 
     A search for statements ends after `search_s` seconds, with what it has found and a warning.
@@ -85,13 +96,15 @@ def read_history(archive: Archive, request: GetHistoryRequest, search_s: float =
 
     _check_request(request)
     deadline_s = time.monotonic() + search_s
-    timeline = read_timeline(archive)
-    if not timeline.outline.ranges:
-        raise reasons.no_archive(repository=archive.repository.location)
-    limit, response = (
-        request.limit or _DEFAULT_LIMIT,
-        GetHistoryResponse(warnings=describe_gaps(timeline.outline, request)),
-    )
+    if not any(generation.timeline.outline.ranges for generation in chain.generations):
+        raise reasons.no_archive(repository=chain.repository.location)
+    limit = request.limit or _DEFAULT_LIMIT
+    response = GetHistoryResponse(warnings=describe_gaps(chain, request))
+    if chain.ends_at_promotion:
+        response.warnings.append(
+            "The writes since the promotion are not in this repository yet. The new primary archives them after "
+            "`quiesce policies update NAME --resume`."
+        )
     selection = StatementFilter(
         request.database,
         request.user,
@@ -101,18 +114,19 @@ def read_history(archive: Archive, request: GetHistoryRequest, search_s: float =
         request.min_records,
     )
     if request.HasField("record"):
-        database_id = _find_database_id(timeline, request)
-        versions = list(islice(_iterate_versions(timeline, request, database_id, limit + 1), limit + 1))
+        database_id = _find_database_id(chain, request)
+        replays = _list_replays(chain)
+        versions = list(islice(_iterate_versions(replays, request, database_id, limit + 1), limit + 1))
         response.versions.extend(versions[:limit])
         response.more = len(versions) > limit
-        if timeline.find_range(timeline.outline.ranges[-1].until) is None:
+        if not _reaches_end(replays, chain.generations[-1]):
             response.warnings.append("The newest versions may be missing, because their snapshot is not finished.")
-    elif statements := list_statements(timeline, selection, limit + 1, is_time_over):
+    elif statements := list_statements(chain, selection, limit + 1, is_time_over):
         response.statements.extend(map(_explain_statement, statements[:limit]))
         response.more = len(statements) > limit
     else:
         # A misspelt name must not look like a quiet database.
-        _find_database_id(timeline, GetHistoryRequest(database=request.database))
+        _find_database_id(chain, GetHistoryRequest(database=request.database))
     return response
 
 
@@ -127,14 +141,16 @@ def _check_request(request: GetHistoryRequest) -> None:
         raise InvalidRequest(detail="--class and --min-records select statements, so they do not apply to --record")
 
 
-def describe_gaps(outline: ArchiveOutline, request: GetHistoryRequest) -> list[str]:
+def describe_gaps(chain: ArchiveChain, request: GetHistoryRequest) -> list[str]:
     """Return a sentence for each time of a request whose changes the archive lacks."""
     warnings = [
         f"The changes from {format_time(gap.after_ms)} to {format_time(gap.until_ms)} are missing: {gap.gap}."
-        for gap in outline.gaps
+        for gap in chain.list_gaps()
         if gap.until_ms >= request.since_ms and not 0 < request.until_ms < gap.after_ms
     ][-_NAMED_GAPS:]
-    if 0 < (request.since_ms or request.until_ms) < (start_ms := outline.ranges[0].after_ms):
+    starts_ms = (span.after_ms for generation in chain.generations for span in generation.timeline.outline.ranges)
+    start_ms = next(starts_ms, 0)
+    if 0 < (request.since_ms or request.until_ms) < start_ms:
         warnings.insert(0, f"The archive begins at {format_time(start_ms)}.")
     return warnings
 
@@ -146,6 +162,8 @@ def _explain_statement(statement: ArchivedStatement) -> StatementSummary:
     classes = {name: statement.class_details[name] for name, _ in (+statement.classes).most_common(HISTORY_NAMES)}
     more = "…" if len(statement.class_details) > len(classes) else ""
     summary.description = "; ".join(filter(None, (statement.schema_description, *_describe_classes(classes), more)))
+    if statement.undoes:
+        summary.description = f"undo of {format_statement_ids(statement.undoes)}: {summary.description}"
     summary.fields.extend(f"{name}.{field}" for name, changed in classes.items() for field in changed.fields)
     return summary
 
@@ -186,9 +204,9 @@ def summarize_statement(statement: ArchivedStatement) -> StatementSummary:
     )
 
 
-def _find_database_id(timeline: Timeline, request: GetHistoryRequest) -> int:
+def _find_database_id(chain: ArchiveChain, request: GetHistoryRequest) -> int:
     """Return the id of the last database that had the name, up to the request's time."""
-    snapshots = [part.snapshot for part in timeline.ranges if part.span]
+    snapshots = [part.snapshot for generation in chain.generations for part in generation.timeline.ranges if part.span]
     earlier = [snapshot for snapshot in snapshots if not 0 < request.until_ms < snapshot.log_position.time_ms]
     since_ms, database_id = 0, None
     for snapshot in earlier or snapshots[:1]:
@@ -196,17 +214,51 @@ def _find_database_id(timeline: Timeline, request: GetHistoryRequest) -> int:
             if database.name == request.database:
                 since_ms, database_id = snapshot.log_position.time_ms, database.id
     selection = StatementFilter(request.database, since_ms=since_ms, until_ms=request.until_ms or None)
-    for statement in list_statements(timeline, selection, 1):
+    for statement in list_statements(chain, selection, 1):
         database_id = statement.database_id
     if database_id is None:
-        raise reasons.database_not_in_history(
-            database=request.database, repository=timeline.archive.repository.location
-        )
+        raise reasons.database_not_in_history(database=request.database, repository=chain.repository.location)
     return database_id
 
 
+class _Replay(NamedTuple):
+    """A snapshot, and the changes up to the next snapshot or gap. `is_continuation`: an earlier replay leads to it."""
+
+    snapshot: Manifest
+    ranges: list[ChangeRange]
+    is_continuation: bool
+
+
+def _list_replays(chain: ArchiveChain) -> list[_Replay]:
+    """Return the parts of a history in which the versions of records are known, the oldest first."""
+    replays: list[_Replay] = []
+    is_joined = False
+    for number, generation in enumerate(chain.generations):
+        timeline = generation.timeline
+        parts = [part for part in timeline.ranges if part.span]
+        previous_span = None
+        if is_joined and not (first_span := timeline.outline.spans[0]).gap:
+            # Up to its first snapshot, a promoted standby continues the last snapshot of the old primary.
+            until = min(first_span.until, generation.end or first_span.until, *(part.start for part in parts))
+            replays[-1].ranges.append(ChangeRange(timeline.archive, first_span.after, until))
+            previous_span = first_span
+        for part in parts:
+            changes = ChangeRange(timeline.archive, part.start, part.end)
+            replays.append(_Replay(part.snapshot, [changes], is_continuation=part.span == previous_span))
+            previous_span = part.span
+        is_joined = _reaches_end(replays, generation) and chain.find_gap_after(number) is None
+    return replays
+
+
+def _reaches_end(replays: list[_Replay], generation: Generation) -> bool:
+    """Return whether the last replay has the newest changes of a generation."""
+    if not replays or (last := replays[-1].ranges[-1]).archive is not generation.timeline.archive:
+        return False
+    return last.until == (generation.end or generation.timeline.outline.ranges[-1].until)
+
+
 def _iterate_versions(
-    timeline: Timeline, request: GetHistoryRequest, database_id: int, limit: int
+    replays: list[_Replay], request: GetHistoryRequest, database_id: int, limit: int
 ) -> Iterator[RecordVersion]:
     """Yield the selected versions of a record, the newest first. It reads only the ranges that it needs."""
 
@@ -214,17 +266,17 @@ def _iterate_versions(
         is_in_time = version.time_ms >= request.since_ms and not 0 < request.until_ms < version.time_ms
         return is_in_time and request.user in ("", version.user)
 
-    rid, archive = RID.from_proto(request.record), timeline.archive
-    for part in (part for part in reversed(timeline.ranges) if part.span):
-        snapshot, position = part.snapshot, part.start
+    rid = RID.from_proto(request.record)
+    for snapshot, ranges, is_continuation in reversed(replays):
+        archive, position, _ = ranges[0]
         if 0 < request.until_ms < snapshot.log_position.time_ms:
             continue
         record = _read_snapshot_record(archive.repository, snapshot, database_id, rid)
-        changes = read_record_changes(archive, database_id, [rid], position, part.end)
+        changes = read_record_changes(ranges, database_id, [rid])
         yield from reversed(deque(filter(is_selected, _follow_record(rid, record, changes)), maxlen=limit))
         if snapshot.log_position.time_ms < request.since_ms:
             return
-        if record is not None and timeline.list_joined_ranges(part)[0] is part and not request.user:
+        if record is not None and not is_continuation and not request.user:
             message = RecordVersion(position=position.to_message(), time_ms=snapshot.log_position.time_ms)
             yield _describe_version(message, RecordVersion.EVENT_FOUND, None, record)
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from quiesce.records import RID, Record
 from quiesce_core.recovery.fields import StoredField, compare_fields, read_fields, replace_fields
 from quiesce_core.recovery.planning import LinkTask, RecordTask, Reversal
-from quiesce_core.recovery.undo_ids import is_recovery, is_undo, may_undo, undoes_several
+from quiesce_core.recovery.undo_ids import is_recovery, is_undo
 from quiesce_core.recovery.vertices import GraphSchema, MutableVertex
 
 # A trace keeps the first and the last changes of a field. The undo of a forgotten change counts as a later write.
@@ -31,8 +31,15 @@ class VersionAuthor(NamedTuple):
 
     statement_id: int
     is_selected: bool
-    # It is in the `UndoChain` of the selected statements.
+    # If it is an undo: the statements that it reverts.
+    undoes: frozenset[int]
+    # It reverts only selected statements, or other earlier undos.
     is_earlier_undo: bool
+
+    @property
+    def restores_old_state(self) -> bool:
+        """Whether the statement is an undo or a recovery."""
+        return is_undo(self.statement_id) or is_recovery(self.statement_id)
 
 
 class _PendingRevert(NamedTuple):
@@ -46,7 +53,8 @@ class _PendingRevert(NamedTuple):
 
 
 class _TracedChange(NamedTuple):
-    author: VersionAuthor
+    statement_id: int
+    is_selected: bool
     old_value_hash: int
     old_pending: _PendingRevert | None
 
@@ -60,7 +68,8 @@ class _FieldTrace:
         self, old: StoredField | None, new: StoredField | None, author: VersionAuthor, *, is_covered: bool = False
     ) -> None:
         """Add a change. `is_covered`: a selected statement has created or deleted the record, and so each field."""
-        change, pending = _TracedChange(author, hash(old), self.pending), self.pending or _PendingRevert(old)
+        change = _TracedChange(author.statement_id, author.is_selected, hash(old), self.pending)
+        pending = self.pending or _PendingRevert(old)
         if author.is_selected:
             # A selected undo is undone like any statement, because it may have overwritten the work of others.
             self.pending = pending if pending.writer or new != pending.original else None
@@ -71,19 +80,17 @@ class _FieldTrace:
         self.changes.append(change)
         if len(self.changes) > _MAX_CHANGES:
             # The undo of a whole script returns to its first change, so a change after another kind of author stays.
-            kinds, middle = [change.author.is_selected for change in self.changes], _MAX_CHANGES // 2
+            kinds = [change.is_selected for change in self.changes]
+            middle = _MAX_CHANGES // 2
             repetitions = (index for index in range(middle, _MAX_CHANGES) if kinds[index] == kinds[index - 1])
             del self.changes[next(repetitions, middle)]
 
     def _find_undone_change(self, new: StoredField | None, author: VersionAuthor) -> _TracedChange | None:
-        candidates = self.changes[::-1] if is_undo(author.statement_id) else []
-        if author.is_earlier_undo and undoes_several(author.statement_id):
-            # An earlier run of this undo has gone back to the oldest selected change, not to the latest that fits.
-            candidates = [change for change in self.changes if change.author.is_selected]
-        for change in candidates:
-            if change.old_value_hash == hash(new) and may_undo(author.statement_id, change.author.statement_id):
-                return change
-        return None
+        """Return the oldest change that an undo has reverted. After a skipped conflict, that is not its first one."""
+        undone = [change for change in self.changes if change.statement_id in author.undoes]
+        if len(undone) < len(self.changes):
+            undone = [change for change in undone if change.old_value_hash == hash(new)]
+        return next(iter(undone), None)
 
 
 @dataclass(slots=True)
@@ -93,26 +100,27 @@ class _LinkTrace:
     original: int
     by_selected: int = 0
     by_others: int = 0
-    # The last statement that has counted as selected, and what it has added.
-    last_selected: tuple[int, int] = (0, 0)
+    # What each statement has contributed to `by_selected`.
+    shares: Counter[int] = field(default_factory=Counter)
 
     def add_change(self, added: int, author: VersionAuthor) -> None:
-        statement_id = author.statement_id
-        share = added if author.is_selected or author.is_earlier_undo else self._count_reverted(added, statement_id)
+        share = added if author.is_selected or author.is_earlier_undo else self._count_reverted(added, author)
         if share:
             self.by_selected += share
-            self.last_selected = statement_id, share
-        elif added > 0 and not (is_undo(statement_id) or is_recovery(statement_id)):
+            self.shares[author.statement_id] += share
+        elif added > 0 and not author.restores_old_state:
             # A new link stays, even if others have removed the link of a selected statement before.
             self.by_others = max(self.by_others, -self.original)
         self.by_others += added - share
 
-    def _count_reverted(self, added: int, statement_id: int) -> int:
+    def _count_reverted(self, added: int, author: VersionAuthor) -> int:
         """Return the part of a change with which another undo, or a recovery, reverts the selected statements."""
-        sign, (last_id, last_added) = 1 if added > 0 else -1, self.last_selected
-        revertible = -sign * last_added if may_undo(statement_id, last_id) else 0
-        if undoes_several(statement_id) or is_recovery(statement_id):
-            revertible = max(revertible, -sign * self.by_selected)
+        if not author.restores_old_state:
+            return 0
+        sign = 1 if added > 0 else -1
+        # A recovery names no statements, and neither does an undo in an older archive. They may revert any.
+        reverted_ids = self.shares.keys() & author.undoes if author.undoes else self.shares.keys()
+        revertible = -sign * sum(self.shares[statement_id] for statement_id in reverted_ids)
         # Parallel lightweight edges look the same. In doubt, the changes of others are reverted first.
         remaining = abs(added) - max(-sign * self.by_others, 0)
         return sign * max(min(revertible, remaining), 0)
@@ -171,13 +179,8 @@ class RecordTrace:
             # A creation and a deletion do not cancel each other if that loses a write of others between them.
             self.existence.pending = _PendingRevert(self.existence.pending.original, writer, _EXISTS)
         self.existence.add_change(None if previous is None else _EXISTS, None if version is None else _EXISTS, author)
-        pending = self.existence.pending
         self.is_deleted_by_undo = version is None and author.is_earlier_undo and not author.is_selected
-        is_other_undo = undoes_several(author.statement_id) and not (author.is_selected or author.is_earlier_undo)
-        if version is None and pending and is_other_undo:
-            # Its id does not say which statements it has undone, and a guess must not revive a record.
-            self.existence.pending = _PendingRevert(_EXISTS, author.statement_id) if pending.original else None
-        if self.is_created and previous is None and pending is None:
+        if self.is_created and previous is None and self.existence.pending is None:
             # The creation was undone, and all its updates with it. What others recover is later work.
             self.fields.clear()
 

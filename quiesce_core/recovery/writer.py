@@ -59,15 +59,31 @@ class DraftOutdatedError(Exception):
 class LiveDatabase:
     """The database in the cluster. `schema` is its definition at the time of the draft.
 
-    All writes have the id `statement_id`. So the history shows them as one statement, which can be undone.
+    All writes have the id `statement_id`. So the history shows them as one statement, which can be undone. If
+    that statement is an undo, `undoes` has the statements that it reverts.
     """
 
-    def __init__(self, client: AsyncClient, schema: CompiledSchema, statement_id: int) -> None:
+    def __init__(
+        self, client: AsyncClient, schema: CompiledSchema, statement_id: int, undoes: Sequence[int] = ()
+    ) -> None:
         self.client = client
         self.schema = schema
         self.statement_id = statement_id
         self.highest_read_version = 0
         self.last_read_index = 0
+        self._unrecorded_undoes = undoes
+
+    async def write(self, operations: Sequence[record_pb2.Operation]) -> None:
+        """Apply one write of the statement. Raises the errors of `AsyncClient.write`."""
+        await self.client.write(
+            self.schema.name,
+            operations,
+            database_id=self.schema.id,
+            statement_id=self.statement_id,
+            undoes=self._unrecorded_undoes,
+        )
+        # The list may have 80 kB, and an undo of busy records takes thousands of small steps.
+        self._unrecorded_undoes = ()
 
     async def refresh_schema(self) -> None:
         """Read the definition again. Raises DatabaseReplaced if another database has the name now."""
@@ -222,7 +238,6 @@ class PartWriter:
     async def _apply_plan(self, plan: WritePlan, version_floor: int) -> None:
         if not plan.changes:
             return
-        live = self._live
         operations = [expect(record.rid, version=record.version) for record in plan.expected]
         for rid, action, before, after in plan.changes:
             if after is None:
@@ -242,9 +257,7 @@ class PartWriter:
             operations.append(record_pb2.Operation(put=put))
         hit_failpoint("recovery.part.write.before")
         try:
-            await live.client.write(
-                live.schema.name, operations, database_id=live.schema.id, statement_id=live.statement_id
-            )
+            await self._live.write(operations)
         except QuiesceError as error:
             if not is_error(
                 error, DuplicateKey, ConstraintViolated, InvalidDocument, UnknownClass, reasons.unknown_record_cluster

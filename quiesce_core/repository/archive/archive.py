@@ -110,6 +110,10 @@ class Archive:
         # By the name and the length of their objects.
         self.headers: dict[tuple[str, int], archive_format.ObjectHeader] = {}
 
+    def open_other(self, timeline_id: str) -> Archive:
+        """Return the archive of another timeline in this repository, with the same clock and `on_read`."""
+        return Archive(self.repository, timeline_id, self._clock, on_read=self._on_read)
+
     # --- writing
 
     def start(self, position: ChangePosition, time_ms: int) -> ArchiveEnd:
@@ -231,6 +235,7 @@ class Archive:
             written_ms=written_ms,
             changes_by_minute=archive_format.count_changes_by_minute(changes),
             **({"demotions": demotions} if demotions else {}),
+            **({"promoted": True} if any(change.event.promoted for change in events) else {}),
         )
         if not self.put_file(ChangeFile(header, data)):
             raise reasons.archive_advanced(repository=self.repository.location, number=header.number)

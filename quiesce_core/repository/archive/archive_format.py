@@ -105,6 +105,8 @@ class ChangeFileHeader(ObjectHeader, frozen=True, kw_only=True):
     written_ms: Time
     # The positions at which the cluster was demoted.
     demotions: tuple[ChangePosition, ...] = ()
+    # The span begins with the promotion of the cluster.
+    promoted: bool = False
 
 
 class SummaryHeader(ObjectHeader, frozen=True, kw_only=True):

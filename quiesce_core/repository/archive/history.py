@@ -1,11 +1,11 @@
-"""Finds statements, and the changes of single records, in an archive. Summaries save most requests."""
+"""Finds statements, and the changes of single records, in archives. Summaries save most requests."""
 
 from __future__ import annotations
 
 import heapq
 import struct
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Collection, Generator, Iterator
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -26,6 +26,7 @@ from quiesce.v1.change_pb2 import Change, ClusterChange
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive, select_changes
 from quiesce_core.repository.archive.archive_format import ArchiveSpan
+from quiesce_core.repository.archive.chain import ArchiveChain, ChainPosition, ChangeRange, Generation
 from quiesce_core.repository.archive.outline import read_summarized_files
 from quiesce_core.repository.archive.window import Timeline
 
@@ -64,6 +65,9 @@ class ArchivedStatement:
     first_ms: int
     last: ChangePosition
     last_ms: int
+    # The generations of an `ArchiveChain` to whose logs `first` and `last` belong.
+    first_generation: int = 0
+    last_generation: int = 0
     writes: int = 0
     created: int = 0
     updated: int = 0
@@ -76,6 +80,18 @@ class ArchivedStatement:
     schema_description: str = ""
     # Whether it has dropped the database, or record clusters. Their classes are in `classes`, with no records.
     drops_records: bool = False
+    # If it is an undo: the statements that it reverts.
+    undoes: tuple[int, ...] = ()
+
+    @property
+    def begin(self) -> ChainPosition:
+        """The place of its first write in the history."""
+        return ChainPosition(self.first_generation, self.first)
+
+    @property
+    def end(self) -> ChainPosition:
+        """The place of its last write in the history."""
+        return ChainPosition(self.last_generation, self.last)
 
     @property
     def records(self) -> int:
@@ -83,16 +99,26 @@ class ArchivedStatement:
         return self.created + self.updated + self.deleted
 
     @classmethod
-    def from_last_change(cls, change: Change) -> ArchivedStatement:
+    def from_last_change(cls, change: Change, generation: int) -> ArchivedStatement:
         """Return a statement to which `add_earlier_change` adds this change, and then the others."""
         position, time_ms = ChangePosition.from_message(change.position), change.time_ms
         return cls(
-            change.statement_id, change.user, change.database_id, change.database, position, time_ms, position, time_ms
+            change.statement_id,
+            change.user,
+            change.database_id,
+            change.database,
+            position,
+            time_ms,
+            position,
+            time_ms,
+            last_generation=generation,
         )
 
-    def add_earlier_change(self, change: Change) -> None:
+    def add_earlier_change(self, change: Change, generation: int) -> None:
         """Count a change that is before all others."""
         self.first, self.first_ms = ChangePosition.from_message(change.position), change.time_ms
+        self.first_generation = generation
+        self.undoes = self.undoes or tuple(change.undoes)
         self.writes += 1
         if change.HasField("schema"):
             self.changes_schema, self.schema_description = True, describe_schema_change(change.schema)
@@ -170,17 +196,42 @@ def _decode_changes(archive: Archive, number: int, messages: list[bytes]) -> Ite
         yield from archive_format.decode_changes(messages)
 
 
-def _scan_backwards(timeline: Timeline, until_ms: int | None = None) -> Generator[_ScannedFile]:
-    """Yield the files from a time or from the end back to the beginning, without those in gaps."""
-    archive = timeline.archive
-    for span in reversed(timeline.outline.ranges):
-        if until_ms is None or span.after_ms <= until_ms:
+class _ChainFile(NamedTuple):
+    """A change file of a history: its generation, its span, and its changes from the newest to the oldest."""
+
+    generation: int
+    span: ArchiveSpan
+    changes: Iterator[Change]
+
+
+def _scan_backwards(
+    source: ArchiveChain | Timeline, until_ms: int | None = None, containing: bytes = b""
+) -> Generator[_ChainFile]:
+    """Yield the files from a time or from the end back to the beginning, without those in gaps.
+
+    Only the changes whose encoding has the bytes `containing` are decoded.
+    """
+    generations = source.generations if isinstance(source, ArchiveChain) else [Generation(source)]
+    for number, generation in reversed(list(enumerate(generations))):
+        archive = generation.timeline.archive
+        for span in reversed(generation.list_spans()):
+            if span.gap or (until_ms is not None and until_ms < span.after_ms):
+                continue
             until = span.until if until_ms is None or span.until_ms <= until_ms else archive.find_position(until_ms)
-            yield from _scan_files(archive, archive.find_files(span.after, until)[::-1])
+            numbers = archive.find_files(span.after, min(until, generation.end or until))
+            with closing(_scan_files(archive, numbers[::-1])) as files:
+                for file in files:
+                    messages = [message for message in reversed(file.messages) if containing in message]
+                    changes = _decode_changes(archive, file.number, messages)
+                    changes = select_changes(changes, file.span, span.after, generation.end, None)
+                    yield _ChainFile(number, file.span, changes)
 
 
 def list_statements(
-    timeline: Timeline, selection: StatementFilter, limit: int, should_stop: Callable[[int], bool] = lambda _: False
+    source: ArchiveChain | Timeline,
+    selection: StatementFilter,
+    limit: int,
+    should_stop: Callable[[int], bool] = lambda _: False,
 ) -> list[ArchivedStatement]:
     """Return the newest `limit` statements that the filter selects, the newest first.
 
@@ -192,9 +243,9 @@ def list_statements(
     """
     # In the order of their earliest writes so far. The scan goes backwards, so the first entry has paused longest.
     open_statements: OrderedDict[tuple[int, str, int], ArchivedStatement] = OrderedDict()
-    newest: list[tuple[ChangePosition, int, ArchivedStatement]] = []
+    newest: list[tuple[ChainPosition, int, ArchivedStatement]] = []
 
-    def may_be_listed(last: ChangePosition, last_ms: int) -> bool:
+    def may_be_listed(last: ChainPosition, last_ms: int) -> bool:
         return last_ms >= selection.since_ms and (len(newest) < limit or (limit > 0 and last >= newest[0][0]))
 
     def close_statements(before_ms: float) -> None:
@@ -204,13 +255,13 @@ def list_statements(
         ):
             statement = open_statements.popitem(last=False)[1]
             if selection.matches(statement):
-                entry = statement.last, statement.database_id, statement
+                entry = statement.end, statement.database_id, statement
                 (heapq.heappush if len(newest) < limit else heapq.heappushpop)(newest, entry)
 
     start_ms = None if selection.until_ms is None else selection.until_ms + _MAX_LISTED_PAUSE_MS
-    with closing(_scan_backwards(timeline, start_ms)) as files:
+    with closing(_scan_backwards(source, start_ms)) as files:
         for file in files:
-            for change in _decode_changes(timeline.archive, file.number, file.messages[::-1]):
+            for change in file.changes:
                 if change.hidden or selection.database not in ("", change.database):
                     continue
                 if selection.user not in ("", change.user):
@@ -218,14 +269,17 @@ def list_statements(
                 key = change.statement_id, change.user, change.database_id
                 if key in open_statements:
                     open_statements.move_to_end(key)
-                elif may_be_listed(ChangePosition.from_message(change.position), change.time_ms):
-                    open_statements[key] = ArchivedStatement.from_last_change(change)
+                elif may_be_listed(
+                    ChainPosition(file.generation, ChangePosition.from_message(change.position)), change.time_ms
+                ):
+                    open_statements[key] = ArchivedStatement.from_last_change(change, file.generation)
                 else:
                     continue
-                open_statements[key].add_earlier_change(change)
+                open_statements[key].add_earlier_change(change, file.generation)
                 close_statements(change.time_ms)
             close_statements(file.span.after_ms)
-            is_complete = not open_statements and not may_be_listed(file.span.after, file.span.after_ms)
+            reached = ChainPosition(file.generation, file.span.after)
+            is_complete = not open_statements and not may_be_listed(reached, file.span.after_ms)
             if is_complete or should_stop(file.span.after_ms):
                 break
     close_statements(float("-inf"))
@@ -233,7 +287,10 @@ def list_statements(
 
 
 def find_statements(
-    timeline: Timeline, ids: set[int], database: str = "", is_selected: Callable[[Change], bool] = lambda _: True
+    source: ArchiveChain | Timeline,
+    ids: set[int],
+    database: str = "",
+    is_selected: Callable[[Change], bool] = lambda _: True,
 ) -> list[ArchivedStatement]:
     """Return the statements with some ids among the selected changes of a database (empty: of all), the oldest first.
 
@@ -243,20 +300,22 @@ def find_statements(
         AmbiguousStatement: several statements have one id. Any writer can copy an id, or predict a derived one.
         DamagedObject: a file is damaged, and no check has found that yet.
     """
-    by_id: dict[int, dict[tuple[str, int, bool], ArchivedStatement]] = {}
-    for change in _scan_statement_changes(timeline, ids):
+    by_id: dict[int, dict[tuple[str, int, int | None], ArchivedStatement]] = {}
+    for generation, change in _scan_statement_changes(source, ids):
         if not change.hidden and database in ("", change.database) and is_selected(change):
             # A command without an id is a whole statement, so not even its own user can add writes to it.
-            origin = change.user, change.database_id, _has_derived_id(change)
+            # Another generation derives the same id if it has a command at the same position.
+            origin = change.user, change.database_id, generation if _has_derived_id(change) else None
             by_origin = by_id.setdefault(change.statement_id, {})
-            by_origin.setdefault(origin, ArchivedStatement.from_last_change(change)).add_earlier_change(change)
+            statement = by_origin.setdefault(origin, ArchivedStatement.from_last_change(change, generation))
+            statement.add_earlier_change(change, generation)
     statements = (_get_only_statement(list(by_origin.values())) for by_origin in by_id.values())
-    return sorted(statements, key=lambda statement: statement.first)
+    return sorted(statements, key=lambda statement: statement.begin)
 
 
 def _get_only_statement(statements: list[ArchivedStatement]) -> ArchivedStatement:
     # A replacement changes two databases at one position. The one that gets the name comes first.
-    if len({statement.first for statement in statements}) > 1:
+    if len({statement.begin for statement in statements}) > 1:
         choices = (
             f"`--database {quote(statement.database)} --user {quote(statement.user)}` "
             f"of {format_time(statement.first_ms)} (`--at {statement.first.previous()}`)"
@@ -268,28 +327,27 @@ def _get_only_statement(statements: list[ArchivedStatement]) -> ArchivedStatemen
     return statements[0]
 
 
-def _scan_statement_changes(timeline: Timeline, ids: set[int]) -> Iterator[Change]:
-    """Yield the changes with some ids, backwards, up to MAX_STATEMENT_PAUSE_MS before each was created or first used.
+def _scan_statement_changes(source: ArchiveChain | Timeline, ids: set[int]) -> Iterator[tuple[int, Change]]:
+    """Yield the changes with some ids backwards, each after the number of its generation.
 
-    If the search ended near the newest use, a later copy of the id would hide the original. So it reads the whole
-    archive if an id has no plausible time.
+    The search ends MAX_STATEMENT_PAUSE_MS before each id was created or first used. If it ended near the newest use, a
+    later copy of the id would hide the original. So it reads the whole archive if an id has no plausible time.
     """
     # Protocol Buffers store the id in these bytes. Looking for them is much faster than decoding each change.
     id_bytes = struct.pack("<Q", *ids) if len(ids) == 1 else b""
     created_ms = {statement_id: get_statement_hour_ms(statement_id) for statement_id in ids}
     begin_ms = dict.fromkeys(ids, 0)
-    with closing(_scan_backwards(timeline)) as files:
+    with closing(_scan_backwards(source, containing=id_bytes)) as files:
         for file in files:
             if all(file.span.until_ms < time_ms - MAX_STATEMENT_PAUSE_MS for time_ms in begin_ms.values()):
                 break
-            messages = [message for message in reversed(file.messages) if id_bytes in message]
-            for change in _decode_changes(timeline.archive, file.number, messages):
+            for change in file.changes:
                 if (statement_id := change.statement_id) in ids:
                     if _has_derived_id(change):
                         created_ms[statement_id] = change.time_ms
                     is_plausible = created_ms[statement_id] <= change.time_ms + MAX_STATEMENT_PAUSE_MS
                     begin_ms[statement_id] = min(created_ms[statement_id], change.time_ms) if is_plausible else 0
-                    yield change
+                    yield file.generation, change
 
 
 def _has_derived_id(change: Change) -> bool:
@@ -308,13 +366,9 @@ def scan_changes(
 
 
 def read_record_changes(
-    archive: Archive,
-    database_id: int,
-    record_ids: Collection[tuple[int, int]],
-    after: ChangePosition,
-    until: ChangePosition | None = None,
+    ranges: Iterable[ChangeRange], database_id: int, record_ids: Collection[tuple[int, int]]
 ) -> Generator[Change]:
-    """Yield the changes of a database that have one of these records, or change its definition, in order.
+    """Yield the changes of a database that have one of these records, change its definition, or begin an undo.
 
     A record id is (record cluster, position). The changes are whole, so they may have other records, too.
 
@@ -328,10 +382,21 @@ def read_record_changes(
     def has_record(cluster: ClusterChange) -> bool:
         return cluster.cluster in positions and not positions[cluster.cluster].isdisjoint(cluster.positions)
 
+    def is_wanted(change: Change) -> bool:
+        return change.HasField("schema") or bool(change.undoes) or any(map(has_record, change.clusters))
+
+    for changes in ranges:
+        yield from _read_wanted_changes(changes, database_id, is_wanted)
+
+
+def _read_wanted_changes(
+    change_range: ChangeRange, database_id: int, is_wanted: Callable[[Change], bool]
+) -> Generator[Change]:
+    """Yield whole changes in order. Where a summary exists, only the files with a wanted change are read."""
+    archive, after, until = change_range
+
     def select(span: ArchiveSpan, changes: Iterator[Change]) -> Iterator[Change]:
-        for change in select_changes(changes, span, after, until, database_id):
-            if change.HasField("schema") or any(map(has_record, change.clusters)):
-                yield change
+        return filter(is_wanted, select_changes(changes, span, after, until, database_id))
 
     with closing(_scan_files(archive, archive.find_files(after, until))) as files:
         for is_summarized, run in groupby(files, lambda file: file.is_summarized):

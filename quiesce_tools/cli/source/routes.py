@@ -20,7 +20,7 @@ from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce.v1.retention_pb2 import CollectGarbageResponse
 from quiesce.v1.snapshot_pb2 import SnapshotDetails, SnapshotSummary, VerifyProgress
-from quiesce_core.recovery.history import open_only_archive, read_history
+from quiesce_core.recovery.history import open_only_chain, read_history
 from quiesce_core.repository import RecoveryPoint, open_repository, removal
 from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.snapshots.recovery_point import pin_base_snapshot
@@ -141,7 +141,7 @@ class DirectRoute:
     def read_history(self, record: RID | None = None, **filters: Any) -> GetHistoryResponse:
         """Return the statements or versions that the fields of a `GetHistoryRequest` select."""
         request = GetHistoryRequest(record=None if record is None else record.to_proto(), **filters)
-        return read_history(open_only_archive(self.repository, self._source.source_cluster), request)
+        return read_history(open_only_chain(self.repository, self._source.source_cluster), request)
 
 
 class CoordinatorRoute:

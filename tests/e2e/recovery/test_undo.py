@@ -39,6 +39,7 @@ def test_statements_are_found_and_undone_while_others_serve(production: Producti
         client.write(DATABASE, [create(person(number), class_name="Person") for number in range(20, PEOPLE)])
         check_wrong_update(site, client)
         check_script(site, client)
+        check_repeated_undo_by_time(site, client)
         check_takeover(site, client)
         check_dropped_class(site, client)
         advanced(writers)
@@ -105,6 +106,20 @@ def check_script(site: Production, client: Client) -> None:
     client.command(DATABASE, "DELETE FROM Person WHERE number < 3")
     refused(site.try_run(*undo), InvalidRequest, "--database")
     assert len(site.run_json(*undo, "--database", DATABASE)["recovery"]["request"]["undo"]["resolved"]["ids"]) == 2
+    assert read_documents(client, "Person") == old
+
+
+def check_repeated_undo_by_time(site: Production, client: Client) -> None:
+    """A user undoes an own mistake with a relative time, and repeats that when only the undo is recent enough."""
+    old = read_documents(client, "Person")
+    site.run("console", "--database", DATABASE, "-c", "UPDATE Person SET name = 'wrong' WHERE number < 5")
+    wrong = find_last_statement(site)
+    undo = ("undo", "--user", wrong["user"], "--database", DATABASE, "--yes", "--since")
+    site.run(*undo, f"@{wrong['first_ms'] / 1000:.3f}")
+    refused(site.try_run(*undo, f"@{(wrong['last_ms'] + 10) / 1000:.3f}"), reasons.undo_in_selection, wrong["id"])
+    # An application must not be able to hide its writes from such a selection.
+    with pytest.raises(NotAllowed, match="restore"):
+        client.write(DATABASE, [create(person(-1), class_name="Person")], undoes=[1])
     assert read_documents(client, "Person") == old
 
 

@@ -194,7 +194,6 @@ class Undo:
     def _is_undone(self, changes: list[Change], index: int) -> bool:
         if lives := changes[index].lives:
             return self._is_undone(lives, [life.commit for life in lives].index(changes[index].commit))
-        # An undo that has gone further back than this one would is a later change: its id cannot name its statements.
         old_values = [
             changes[index].old,
             *(change.old for change in changes[:index] if change.statement in self.statements),

@@ -8,9 +8,11 @@ from typing import Any
 
 import pytest
 
+from nodes.offline.restore import restore_node
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition
 from quiesce.sql.record_writes import RecordWrite
+from quiesce.v1.change_pb2 import StandbySource
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.recovery_pb2 import OnConflict, RecoverRequest, RecoveryReport
@@ -18,10 +20,15 @@ from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.undo import undo_statement
 from quiesce_core.recovery.undo_selection import resolve_undo
 from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.chain import ArchiveChain, open_chain
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.snapshot.lineage import build_takeover
+from quiesce_core.snapshot.manifest import Takeover
 from tests.support.core.site import ADA, BOB, CY, NAME, Site
 from tests.support.nodes.changes import read_changes, set_change_log
+from tests.support.nodes.entries import Replica
+from tests.support.nodes.standby import promote
 
 START_MS = 1_700_000_000_000
 
@@ -35,6 +42,7 @@ class ArchivedSite(Site):
         self.between_writes: Callable[[], object] = lambda: None
         self._last_statement_id = 0
         self.last_request = RecoverRequest()
+        self._takeovers: list[Takeover] = []
         self.cluster.log.before_apply = self._set_time_and_user
         self.replica.apply_ok(set_change_log(time_ms=START_MS))
         self.archive = Archive(self.repository, "c1")
@@ -71,10 +79,32 @@ class ArchivedSite(Site):
             changes = read_changes(self.replica.state.store, self._end.position)
             self._end = self.archive.append(self._end, changes, self.position, self.time_ms)
 
+    def fail_over(self, position: ChangePosition | None = None) -> None:
+        """Continue on a standby that has followed up to a position (default: the end). It gets no snapshot."""
+        self.flush()
+        directory = self.replica.directory / "standby"
+        snapshot_id = self.repository.list_snapshots(print)[0].snapshot_id
+        source = StandbySource(cluster_id="c1", timeline_id="c1")
+        until = position or self.position
+        restore_node(directory, self.repository, snapshot_id, 1, "c2", {1: "127.0.0.1:1"}, until=until, standby=source)
+        hooks = self.cluster.hooks
+        self.replace_cluster(Replica(directory))
+        self.cluster.hooks = hooks
+        self.cluster.log.before_apply = self._set_time_and_user
+        self.archive = Archive(self.repository, "c2")
+        self._end = self.archive.start(self.position, self.time_ms)
+        promotion = promote(forced=True)
+        self._set_time_and_user(promotion)
+        self.replica.apply_ok(promotion)
+        self._takeovers = [build_takeover(self.replica.state.store.state.replication)]
+
+    def open_chain(self) -> ArchiveChain:
+        return open_chain(self.archive, self._takeovers)
+
     def history(self, record: RID | None = None, **filters: Any) -> GetHistoryResponse:
         self.flush()
         request = GetHistoryRequest(**{"database": NAME, "record": record and record.to_proto(), **filters})
-        return read_history(self.archive, request)
+        return read_history(self.open_chain(), request)
 
     def undo(
         self, ids: int | Sequence[int], on_conflict: str = "fail", *, flush: bool = True, **options: Any
@@ -84,7 +114,7 @@ class ArchivedSite(Site):
         selection = {name: options.pop(name, None) for name in ("user", "since_ms", "until_ms")}
         request = RecoverRequest(undo={"statement_ids": [ids] if isinstance(ids, int) else ids, **selection}, **options)
         request.on_conflict = OnConflict.Value(f"ON_CONFLICT_{on_conflict.upper()}")
-        resolve_undo(self.archive, request, lambda _: True)
+        resolve_undo(self.open_chain(), request, lambda _: True)
         self.last_request = request
         manifest = find_snapshot(self.repository, request.snapshot_id)
         until = ChangePosition.from_message(request.point.position)

@@ -53,7 +53,7 @@ def undo_statement(
 
     STATEMENT is an id from `quiesce history`. Or --user and --since select all that a script did. Changed fields get
     their old values, deleted records come back, and created ones are deleted. The undo is a job: it continues after
-    Ctrl-C. It can be undone, too.
+    Ctrl-C. It can be undone, too, but only by its id: --since never selects an undo.
     """
     if not statements and since_ms is None:
         raise click.UsageError("Name a STATEMENT, or select statements with --user and --since.")

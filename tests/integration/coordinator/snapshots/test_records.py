@@ -97,7 +97,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
     service = SnapshotRecordsService(
         repositories=Repositories(InProcessCluster().async_client, configured),
         fetch_members=fetch_members,
-        statements=StatementSearch(cast("Any", None), cast("Any", None)),
+        statements=StatementSearch(cast("Any", None), cast("Any", None), cast("Any", None)),
         admission=AdmissionController("here"),
     )
     server = RpcServer("127.0.0.1:0", lambda: None, lambda: None)

@@ -274,7 +274,7 @@ def test_the_history_finds_statements(site: ArchivedSite, monkeypatch: pytest.Mo
     assert list_ids(user="cy") == []
     newest = site.run("CREATE VERTEX Person")
     site.flush()
-    hurried = read_history(site.archive, GetHistoryRequest(database=NAME), search_s=-1)
+    hurried = read_history(site.open_chain(), GetHistoryRequest(database=NAME), search_s=-1)
     assert [statement.id for statement in hurried.statements] == [newest]
     assert "went back only to" in hurried.warnings[0]
     with raises_error(reasons.database_not_in_history):

@@ -17,6 +17,7 @@ from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive import outline as archive_outline
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
+from quiesce_core.repository.archive.chain import ChangeRange
 from quiesce_core.repository.archive.history import (
     StatementFilter,
     find_statements,
@@ -129,7 +130,7 @@ def test_a_gap_is_named_and_never_crossed(repository: Repository) -> None:
         )
         for read in (
             lambda: list(archive.read_changes(ORIGIN)),
-            lambda: list(read_record_changes(archive, 1, [(9, 0)], ORIGIN)),
+            lambda: list(read_record_changes([ChangeRange(archive, ORIGIN, None)], 1, [(9, 0)])),
             lambda: archive.find_position(START_MS + 7000),
         ):
             with raises_error(reasons.archive_gap, match="was trimmed"):
@@ -188,7 +189,10 @@ def test_searches_give_the_same_with_and_without_summaries(
     assert (large.first, large.writes, large.updated, large.classes) == (ChangePosition(9, 0), 4, 40, {"Item": 40})
     assert (small.user, small.records) == ("", 1)
     assert list_statements(read_timeline(archive), StatementFilter(), 5)[-1] == large
-    assert list(read_record_changes(archive, 1, [(9, 105), (8, 0)], ChangePosition(9))) == changes[17::9]
+    assert (
+        list(read_record_changes([ChangeRange(archive, ChangePosition(9), None)], 1, [(9, 105), (8, 0)]))
+        == changes[17::9]
+    )
     assert summarize_full_groups(archive) == {"none": 3, "damaged": 1}.get(summaries, 0)
 
 

@@ -34,13 +34,19 @@ class World:
         self.site = site
         self.requests_until_flush = -1
         world: Any = self
-        self.search = StatementSearch(site.cluster.async_client, world)
+        self.search = StatementSearch(site.cluster.async_client, world, self.is_archive_paused)
         self.timeline_id = "c1"
 
     async def fetch_timeline_id(self, *_: object) -> str:
         return self.timeline_id
 
     check_archive = fetch_timeline_id
+
+    async def fetch_lineage(self) -> Lineage:
+        return Lineage(self.timeline_id, "")
+
+    async def is_archive_paused(self) -> bool:
+        return False
 
     def in_lane(self, _: object) -> World:
         return self

@@ -1,0 +1,153 @@
+"""The history of a cluster across promotions: the archives of the primaries that it has replaced, and then its own.
+
+The archive of a replaced primary counts only up to the takeover, because its successor never had the later writes.
+Each cluster numbers its log by itself, so positions of different generations cannot be compared.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from quiesce.errors import DamagedObject
+from quiesce.records.changes import ChangePosition
+from quiesce.v1.recovery_pb2 import ArchiveRange
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.archive_format import ArchiveSpan
+from quiesce_core.repository.archive.window import Timeline, compute_window
+from quiesce_core.repository.repository import Repository
+from quiesce_core.snapshot.manifest import Takeover
+
+# The first file of an archive only says where the archive begins.
+_FIRST_FILE_WITH_CHANGES = 1
+
+
+class ChainPosition(NamedTuple):
+    """A position in the log of one generation. The oldest generation of a chain has the number 0."""
+
+    generation: int
+    position: ChangePosition
+
+    def previous(self) -> ChainPosition:
+        """Return the position just before this command."""
+        return ChainPosition(self.generation, self.position.previous())
+
+
+class ChangeRange(NamedTuple):
+    """The changes of an archive after a position, up to and including `until`. None: up to the end of the archive."""
+
+    archive: Archive
+    after: ChangePosition
+    until: ChangePosition | None
+
+    def to_message(self) -> ArchiveRange:
+        """Return the range as a message."""
+        until = None if self.until is None else self.until.to_message()
+        return ArchiveRange(timeline_id=self.archive.timeline_id, after=self.after.to_message(), until=until)
+
+
+class Generation(NamedTuple):
+    """One primary of a chain. `end` is where its successor took over, and None if it has no successor."""
+
+    timeline: Timeline
+    end: ChangePosition | None = None
+
+    def list_spans(self) -> list[ArchiveSpan]:
+        """Return the unbroken spans and the gaps that begin before the end. The last one may reach past the end."""
+        return [span for span in self.timeline.outline.spans if self.end is None or span.after < self.end]
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveChain:
+    """The generations of a history in one repository, the oldest first. Methods may raise RepositoryUnusable."""
+
+    generations: Sequence[Generation]
+
+    @property
+    def repository(self) -> Repository:
+        """The repository of all archives."""
+        return self.generations[0].timeline.archive.repository
+
+    @property
+    def ends_at_promotion(self) -> bool:
+        """Whether the present primary has no archive in this repository, so that only its predecessors are known."""
+        return self.generations[-1].end is not None
+
+    def list_gaps(self) -> Iterator[ArchiveSpan]:
+        """Yield the spans whose changes are missing, in order."""
+        for number, generation in enumerate(self.generations):
+            yield from (span for span in generation.list_spans() if span.gap)
+            if (gap := self.find_gap_after(number)) is not None:
+                yield gap
+
+    def find_gap_after(self, number: int) -> ArchiveSpan | None:
+        """Return the changes that are missing between the archive of a generation and the archive of its successor."""
+        timeline = self.generations[number].timeline
+        if (takeover := timeline.takeover) is None:
+            return None
+        last = timeline.outline.spans[-1]
+        if last.until < takeover.position:
+            return ArchiveSpan(
+                after=last.until,
+                after_ms=last.until_ms,
+                until=takeover.position,
+                until_ms=takeover.time_ms,
+                gap="this repository lacks the last change files of the old primary, which another repository may have",
+            )
+        if number + 1 == len(self.generations):
+            return None
+        successor = self.generations[number + 1].timeline
+        if _begins_at_promotion(successor):
+            return None
+        first = successor.outline.spans[0]
+        return ArchiveSpan(
+            after=takeover.position,
+            after_ms=takeover.time_ms,
+            until=first.after,
+            until_ms=first.after_ms,
+            gap="the archive of the new primary does not reach back to its promotion",
+        )
+
+    def list_ranges(self, after: ChainPosition, until: ChainPosition | None = None) -> list[ChangeRange]:
+        """Return the changes after a position, up to `until` (default: the end), as one range for each generation.
+
+        Raises:
+            ArchiveGap: changes are missing at a promotion. Gaps inside a range show when the range is read.
+        """
+        ranges = []
+        for number, (timeline, end) in enumerate(self.generations[after.generation :], after.generation):
+            start = after.position if number == after.generation else timeline.outline.spans[0].after
+            if until is not None and number == until.generation:
+                return [*ranges, ChangeRange(timeline.archive, start, until.position)]
+            if (gap := self.find_gap_after(number)) is not None:
+                timeline.archive.refuse_gap(gap)
+            ranges.append(ChangeRange(timeline.archive, start, end))
+        return ranges
+
+
+def open_chain(archive: Archive, takeovers: Sequence[Takeover] = ()) -> ArchiveChain:
+    """Return the history that ends with an archive. `takeovers` are from `Lineage.list_takeovers`.
+
+    The chain reaches back as far as the repository has the archives. All reads call `on_read` of the given archive.
+    """
+    window = compute_window(archive.repository)
+    generations: list[Generation] = []
+    for takeover in takeovers:
+        timeline = replace(window.get_timeline(takeover.timeline_id), archive=archive.open_other(takeover.timeline_id))
+        generation = Generation(timeline.end_at(takeover), takeover.position)
+        if not generation.list_spans():
+            break
+        generations.insert(0, generation)
+    own = Generation(replace(window.get_timeline(archive.timeline_id), archive=archive))
+    if own.list_spans() or not generations:
+        generations.append(own)
+    return ArchiveChain(generations)
+
+
+def _begins_at_promotion(timeline: Timeline) -> bool:
+    if _FIRST_FILE_WITH_CHANGES in timeline.outline.numbers:
+        with contextlib.suppress(DamagedObject):
+            return timeline.archive.read_file_header(_FIRST_FILE_WITH_CHANGES).promoted
+    return False

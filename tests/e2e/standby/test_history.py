@@ -1,0 +1,101 @@
+"""The history and the undo continue across a failover and a switchover, with real processes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from quiesce import AsyncCoordinator, reasons
+from quiesce.records.changes import format_statement_id
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from quiesce_tools.web.history import fetch_history
+from scripts.harness.archiving import CONTINUOUS_POLICY, wait_until_restorable
+from scripts.harness.cli import refused
+from scripts.harness.cluster import Cluster
+from scripts.harness.standby import open_standby, read_newest_status, wait_for_standby
+from tests.support.e2e.people import DATABASE
+from tests.support.e2e.shop import Shop
+
+pytestmark = pytest.mark.promise("P20", fault="a standby is promoted between a statement and its undo")
+
+
+def set_field(cluster: Cluster, assignment: str) -> str:
+    """Change the first person, and return the id of the statement."""
+    with cluster.client() as client:
+        [statement_id] = client.command(DATABASE, f"UPDATE Person SET {assignment} WHERE number = 0").statement_ids
+    return format_statement_id(statement_id)
+
+
+def read_person(cluster: Cluster) -> Any:
+    with cluster.client() as client:
+        [person] = client.query(DATABASE, "SELECT FROM Person WHERE number = 0")
+    return person
+
+
+def read_history(cluster: Cluster, *options: str) -> Any:
+    return json.loads(Shop(cluster).run("history", "--database", DATABASE, "--output", "json", *options))
+
+
+def list_ids(history: Any) -> list[str]:
+    return [statement["id"] for statement in history["statements"]]
+
+
+def undo(cluster: Cluster, *ids: str) -> Any:
+    """Return the id of the undo, or None if it had nothing to do."""
+    return json.loads(Shop(cluster).run("undo", *ids, "--yes", "--output", "json"))["recovery"]["report"][
+        "statement_id"
+    ]
+
+
+async def fetch_history_page(cluster: Cluster) -> Any:
+    async with AsyncCoordinator(cluster.coordinator_address, **get_daemon_credentials()) as coordinator:
+        return await fetch_history(coordinator.snapshot_records, DATABASE, {})
+
+
+def test_history_and_undo_continue_across_two_promotions(primary: Cluster, standby: Cluster, tmp_path: Path) -> None:
+    original = read_person(primary)
+    direct = ("--repository", str(primary.repository))
+    wrong_name = set_field(primary, "name = 'wrong'")
+    wrong_city = set_field(primary, "city = 'wrong'")
+    wait_for_standby(primary, standby)
+
+    # A failover. The old primary accepts one more write, and archives it later.
+    primary.coordinator.stop()
+    Shop(standby).run("standby", "promote", "--force", "--yes")
+    lost = set_field(primary, "name = 'lost'")
+    primary.coordinator.start()
+    primary.wait_for_coordinators()
+    assert list_ids(read_history(primary))[-1] == lost
+    for history in (read_history(standby), read_history(standby, *direct)):
+        assert list_ids(history) == [wrong_name, wrong_city]
+        assert "--resume" in history["warnings"][0]
+    refused(Shop(standby).try_run("undo", lost, "--yes"), reasons.unknown_statement)
+    first_undo = undo(standby, wrong_city)
+
+    # These writes are before the new primary's archive and first snapshot. Together they leave no trace in the record.
+    early_ids = [set_field(standby, f"name = '{name}'") for name in ("early", "wrong")]
+    refused(Shop(standby).try_run("undo", wrong_name, "--yes"), reasons.promotion_not_archived)
+    Shop(standby).run("policies", "update", CONTINUOUS_POLICY, "--resume")
+    refused(Shop(standby).try_run("undo", wrong_name, "--yes"), reasons.undo_conflict, early_ids[1])
+    wait_until_restorable(standby)
+
+    with open_standby(tmp_path / "back", str(primary.repository), size=1) as back:
+        token = json.loads(Shop(standby).run("standby", "demote", "--yes", "--output", "json"))["token"]
+        Shop(back).run("standby", "promote", "--after", token)
+        Shop(back).run("policies", "update", CONTINUOUS_POLICY, "--resume")
+        assert undo(back, wrong_city) is None
+        later_undos = [undo(back, *early_ids), undo(back, wrong_name)]
+        assert dict(read_person(back)) == dict(original)
+
+        expected = [wrong_name, wrong_city, first_undo, *early_ids, *later_undos]
+        assert list_ids(read_history(back)) == list_ids(read_history(back, *direct)) == expected
+        assert list_ids(asyncio.run(fetch_history_page(back))) == expected[::-1]
+        versions = read_history(back, "--record", str(original.rid))
+        assert [version["statement_id"] for version in versions["versions"]] == [None, *expected]
+        assert not versions["warnings"]
+        old_id = read_newest_status(primary).cluster_id
+        assert list_ids(read_history(back, *direct, "--source-cluster", old_id)) == [wrong_name, wrong_city, lost]
