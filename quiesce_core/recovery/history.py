@@ -30,7 +30,8 @@ from quiesce_core.repository.archive.history import (
     list_statements,
     read_record_changes,
 )
-from quiesce_core.repository.archive.promotions import PromotionMarkers
+from quiesce_core.repository.archive.lineage_rule import LineageRule
+from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.snapshot.lineage import Lineage, select_cluster_snapshots
@@ -49,7 +50,9 @@ def open_only_chain(repository: Repository, cluster: str) -> ArchiveChain:
     Raises:
         NoArchive, SeveralClusters: there is none, or there are several.
     """
-    manifests = repository.list_snapshots(lambda _: None)
+    window = compute_window(repository)
+    rule = LineageRule(window)
+    manifests = window.manifests
     lineages = {manifest.timeline_id: Lineage.from_manifest(manifest) for manifest in manifests}
     takeovers = {timeline_id: lineage.list_takeovers() for timeline_id, lineage in lineages.items()}
     ids = set(list_archived_timelines(repository))
@@ -58,13 +61,12 @@ def open_only_chain(repository: Repository, cluster: str) -> ArchiveChain:
     elif cluster:
         ids &= {manifest.timeline_id for manifest in select_cluster_snapshots(manifests, cluster)}
     # Before the first snapshot of a promoted standby, only its marker shows the takeover.
-    for timeline_id in sorted(ids & lineages.keys()):
+    for timeline_id in sorted(lineages):
         lineage = lineages[timeline_id]
-        for marker in PromotionMarkers(repository, lineage.cluster_id).read_promotions().values():
-            if marker is not None and marker.takeover is not None:
-                takeovers.setdefault(marker.successor_id, [marker.takeover, *lineage.list_takeovers()])
-                if cluster in ("", lineage.name):
-                    ids.add(marker.successor_id)
+        if (end := rule.find_end(window.get_timeline(timeline_id))) is not None:
+            takeovers.setdefault(end.successor_id, [end.takeover, *lineage.list_takeovers()])
+            if timeline_id in ids and cluster in ("", lineage.name):
+                ids.add(end.successor_id)
     ids -= {takeover.timeline_id for timeline_id in ids for takeover in takeovers.get(timeline_id, ())}
     if not ids:
         raise reasons.no_archive(repository=repository.location)
@@ -72,7 +74,7 @@ def open_only_chain(repository: Repository, cluster: str) -> ArchiveChain:
         choices = ", or ".join(f"--source-cluster {timeline_id}" for timeline_id in sorted(ids))
         raise reasons.several_clusters(repository=repository.location, clusters=choices)
     [timeline_id] = ids
-    return open_chain(Archive(repository, timeline_id), takeovers.get(timeline_id, ()))
+    return open_chain(Archive(repository, timeline_id), takeovers.get(timeline_id, ()), window)
 
 
 def read_history(chain: ArchiveChain, request: GetHistoryRequest, search_s: float = math.inf) -> GetHistoryResponse:

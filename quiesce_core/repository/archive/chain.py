@@ -16,7 +16,7 @@ from quiesce.records.changes import ChangePosition
 from quiesce.v1.recovery_pb2 import ArchiveRange
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import ArchiveSpan
-from quiesce_core.repository.archive.window import Timeline, compute_window
+from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, compute_window
 from quiesce_core.repository.repository import Repository
 from quiesce_core.snapshot.manifest import Takeover
 
@@ -127,12 +127,15 @@ class ArchiveChain:
         return ranges
 
 
-def open_chain(archive: Archive, takeovers: Sequence[Takeover] = ()) -> ArchiveChain:
+def open_chain(
+    archive: Archive, takeovers: Sequence[Takeover] = (), window: RecoveryWindow | None = None
+) -> ArchiveChain:
     """Return the history that ends with an archive. `takeovers` are from `Lineage.list_takeovers`.
 
     The chain reaches back as far as the repository has the archives. All reads call `on_read` of the given archive.
+    A caller that has computed the `window` of the repository passes it, to save the listings.
     """
-    window = compute_window(archive.repository)
+    window = window or compute_window(archive.repository)
     generations: list[Generation] = []
     for takeover in takeovers:
         timeline = replace(window.get_timeline(takeover.timeline_id), archive=archive.open_other(takeover.timeline_id))
