@@ -86,11 +86,16 @@ class _FieldTrace:
             del self.changes[next(repetitions, middle)]
 
     def _find_undone_change(self, new: StoredField | None, author: VersionAuthor) -> _TracedChange | None:
-        """Return the oldest change that an undo has reverted. After a skipped conflict, that is not its first one."""
+        """Return the oldest change that an undo has reverted. The value shows whether a conflict has stopped it."""
         undone = [change for change in self.changes if change.statement_id in author.undoes]
+        if not undone:
+            return None
         if len(undone) < len(self.changes):
-            undone = [change for change in undone if change.old_value_hash == hash(new)]
-        return next(iter(undone), None)
+            for change in undone:
+                if change.old_value_hash == hash(new):
+                    return change
+        # The undo may also have reverted statements from before this trace, whose old values are not known here.
+        return undone[0] if undone[0] is self.changes[0] else None
 
 
 @dataclass(slots=True)

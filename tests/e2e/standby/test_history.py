@@ -36,8 +36,13 @@ def read_person(cluster: Cluster) -> Any:
     return person
 
 
+def run_json(cluster: Cluster, *words: str) -> Any:
+    """Return the result of a command, without the messages before it."""
+    return json.loads(Shop(cluster).run(*words, "--output", "json").splitlines()[-1])
+
+
 def read_history(cluster: Cluster, *options: str) -> Any:
-    return json.loads(Shop(cluster).run("history", "--database", DATABASE, "--output", "json", *options))
+    return run_json(cluster, "history", "--database", DATABASE, *options)
 
 
 def list_ids(history: Any) -> list[str]:
@@ -46,9 +51,7 @@ def list_ids(history: Any) -> list[str]:
 
 def undo(cluster: Cluster, *ids: str) -> Any:
     """Return the id of the undo, or None if it had nothing to do."""
-    return json.loads(Shop(cluster).run("undo", *ids, "--yes", "--output", "json"))["recovery"]["report"][
-        "statement_id"
-    ]
+    return run_json(cluster, "undo", *ids, "--yes")["recovery"]["report"]["statement_id"]
 
 
 async def fetch_history_page(cluster: Cluster) -> Any:
@@ -84,11 +87,11 @@ def test_history_and_undo_continue_across_two_promotions(primary: Cluster, stand
     wait_until_restorable(standby)
 
     with open_standby(tmp_path / "back", str(primary.repository), size=1) as back:
-        token = json.loads(Shop(standby).run("standby", "demote", "--yes", "--output", "json"))["token"]
+        token = run_json(standby, "standby", "demote", "--yes")["token"]
         Shop(back).run("standby", "promote", "--after", token)
         Shop(back).run("policies", "update", CONTINUOUS_POLICY, "--resume")
         assert undo(back, wrong_city) is None
-        later_undos = [undo(back, *early_ids), undo(back, wrong_name)]
+        later_undos = [undo(back, statement_id) for statement_id in reversed([wrong_name, *early_ids])]
         assert dict(read_person(back)) == dict(original)
 
         expected = [wrong_name, wrong_city, first_undo, *early_ids, *later_undos]

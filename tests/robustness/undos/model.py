@@ -194,11 +194,8 @@ class Undo:
     def _is_undone(self, changes: list[Change], index: int) -> bool:
         if lives := changes[index].lives:
             return self._is_undone(lives, [life.commit for life in lives].index(changes[index].commit))
-        old_values = [
-            changes[index].old,
-            *(change.old for change in changes[:index] if change.statement in self.statements),
-        ]
         for later_index, later in enumerate(changes[index + 1 :], index + 1):
+            old_values = [change.old for change in changes[: index + 1] if change.statement in later.statement.undoes]
             reverts = changes[index].statement in later.statement.undoes and (later.is_link or later.new in old_values)
             if later.is_link and later.statement.is_recovery:
                 # It brings back removed edges. But after the undo of their creation, they are later work.
@@ -269,11 +266,6 @@ class Undo:
 
     def _plan_record(self, model: Model, plan: Plan, rid: RID, obstacle: str = "") -> None:
         live, lives = model.records[rid], model.changes[rid][CLASS]
-        # The archive cannot tell what another undo of several statements has covered, so its deletions are later work.
-        last = lives[-1].statement
-        is_other_undo = len(last.undoes) > 1 and last not in self.statements and {*last.undoes} != {*self.statements}
-        if not live and is_other_undo:
-            plan.may_be_listed.add(rid)
         if not any(map(self._list_net_changes, model.changes[rid].values())):
             return
         own = self._list_open_changes(lives)
@@ -281,7 +273,7 @@ class Undo:
             # The creation and its undo cancel each other. What others have recovered since is later work.
             del own[:2]
         reverted, conflicts = self._revert_fields(model, plan, rid)
-        if not live and (is_other_undo or not (own and own[-1].new == model.get_field(rid, CLASS))):
+        if not live and not (own and own[-1].new == model.get_field(rid, CLASS)):
             plan.may_be_listed.add(rid)
             # Another undo may have deleted a created edge together with its vertex.
             is_done = own and not own[0].old.value and lives[-1].statement.undoes

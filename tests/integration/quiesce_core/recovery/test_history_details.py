@@ -82,6 +82,6 @@ def test_summary_in_a_job_has_no_field_names(site: ArchivedSite) -> None:
     """Users without the right `read` can see jobs."""
     site.sql("UPDATE P SET diagnosis = 1")
     change = read_changes(site.replica.state.store)[-1]
-    (statement := ArchivedStatement.from_last_change(change)).add_earlier_change(change)
+    (statement := ArchivedStatement.from_last_change(change, generation=0)).add_earlier_change(change, generation=0)
     assert "diagnosis" in describe_newest(site)
     assert "diagnosis" not in str(summarize_statement(statement))
