@@ -92,7 +92,7 @@ def switch_under_load(old: Cluster, new: Cluster, first_number: int) -> list[Wri
             for writer in writers:
                 writer.end()
         with new.client() as new_client:
-            assert contents(new_client) == contents(client)
+            assert contents(new_client) == contents(client, stale=True)
     assert all(is_error(error, reasons.read_only_cluster) for writer in writers for error in writer.failures)
     assert (accepts_writes(old), accepts_writes(new)) == (False, True)
     return writers
@@ -175,8 +175,8 @@ def test_unreadable_repository_prevents_promotion(primary: Cluster, standby: Clu
     wait_until_restorable(primary)
     old_id = read_newest_status(primary).cluster_id
     with primary.client() as old, standby.client() as new:
-        assert len(contents(old).keys() & contents(new).keys()) == 20, "no id is used twice"
-        late_ids = contents(old).keys() - contents(new).keys()
+        assert len(contents(old, stale=True).keys() & contents(new).keys()) == 20, "no id is used twice"
+        late_ids = contents(old, stale=True).keys() - contents(new).keys()
     primary.kill()
     differences = Shop(standby).try_run(
         "snapshots", "diff", "--at", "end", "--source-cluster", old_id, "--database", DATABASE, "--records"
@@ -227,13 +227,13 @@ def test_promotion_is_refused_before_the_restore_has_ended(tmp_path: Path) -> No
         assert "restore" in read_refusal(waiting, "standby", "promote", "--force", "--without-catch-up", "--yes")
 
 
-def test_forced_promotion_asks_again_while_the_archive_advances(standby: Cluster) -> None:
+def test_forced_promotion_warns_while_the_archive_advances(standby: Cluster) -> None:
     words = ("standby", "promote", "--force", "--coordinator", standby.coordinator_address)
     terminal = PseudoTerminal([sys.executable, "-m", "quiesce_tools", *words])
     try:
-        assert "Later writes may be lost" in terminal.expect("Continue?")
-        terminal.type("y\n")
-        assert "The primary may still run" in terminal.expect("Continue?")
+        question = terminal.expect("Continue?")
+        assert "Later writes may be lost" in question
+        assert "The primary may still run" in question
         terminal.type("n\n")
         terminal.expect("Nothing was changed")
     finally:
@@ -255,7 +255,7 @@ def test_primary_obeys_only_a_marker_that_is_signed_for_it(primary: Cluster) -> 
     until(lambda: Kind.PROMOTION_UNTRUSTED not in str(read_report(primary)), 60, "the condition ends", every_s=1)
 
 
-def test_restored_primary_is_a_condition(primary: Cluster, standby: Cluster, tmp_path: Path) -> None:
+def test_restored_primary_makes_its_standby_obsolete(primary: Cluster, standby: Cluster, tmp_path: Path) -> None:
     primary.kill()
     options = {"repository": str(primary.repository)}
     with (
@@ -266,3 +266,8 @@ def test_restored_primary_is_a_condition(primary: Cluster, standby: Cluster, tmp
         restored.wait_until_serving()
         Shop(restored).run("backup")
     wait_for_condition(standby, Kind.STANDBY_STOPPED, "its primary was restored")
+    promote = ("standby", "promote", "--force", "--yes")
+    assert "This standby is obsolete" in read_refusal(standby, *promote)
+    primary.repository.rename(tmp_path / "away")
+    assert "This standby is obsolete" in read_refusal(standby, *promote, "--without-catch-up")
+    assert not accepts_writes(standby)
