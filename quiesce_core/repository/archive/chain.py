@@ -116,7 +116,7 @@ class ArchiveChain:
         Raises:
             ArchiveGap: changes are missing at a promotion. Gaps inside a range show when the range is read.
         """
-        ranges = []
+        ranges: list[ChangeRange] = []
         for number, (timeline, end) in enumerate(self.generations[after.generation :], after.generation):
             start = after.position if number == after.generation else timeline.outline.spans[0].after
             if until is not None and number == until.generation:

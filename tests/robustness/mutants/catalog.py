@@ -659,6 +659,13 @@ self.store.commit(self.pending.drain_to_batch(), state)
     ),
     # P20: Undo keeps later work.
     Mutant(
+        "undo-by-time-reverts-itself",
+        breaks="a repeated undo with a relative time brings the mistake back",
+        kill="pytest tests/integration/quiesce_core/recovery/test_undo_selection.py -k by_time",
+        where="quiesce_core.recovery.undo_selection:resolve_undo",
+        changes={"_leave_out_undos(statements)": "statements"},
+    ),
+    Mutant(
         "undo-reverts-whole-records",
         breaks="an undo loses a later write to another field",
         kill="pytest tests/integration/quiesce_core/recovery/test_undo.py -k other_fields",
