@@ -141,6 +141,7 @@ class SessionWriter:
         cluster_id: str = "",
         database_id: int = 0,
         statement_id: int = 0,
+        undoes: Iterable[int] = (),
         statement_continues: bool = False,
     ) -> WriteResponse:
         """Apply a transaction. AsyncClient.write describes arguments and errors."""
@@ -150,6 +151,7 @@ class SessionWriter:
             WriteRequest,
             database_id=database_id,
             statement_id=statement_id,
+            undoes=undoes,
             statement_continues=statement_continues,
             database=database,
             operations=operations,
