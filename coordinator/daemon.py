@@ -21,6 +21,7 @@ from coordinator.api.jobs import (
     DrillsService,
     JobsService,
 )
+from coordinator.api.main_repository import MainRepository
 from coordinator.api.orientdb import ORIENTDB_FILES_SERVICE, OrientDbFilesService
 from coordinator.api.policies import POLICIES_SERVICE, PoliciesService
 from coordinator.api.recoveries import RECOVERIES_SERVICE, RecoveriesService, build_audit_entry
@@ -76,6 +77,7 @@ from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
 from quiesce_core.daemon.process import notify_systemd, report_ready_to_systemd, schedule_forced_exit
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.daemon_client import DaemonClient
+from quiesce_core.server.role_guard import build_role_check
 from quiesce_core.server.server import RpcServer
 
 log = structlog.get_logger()
@@ -161,6 +163,10 @@ class RunningCoordinator:
         self._monitor = HealthMonitor(config, context, self._leadership, self._queue, self._checks, list_backups)
         self._forwarder = LeaderForwarder(self._leadership, self._jobs, get_daemon_credentials())
         self._server.intake.wrap_handler = self._forwarder.wrap_handler
+        self._server.intake.hook_builders += [
+            partial(build_role_check, client.admin.get_replication),
+            MainRepository(context, self._monitor).build_hook,
+        ]
         self._add_services(context)
 
     def _build_jobs(self, context: UpkeepContext, backups: JobStore) -> None:

@@ -87,6 +87,7 @@ from quiesce.v1 import (
     node_pb2_grpc,
     record_pb2_grpc,
 )
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY, Replication
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
@@ -99,6 +100,7 @@ from quiesce_core.daemon.process import (
 )
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.measurements import ClientLatencies
+from quiesce_core.server.role_guard import build_role_check
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import Pool
 
@@ -558,6 +560,7 @@ class RunningNode:
                 f"/{RECORDS}/Write": latencies.writes,
             },
         )
+        self._intake.hook_builders.append(partial(build_role_check, self._read_replication))
         clients = self._intake.as_server
         record_pb2_grpc.add_RecordsServicer_to_server(records, clients)
         database_pb2_grpc.add_DatabasesServicer_to_server(DatabasesService(calls, reads, proposals, scheduler), clients)
@@ -580,6 +583,13 @@ class RunningNode:
             server.authorizer.find_cached_user = self._tokens.find_cached_caller
         # Its calls have another pool, because a client with too many reads and writes must still learn the members.
         node_pb2_grpc.add_NodeServicer_to_server(self._node_service, server.grpc)
+
+    async def _read_replication(self) -> Replication:
+        replication = self._state.store.state.replication
+        if replication.role != CLUSTER_ROLE_PRIMARY:
+            # Only the leader refuses a call, because a follower may not have applied the promotion yet.
+            self._proposals.check_accepts_writes()
+        return replication
 
     async def run(self, monitor: NodeMonitor, stop: asyncio.Event) -> None:
         """Serve until `stop` is set.

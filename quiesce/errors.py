@@ -420,7 +420,7 @@ class ObjectArchived(DamagedObject, status=Status.FAILED_PRECONDITION):
 class ArchiveDiverged(QuiesceError, status=Status.FAILED_PRECONDITION):
     """The archive in repository {repository} has changes that the cluster lacks, because the cluster was set back to an
     earlier state. Backups have stopped. To get those changes back, restore from that repository with `--at end`. To
-    continue with the present data, run `quiesce snapshots new-lineage`. Both lineages stay restorable.
+    continue with the present data, run `quiesce snapshots accept-loss`. Both lineages stay restorable.
     """
 
 

@@ -583,6 +583,15 @@ def snapshot_read_timeout(*, repository: object, seconds: object) -> None:
 
 
 @_row(DamagedObject)
+def archive_object_damaged(*, object: object, repository: object, detail: object) -> None:
+    """Object {object} of the archive in repository {repository} is damaged: {detail}.
+
+    Repair it from a copy of the repository. Without a copy, `quiesce repository window` shows which times can still be
+    restored, and `quiesce snapshots accept-loss` ends the alarm.
+    """
+
+
+@_row(DamagedObject)
 def archive_damaged(*, object: object, repository: object, detail: object, position: object, command: object) -> None:
     """Change file {object} in repository {repository} is damaged: {detail}.
 
@@ -1467,9 +1476,9 @@ def snapshot_being_removed(*, snapshot_id: object, repository: object, by: objec
 
 @_row(NotApplied, Status.FAILED_PRECONDITION)
 def read_only_cluster(*, role: object) -> None:
-    """This cluster is {role}, so it accepts no writes and makes no backups.
+    """This cluster is {role}, so it accepts no changes and makes no backups.
 
-    Use the addresses of the primary. To change the roles, see `quiesce standby --help`.
+    Use the context or the addresses of the primary. To change the roles, see `quiesce standby --help`.
     """
 
 
@@ -1627,7 +1636,7 @@ def lineage_conflict(
     """Cluster {cluster_name} does not store snapshots in {repository}, because snapshot {snapshot_id} there {detail}.
 
     To get that data back, restore it: `quiesce restore {snapshot_id} {option} --data restored`. To continue with the
-    present data, confirm a new beginning: `quiesce snapshots new-lineage {option}`.
+    present data, accept the loss: `quiesce snapshots accept-loss {option}`.
     """
 
 

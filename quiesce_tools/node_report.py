@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from quiesce import reasons
 from quiesce.errors import QuiesceError, is_error
-from quiesce.v1.node_pb2 import Member, NodeStatus
+from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, Member, NodeStatus
 from quiesce_tools.json_forms import format_enum
 
 
@@ -35,6 +35,9 @@ def build_node_reports(statuses: Sequence[tuple[Member, NodeStatus | QuiesceErro
         if isinstance(status, QuiesceError):
             return NodeReport(member.node_id, member.address, error=status.message())
         role = "learner" if member.learner else format_enum(status, "role")
+        if status.serving == SERVING_STATE_AWAITING_RESTORE:
+            # It has no log yet, and the log of a restored cluster begins a billion entries after its snapshot.
+            return NodeReport(member.node_id, member.address, role, format_enum(status, "serving"), status=status)
         # The nodes answer one after another, so a later answer may be ahead of `commit_index`.
         lag = max(commit_index - status.applied_index, 0)
         return NodeReport(member.node_id, member.address, role, format_enum(status, "serving"), lag, status)

@@ -246,10 +246,10 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             wanted.standby.CopyFrom(source)
         return _CheckedRestore(repository, manifest, plan, survey, choose_node_request(wanted, survey))
 
-    async def ConfirmNewLineage(
-        self, request: snapshot_pb2.ConfirmNewLineageRequest, context: Context
+    async def AcceptLoss(
+        self, request: snapshot_pb2.AcceptLossRequest, context: Context
     ) -> snapshot_pb2.OtherSnapshots:
-        """Let the cluster back up although the repository has snapshots of its name from another lineage."""
+        """Accept that the cluster lacks the data of another lineage, or that its recovery window has lost times."""
         repository = self._repositories.get(request.repository)
         manifests, has_diverged = await self._lineage_checker.confirm_new_lineage(repository, dry_run=request.dry_run)
         response = _build_other_snapshots_message(manifests)

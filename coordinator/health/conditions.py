@@ -158,8 +158,8 @@ class ConditionKind(StrEnum):
     # docs/guide/standby.md.
     PROMOTION_UNTRUSTED = "promotion-untrusted", Topic.REPOSITORIES
     # The repository is lost, has not answered for 15 s, or has another id, encryption or lock time. Severity: error;
-    # warning if it was never created, or if only a backup is waiting for it. Subject: repository. See
-    # docs/runbooks/repository-damaged.md.
+    # warning if it was never created, if only a backup is waiting for it, or if a present or former standby does not
+    # use it. Subject: repository. See docs/runbooks/repository-damaged.md.
     REPOSITORY_UNUSABLE = "repository-unusable", Topic.REPOSITORIES
     # Less than 10 % of the repository's file system is free. Severity: warning. Subject: repository. See
     # docs/guide/retention.md.

@@ -13,7 +13,13 @@ from coordinator.health.store_rules import check_stores, list_diverged_nodes
 from coordinator.health.upkeep_rules import check_upkeep
 from coordinator.health.window_rules import check_inventories, check_windows, format_run_command
 from coordinator.jobs.restore_texts import format_finish_command
-from coordinator.policies.policies import BackupPolicy, RunKind, find_continuous_policy, format_suggested_policy
+from coordinator.policies.policies import (
+    BackupPolicy,
+    RunKind,
+    choose_main_repository,
+    find_continuous_policy,
+    format_suggested_policy,
+)
 from coordinator.policies.spec import list_repository_names
 from coordinator.policies.timetable import Schedule
 from coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind
@@ -586,13 +592,33 @@ def _check_waiting_backup(state: HealthState, status: RepositoryStatus) -> Itera
             yield Condition(Kind.REPOSITORY_UNUSABLE, status.name, _WARNING, summary, remedy)
 
 
+def _is_left_behind(state: HealthState, repository: RepositoryStatus) -> bool:
+    """Return whether a present or former standby has a repository only because its primary had it."""
+    if not state.replication.HasField("source") or state.policies is None:
+        return False
+    used_names = {choose_main_repository(state.policies, state.replication)}
+    if state.is_standby:
+        used_names.add(state.replication.source.repository)
+    for policy in state.policies:
+        if not policy.is_paused_since_restore:
+            used_names.update(policy.repositories)
+    return used_names.isdisjoint((repository.name, repository.address))
+
+
 def _check_repositories(state: HealthState) -> Iterator[Condition]:
     for status in state.repositories:
         if not status.error_reason:
             yield from _check_waiting_backup(state, status)
             continue
         error = reasons.build_error_from_reason(status.error_reason, dict(status.error_fields))
-        if isinstance(error, RepositoryStalled):
+        if _is_left_behind(state, status):
+            yield Condition(
+                Kind.REPOSITORY_UNUSABLE, status.name, _WARNING,
+                f"Repository {status.name} cannot be used, but this cluster does not need it now.",
+                "If it was lost with the other site, follow docs/runbooks/failover.md. Otherwise repair it.",
+                detail="" if isinstance(error, RepositoryMissing) else _get_error_detail(error),
+            )  # fmt: skip
+        elif isinstance(error, RepositoryStalled):
             summary = f"Repository {status.name} does not answer."
             yield Condition(Kind.REPOSITORY_UNUSABLE, status.name, _ERROR, summary, error.message())
         elif not isinstance(error, RepositoryMissing) or status.expected.id:
@@ -644,7 +670,17 @@ def _check_recovery_kit(state: HealthState) -> Iterator[Condition]:
         else:
             continue
         yield Condition(Kind.KIT_OUTDATED, name, _WARNING, summary, remedy, command)
-    if latest_receipt and not latest_receipt.has_authority:
+    if latest_receipt is None or latest_receipt.has_authority:
+        return
+    if state.is_standby and not state.staging:
+        # A kit with the standby's authority would only hide that the sites differ.
+        yield Condition(
+            Kind.KIT_OUTDATED, "", _WARNING,
+            "The standby does not trust the same certificate authorities as the recovery kit.",
+            "After a failover, applications may refuse this cluster, and the old primary may keep accepting writes. "
+            "Give both sites the same authority: docs/guide/standby-certificates.md",
+        )  # fmt: skip
+    else:
         yield Condition(
             Kind.KIT_OUTDATED, "", _WARNING,
             "The recovery kit does not have the certificate authority that the coordinator trusts.",

@@ -27,7 +27,7 @@ def format_run_command(policy: BackupPolicy) -> str:
 
 
 def _format_accept_command(repository: str) -> str:
-    return shlex.join(["quiesce", "snapshots", "new-lineage", "--repository", repository])
+    return shlex.join(["quiesce", "snapshots", "accept-loss", "--repository", repository])
 
 
 def check_windows(state: HealthState) -> Iterator[Condition]:
@@ -37,7 +37,7 @@ def check_windows(state: HealthState) -> Iterator[Condition]:
         yield Condition(
             Kind.ARCHIVE_DIVERGED, "", _ERROR, "The cluster was set back, so its backups have stopped.",
             f"To get the lost writes back, restore with `--at end --repository {repository}`: docs/guide/restore.md. "
-            "To continue with the present data, confirm a new lineage. Both lineages stay restorable.",
+            "To continue with the present data, accept the loss. Both lineages stay restorable.",
             _format_accept_command(repository),
             f"The archive in {location} has changes that the cluster lacks",
         )  # fmt: skip
@@ -72,6 +72,13 @@ def _check_window(policy: BackupPolicy, repository: str, subject: str, state: He
         if window.needs_snapshot:
             severity, command = _ERROR, format_run_command(policy)
             remedy = "Later changes cannot be restored without a new snapshot. Its backup starts by itself."
+        source = policy.repositories[0]
+        source_window = state.windows.get(source)
+        if source_window is not None and not (source_window.gap or source_window.loss):
+            remedy = (
+                f"This copy gets its lost objects from repository {source} by itself. If the condition remains, see "
+                "docs/runbooks/repository-damaged.md"
+            )
         yield Condition(kind, subject, severity, summary, remedy, command, f"Cause: {lost.gap}")
     elif (window is None or window.needs_snapshot) and not policy.paused:
         yield Condition(

@@ -22,7 +22,9 @@ from coordinator.policies.timetable import (
 )
 from coordinator.policies.timing import FixedInterval
 from quiesce.text import DAY_MS, format_time
+from quiesce.v1.change_pb2 import Replication
 from quiesce.v1.policy_pb2 import PolicySpec
+from quiesce_core.base.paths import DEFAULT_REPOSITORY
 
 EVENT_LIMIT = 50
 SUGGESTED_NAME = "nightly"
@@ -263,6 +265,23 @@ class BackupPolicy:
 def find_continuous_policy(policies: Iterable[BackupPolicy]) -> BackupPolicy | None:
     """Return the policy with continuous backup. A cluster has one at most."""
     return next((policy for policy in policies if policy.spec.continuous_ms), None)
+
+
+def choose_main_repository(policies: Iterable[BackupPolicy], replication: Replication) -> str:
+    """Return the name of the repository for commands that name none.
+
+    It is `default`, unless the policies back up only to other repositories. A standby uses the repository that it
+    follows, also after its promotion, until a policy is resumed.
+    """
+    own_policies = [policy for policy in policies if not policy.is_paused_since_restore]
+    if any(policy.repositories[0] == DEFAULT_REPOSITORY for policy in own_policies):
+        return DEFAULT_REPOSITORY
+    if own_policies:
+        return (find_continuous_policy(own_policies) or own_policies[0]).repositories[0]
+    # The backups of a staging cluster must not go into production's repository.
+    if replication.HasField("source") and not replication.source.staging:
+        return replication.source.repository
+    return DEFAULT_REPOSITORY
 
 
 def list_copy_routes(policies: Iterable[BackupPolicy], find_location: Callable[[str], str]) -> set[tuple[str, str]]:

@@ -22,6 +22,7 @@ from quiesce.v1.change_pb2 import (
     Replication,
 )
 from quiesce.v1.peer_pb2 import Command
+from quiesce_core.base.cluster_role import build_read_only_error
 from quiesce_core.schema.system import SYSTEM
 
 _DATA_COMMANDS = frozenset(
@@ -43,9 +44,9 @@ def check_role_allows(replication: Replication, command: Command) -> None:
     if replication.role == CLUSTER_ROLE_STANDBY:
         # The change log would lack the changes from the archive.
         if changes_data or command.set_change_log.enabled:
-            raise reasons.read_only_cluster(role="a standby")
+            raise build_read_only_error(replication)
     elif changes_data or command.HasField("build_index"):
-        raise reasons.read_only_cluster(role="demoted")
+        raise build_read_only_error(replication)
 
 
 def change_role(working: WorkingState, request: ChangeRoleRequest, position: ChangePosition) -> None:

@@ -482,7 +482,7 @@ class Snapshots(Blocking[AsyncSnapshots]):
     pin = make_blocking_method(AsyncSnapshots.pin)
     unpin = make_blocking_method(AsyncSnapshots.unpin)
     explain = make_blocking_method(AsyncSnapshots.explain)
-    confirm_new_lineage = make_blocking_method(AsyncSnapshots.confirm_new_lineage)
+    accept_loss = make_blocking_method(AsyncSnapshots.accept_loss)
     hand_over = make_blocking_method(AsyncSnapshots.hand_over)
 
 

@@ -104,7 +104,7 @@ class Snapshots:
     Verify = RpcMethod("Snapshots.Verify", snapshot_pb2.VerifySnapshotRequest, snapshot_pb2.VerifyProgress)
     Restore = RpcMethod("Snapshots.Restore", snapshot_pb2.RestoreSnapshotRequest, node_pb2.RestoreProgress)
     PlanRestore = RpcMethod("Snapshots.PlanRestore", snapshot_pb2.RestoreSnapshotRequest, node_pb2.RestorePlan)
-    ConfirmNewLineage = RpcMethod("Snapshots.ConfirmNewLineage", snapshot_pb2.ConfirmNewLineageRequest, snapshot_pb2.OtherSnapshots)
+    AcceptLoss = RpcMethod("Snapshots.AcceptLoss", snapshot_pb2.AcceptLossRequest, snapshot_pb2.OtherSnapshots)
     HandOver = RpcMethod("Snapshots.HandOver", snapshot_pb2.HandOverSnapshotsRequest, snapshot_pb2.OtherSnapshots)
     Delete = RpcMethod("Snapshots.Delete", snapshot_pb2.DeleteSnapshotRequest, snapshot_pb2.DeleteSnapshotResponse)
     Pin = RpcMethod("Snapshots.Pin", snapshot_pb2.PinSnapshotRequest, snapshot_pb2.PinSnapshotResponse)

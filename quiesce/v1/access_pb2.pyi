@@ -134,6 +134,38 @@ AUDIT_RULE_EXPORT: AuditRule.ValueType  # 4
 """Like a bulk read, but each call gets its own entry."""
 Global___AuditRule: _TypeAlias = AuditRule  # noqa: Y015
 
+class _StandbyRule:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _StandbyRuleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StandbyRule.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    STANDBY_RULE_UNSPECIFIED: _StandbyRule.ValueType  # 0
+    """The right of the method decides. Methods without side effects are allowed, and so are those for the cluster's own
+    nodes and jobs. The replicated log refuses changes of databases. All other methods are refused.
+    """
+    STANDBY_RULE_ALLOW: _StandbyRule.ValueType  # 1
+    STANDBY_RULE_REFUSE: _StandbyRule.ValueType  # 2
+    STANDBY_RULE_USERS: _StandbyRule.ValueType  # 3
+    """Refused, except by a standby that does not get its users from the primary. A log-out is never refused."""
+    STANDBY_RULE_POLICIES: _StandbyRule.ValueType  # 4
+    """Refused, except by a demoted cluster without a successor, whose policy must still archive its last writes."""
+
+class StandbyRule(_StandbyRule, metaclass=_StandbyRuleEnumTypeWrapper):
+    """Whether a standby or a demoted cluster refuses a method with READ_ONLY_CLUSTER. Dry runs are not refused."""
+
+STANDBY_RULE_UNSPECIFIED: StandbyRule.ValueType  # 0
+"""The right of the method decides. Methods without side effects are allowed, and so are those for the cluster's own
+nodes and jobs. The replicated log refuses changes of databases. All other methods are refused.
+"""
+STANDBY_RULE_ALLOW: StandbyRule.ValueType  # 1
+STANDBY_RULE_REFUSE: StandbyRule.ValueType  # 2
+STANDBY_RULE_USERS: StandbyRule.ValueType  # 3
+"""Refused, except by a standby that does not get its users from the primary. A log-out is never refused."""
+STANDBY_RULE_POLICIES: StandbyRule.ValueType  # 4
+"""Refused, except by a demoted cluster without a successor, whose policy must still archive its last writes."""
+Global___StandbyRule: _TypeAlias = StandbyRule  # noqa: Y015
+
 class _Role:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -562,8 +594,10 @@ Global___RevokeTokensResponse: _TypeAlias = RevokeTokensResponse  # noqa: Y015
 RIGHT_FIELD_NUMBER: _builtins.int
 AUDIT_RULE_FIELD_NUMBER: _builtins.int
 REPAIRS_CLUSTER_FIELD_NUMBER: _builtins.int
+STANDBY_RULE_FIELD_NUMBER: _builtins.int
 right: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MethodOptions, Global___Right.ValueType]
 """The right that a caller of the method needs."""
 audit_rule: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MethodOptions, Global___AuditRule.ValueType]
 repairs_cluster: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MethodOptions, _builtins.bool]
 """An operator needs the method to repair a cluster without a majority. So no majority must confirm the token."""
+standby_rule: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MethodOptions, Global___StandbyRule.ValueType]

@@ -189,7 +189,7 @@ class CreateBackupRequest(_message.Message):
     FULL_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
-    """A name from the coordinator's configuration. Empty: the default repository."""
+    """A name from the coordinator's configuration. Empty: the main repository."""
     node_id: _builtins.int
     """The replica to read. 0: the coordinator chooses."""
     lease_ms: _builtins.int

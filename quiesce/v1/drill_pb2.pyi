@@ -113,7 +113,7 @@ class RunDrillRequest(_message.Message):
     ASSERTIONS_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
-    """A name from the coordinator's configuration. Empty: the default repository."""
+    """A name from the coordinator's configuration. Empty: the main repository."""
     snapshot_id: _builtins.str
     """Empty: the newest snapshot."""
     policy: _builtins.str

@@ -122,7 +122,7 @@ class GetHistoryRequest(_message.Message):
     RECORD_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
-    """A name from the coordinator's configuration. Empty: the default repository."""
+    """A name from the coordinator's configuration. Empty: the main repository."""
     database: _builtins.str
     """The name that the database had at the time."""
     max_response_bytes: _builtins.int

@@ -144,7 +144,7 @@ class PolicySpec(_message.Message):
     CONTINUOUS_MS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     repository: _builtins.str
-    """A name from the coordinator's configuration. Empty: the default repository."""
+    """A name from the coordinator's configuration. Empty: `default`."""
     rate_limit: _builtins.int
     """`rate_limit`, `lease_ms` and `drain` are as in CreateBackupRequest."""
     lease_ms: _builtins.int

@@ -124,7 +124,7 @@ class RecoverRequest(_message.Message):
     AT_FIELD_NUMBER: _builtins.int
     POINT_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
-    """A name from the coordinator's configuration. Empty: the default repository."""
+    """A name from the coordinator's configuration. Empty: the main repository."""
     snapshot_id: _builtins.str
     """Empty: the newest snapshot of this cluster."""
     database: _builtins.str

@@ -196,7 +196,7 @@ class CollectGarbageRequest(_message.Message):
     DRY_RUN_FIELD_NUMBER: _builtins.int
     GRACE_MS_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
-    """A name from the coordinator's configuration. Empty: the default repository."""
+    """A name from the coordinator's configuration. Empty: the main repository."""
     dry_run: _builtins.bool
     """Delete nothing, and report what would be deleted."""
     grace_ms: _builtins.int

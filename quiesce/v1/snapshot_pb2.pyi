@@ -580,7 +580,7 @@ class RestoreSnapshotRequest(_message.Message):
 Global___RestoreSnapshotRequest: _TypeAlias = RestoreSnapshotRequest  # noqa: Y015
 
 @_typing.final
-class ConfirmNewLineageRequest(_message.Message):
+class AcceptLossRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REPOSITORY_FIELD_NUMBER: _builtins.int
@@ -600,7 +600,7 @@ class ConfirmNewLineageRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ConfirmNewLineageRequest: _TypeAlias = ConfirmNewLineageRequest  # noqa: Y015
+Global___AcceptLossRequest: _TypeAlias = AcceptLossRequest  # noqa: Y015
 
 @_typing.final
 class HandOverSnapshotsRequest(_message.Message):
@@ -644,9 +644,9 @@ class OtherSnapshots(_message.Message):
     count: _builtins.int
     newest_snapshot_id: _builtins.str
     archive_diverged: _builtins.bool
-    """ConfirmNewLineage: the archive has changes that the cluster lacks, so the cluster begins a new timeline."""
+    """AcceptLoss: the archive has changes that the cluster lacks, so the cluster begins a new timeline."""
     window_short: _builtins.bool
-    """ConfirmNewLineage: the recovery window is shorter than the policy says, and the request accepts that loss."""
+    """AcceptLoss: the recovery window is shorter than the policy says, and the request accepts that loss."""
     @_builtins.property
     def cluster_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 100."""

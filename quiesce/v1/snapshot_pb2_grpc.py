@@ -34,7 +34,8 @@ class SnapshotsStub:
     `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
 
     `repository` in a request is the name of a repository in the coordinator's configuration, or its address there. Empty:
-    the default repository. Other places are refused with UNKNOWN_REPOSITORY.
+    the main repository, which is `default` unless the policies use only others, or the cluster is a standby.
+    Other places are refused with UNKNOWN_REPOSITORY.
     """
 
     def __init__(self, channel):
@@ -68,9 +69,9 @@ class SnapshotsStub:
                 request_serializer=quiesce_dot_v1_dot_snapshot__pb2.RestoreSnapshotRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_node__pb2.RestorePlan.FromString,
                 _registered_method=True)
-        self.ConfirmNewLineage = channel.unary_unary(
-                '/quiesce.v1.Snapshots/ConfirmNewLineage',
-                request_serializer=quiesce_dot_v1_dot_snapshot__pb2.ConfirmNewLineageRequest.SerializeToString,
+        self.AcceptLoss = channel.unary_unary(
+                '/quiesce.v1.Snapshots/AcceptLoss',
+                request_serializer=quiesce_dot_v1_dot_snapshot__pb2.AcceptLossRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_snapshot__pb2.OtherSnapshots.FromString,
                 _registered_method=True)
         self.HandOver = channel.unary_unary(
@@ -118,7 +119,8 @@ class SnapshotsServicer:
     `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
 
     `repository` in a request is the name of a repository in the coordinator's configuration, or its address there. Empty:
-    the default repository. Other places are refused with UNKNOWN_REPOSITORY.
+    the main repository, which is `default` unless the policies use only others, or the cluster is a standby.
+    Other places are refused with UNKNOWN_REPOSITORY.
     """
 
     def List(self, request, context):
@@ -157,9 +159,9 @@ class SnapshotsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ConfirmNewLineage(self, request, context):
-        """Confirms that the cluster is a new beginning. Its backups are refused with LINEAGE_CONFLICT as long as the
-        repository has snapshots of its name from another lineage, and this is not confirmed. No snapshot is changed.
+    def AcceptLoss(self, request, context):
+        """Accepts that the recovery window has lost times, and that the cluster lacks the data of snapshots of its name from
+        another lineage. Until then, such snapshots make its backups fail with LINEAGE_CONFLICT. No snapshot is changed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -244,9 +246,9 @@ def add_SnapshotsServicer_to_server(servicer, server):
                     request_deserializer=quiesce_dot_v1_dot_snapshot__pb2.RestoreSnapshotRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_node__pb2.RestorePlan.SerializeToString,
             ),
-            'ConfirmNewLineage': grpc.unary_unary_rpc_method_handler(
-                    servicer.ConfirmNewLineage,
-                    request_deserializer=quiesce_dot_v1_dot_snapshot__pb2.ConfirmNewLineageRequest.FromString,
+            'AcceptLoss': grpc.unary_unary_rpc_method_handler(
+                    servicer.AcceptLoss,
+                    request_deserializer=quiesce_dot_v1_dot_snapshot__pb2.AcceptLossRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_snapshot__pb2.OtherSnapshots.SerializeToString,
             ),
             'HandOver': grpc.unary_unary_rpc_method_handler(
@@ -300,7 +302,8 @@ class Snapshots:
     `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
 
     `repository` in a request is the name of a repository in the coordinator's configuration, or its address there. Empty:
-    the default repository. Other places are refused with UNKNOWN_REPOSITORY.
+    the main repository, which is `default` unless the policies use only others, or the cluster is a standby.
+    Other places are refused with UNKNOWN_REPOSITORY.
     """
 
     @staticmethod
@@ -439,7 +442,7 @@ class Snapshots:
             _registered_method=True)
 
     @staticmethod
-    def ConfirmNewLineage(request,
+    def AcceptLoss(request,
             target,
             options=(),
             channel_credentials=None,
@@ -452,8 +455,8 @@ class Snapshots:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/quiesce.v1.Snapshots/ConfirmNewLineage',
-            quiesce_dot_v1_dot_snapshot__pb2.ConfirmNewLineageRequest.SerializeToString,
+            '/quiesce.v1.Snapshots/AcceptLoss',
+            quiesce_dot_v1_dot_snapshot__pb2.AcceptLossRequest.SerializeToString,
             quiesce_dot_v1_dot_snapshot__pb2.OtherSnapshots.FromString,
             options,
             channel_credentials,

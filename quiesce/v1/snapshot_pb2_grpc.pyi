@@ -35,7 +35,8 @@ class SnapshotsStub:
     `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
 
     `repository` in a request is the name of a repository in the coordinator's configuration, or its address there. Empty:
-    the default repository. Other places are refused with UNKNOWN_REPOSITORY.
+    the main repository, which is `default` unless the policies use only others, or the cluster is a standby.
+    Other places are refused with UNKNOWN_REPOSITORY.
     """
 
     @_typing.overload
@@ -54,9 +55,9 @@ class SnapshotsStub:
     """
     PlanRestore: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.RestoreSnapshotRequest, _node_pb2.RestorePlan]
     """The dry run of Restore: checks the nodes and the snapshot, without its records, and changes nothing."""
-    ConfirmNewLineage: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.ConfirmNewLineageRequest, _snapshot_pb2.OtherSnapshots]
-    """Confirms that the cluster is a new beginning. Its backups are refused with LINEAGE_CONFLICT as long as the
-    repository has snapshots of its name from another lineage, and this is not confirmed. No snapshot is changed.
+    AcceptLoss: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.AcceptLossRequest, _snapshot_pb2.OtherSnapshots]
+    """Accepts that the recovery window has lost times, and that the cluster lacks the data of snapshots of its name from
+    another lineage. Until then, such snapshots make its backups fail with LINEAGE_CONFLICT. No snapshot is changed.
     """
     HandOver: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.HandOverSnapshotsRequest, _snapshot_pb2.OtherSnapshots]
     """Lets each policy of this cluster apply its rules to the snapshots that a policy with the same name has made in
@@ -86,7 +87,8 @@ class SnapshotsAsyncStub(SnapshotsStub):
     `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
 
     `repository` in a request is the name of a repository in the coordinator's configuration, or its address there. Empty:
-    the default repository. Other places are refused with UNKNOWN_REPOSITORY.
+    the main repository, which is `default` unless the policies use only others, or the cluster is a standby.
+    Other places are refused with UNKNOWN_REPOSITORY.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -102,9 +104,9 @@ class SnapshotsAsyncStub(SnapshotsStub):
     """
     PlanRestore: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.RestoreSnapshotRequest, _node_pb2.RestorePlan]  # type: ignore[assignment]
     """The dry run of Restore: checks the nodes and the snapshot, without its records, and changes nothing."""
-    ConfirmNewLineage: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.ConfirmNewLineageRequest, _snapshot_pb2.OtherSnapshots]  # type: ignore[assignment]
-    """Confirms that the cluster is a new beginning. Its backups are refused with LINEAGE_CONFLICT as long as the
-    repository has snapshots of its name from another lineage, and this is not confirmed. No snapshot is changed.
+    AcceptLoss: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.AcceptLossRequest, _snapshot_pb2.OtherSnapshots]  # type: ignore[assignment]
+    """Accepts that the recovery window has lost times, and that the cluster lacks the data of snapshots of its name from
+    another lineage. Until then, such snapshots make its backups fail with LINEAGE_CONFLICT. No snapshot is changed.
     """
     HandOver: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.HandOverSnapshotsRequest, _snapshot_pb2.OtherSnapshots]  # type: ignore[assignment]
     """Lets each policy of this cluster apply its rules to the snapshots that a policy with the same name has made in
@@ -133,7 +135,8 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
     `max_response_bytes` in the request, and the same limit in your gRPC client. 24 MiB are always enough.
 
     `repository` in a request is the name of a repository in the coordinator's configuration, or its address there. Empty:
-    the default repository. Other places are refused with UNKNOWN_REPOSITORY.
+    the main repository, which is `default` unless the policies use only others, or the cluster is a standby.
+    Other places are refused with UNKNOWN_REPOSITORY.
     """
 
     @_abc_1.abstractmethod
@@ -179,13 +182,13 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         """The dry run of Restore: checks the nodes and the snapshot, without its records, and changes nothing."""
 
     @_abc_1.abstractmethod
-    def ConfirmNewLineage(
+    def AcceptLoss(
         self,
-        request: _snapshot_pb2.ConfirmNewLineageRequest,
+        request: _snapshot_pb2.AcceptLossRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_pb2.OtherSnapshots, _abc.Awaitable[_snapshot_pb2.OtherSnapshots]]:
-        """Confirms that the cluster is a new beginning. Its backups are refused with LINEAGE_CONFLICT as long as the
-        repository has snapshots of its name from another lineage, and this is not confirmed. No snapshot is changed.
+        """Accepts that the recovery window has lost times, and that the cluster lacks the data of snapshots of its name from
+        another lineage. Until then, such snapshots make its backups fail with LINEAGE_CONFLICT. No snapshot is changed.
         """
 
     @_abc_1.abstractmethod

@@ -37,7 +37,7 @@ class SnapshotRecordsStub:
     The caller needs RIGHT_READ in the database. A snapshot of another cluster also needs RIGHT_RESTORE. The ancestors of
     this cluster count as this cluster if they had its name, up to the log index at which it was restored.
 
-    `repository` is a name from the coordinator's configuration, as in `Snapshots`. Empty: the default repository.
+    `repository` is a name from the coordinator's configuration, as in `Snapshots`. Empty: the main repository.
     """
 
     def __init__(self, channel):
@@ -99,7 +99,7 @@ class SnapshotRecordsServicer:
     The caller needs RIGHT_READ in the database. A snapshot of another cluster also needs RIGHT_RESTORE. The ancestors of
     this cluster count as this cluster if they had its name, up to the log index at which it was restored.
 
-    `repository` is a name from the coordinator's configuration, as in `Snapshots`. Empty: the default repository.
+    `repository` is a name from the coordinator's configuration, as in `Snapshots`. Empty: the main repository.
     """
 
     def ListRepositories(self, request, context):
@@ -224,7 +224,7 @@ class SnapshotRecords:
     The caller needs RIGHT_READ in the database. A snapshot of another cluster also needs RIGHT_RESTORE. The ancestors of
     this cluster count as this cluster if they had its name, up to the log index at which it was restored.
 
-    `repository` is a name from the coordinator's configuration, as in `Snapshots`. Empty: the default repository.
+    `repository` is a name from the coordinator's configuration, as in `Snapshots`. Empty: the main repository.
     """
 
     @staticmethod

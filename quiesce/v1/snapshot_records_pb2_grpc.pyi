@@ -38,7 +38,7 @@ class SnapshotRecordsStub:
     The caller needs RIGHT_READ in the database. A snapshot of another cluster also needs RIGHT_RESTORE. The ancestors of
     this cluster count as this cluster if they had its name, up to the log index at which it was restored.
 
-    `repository` is a name from the coordinator's configuration, as in `Snapshots`. Empty: the default repository.
+    `repository` is a name from the coordinator's configuration, as in `Snapshots`. Empty: the main repository.
     """
 
     @_typing.overload
@@ -82,7 +82,7 @@ class SnapshotRecordsAsyncStub(SnapshotRecordsStub):
     The caller needs RIGHT_READ in the database. A snapshot of another cluster also needs RIGHT_RESTORE. The ancestors of
     this cluster count as this cluster if they had its name, up to the log index at which it was restored.
 
-    `repository` is a name from the coordinator's configuration, as in `Snapshots`. Empty: the default repository.
+    `repository` is a name from the coordinator's configuration, as in `Snapshots`. Empty: the main repository.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -122,7 +122,7 @@ class SnapshotRecordsServicer(metaclass=_abc_1.ABCMeta):
     The caller needs RIGHT_READ in the database. A snapshot of another cluster also needs RIGHT_RESTORE. The ancestors of
     this cluster count as this cluster if they had its name, up to the log index at which it was restored.
 
-    `repository` is a name from the coordinator's configuration, as in `Snapshots`. Empty: the default repository.
+    `repository` is a name from the coordinator's configuration, as in `Snapshots`. Empty: the main repository.
     """
 
     @_abc_1.abstractmethod

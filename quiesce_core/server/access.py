@@ -228,10 +228,10 @@ def format_right(required_right: Right.ValueType) -> str:
 def get_required_right(method: str) -> Right.ValueType:
     """Return the right for a method, given as `/package.Service/Method`. RIGHT_UNSPECIFIED: the method is refused."""
     service = method.strip("/").partition("/")[0]
-    return _OTHER_SERVICES.get(service) or _get_method_options(method).Extensions[right]
+    return _OTHER_SERVICES.get(service) or get_method_options(method).Extensions[right]
 
 
-def _get_method_options(method: str) -> MethodOptions:
+def get_method_options(method: str) -> MethodOptions:
     """Return the options of a method in its proto file. An unknown method has none."""
     try:
         return descriptor_pool.Default().FindMethodByName(method.strip("/").replace("/", ".", 1)).GetOptions()
@@ -432,7 +432,7 @@ class MethodAccess:
         self._method = method
         self._required_right = required_right or get_required_right(method)
         self.is_public = self._required_right == RIGHT_PUBLIC
-        options = _get_method_options(method).Extensions
+        options = get_method_options(method).Extensions
         self.needs_confirmed_token = self._required_right not in _REPAIR_RIGHTS and not options[repairs_cluster]
         self._audit_rule = options[audit_rule] or (
             AUDIT_RULE_NEVER if self._required_right in _UNAUDITED_RIGHTS else AUDIT_RULE_EACH_CALL

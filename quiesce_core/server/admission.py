@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import time
-from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterable, Iterator, Mapping
 from contextlib import aclosing, contextmanager, nullcontext
 from typing import Any, Protocol, TypeVar, cast
 
@@ -91,6 +91,8 @@ class ServerPools:
 
 
 ErrorTranslator = Callable[[QuiesceError], Awaitable[QuiesceError]]
+# Runs before a handler. It may complete the request, or refuse it with an error.
+RequestHook = Callable[[Any], Awaitable[None]]
 HandlerWrapper = Callable[[str, Callable[..., Any]], Callable[..., Any]]
 
 
@@ -112,6 +114,7 @@ class Intake:
 
     Attributes:
         wrap_handler: gets the full name of each method and its handler, and returns the handler for admitted calls.
+        hook_builders: each gets the full name of a method, and returns the hook for its requests, if it has one.
     """
 
     def __init__(
@@ -137,6 +140,7 @@ class Intake:
         self._requests = requests or RequestCounts()
         self._translate_error = translate_error
         self.wrap_handler: HandlerWrapper = lambda _, handler: handler
+        self.hook_builders: list[Callable[[str], RequestHook | None]] = []
 
     @property
     def as_server(self) -> grpc.aio.Server:
@@ -167,10 +171,11 @@ class Intake:
             "request_deserializer": parse if handler.request_streaming else lambda data: (parse(data), len(data)),
             "response_serializer": None if method in self._packed_methods else handler.response_serializer,
         }
-        call = access.wrap_with_audit(
-            handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
-        )
-        call = self.wrap_handler(method, call)
+        call = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
+        for build_hook in reversed(self.hook_builders):
+            if hook := build_hook(method):
+                call = _wrap_with_hook(call, hook)
+        call = self.wrap_handler(method, access.wrap_with_audit(call))
         counts = self._requests.get_method_counts(method.rpartition(".")[2]) if access.exists else MethodCounts()
         if handler.unary_unary is not None:
             unary = counts.wrap_with_metrics(self._wrap_unary_handler(call, access, admit), self._latencies.get(method))
@@ -306,6 +311,20 @@ class Intake:
                 PRINCIPAL.set(OWN_WORK)
         _hold_message(self._pools.request_bytes, context, size_bytes)
         return request
+
+
+def _wrap_with_hook(handler: Callable[..., Any], hook: RequestHook) -> Callable[..., Any]:
+    async def answer_stream(request: Any, context: Context) -> AsyncGenerator[Any]:
+        await hook(request)
+        async with aclosing(handler(request, context)) as responses:
+            async for response in responses:
+                yield response
+
+    async def answer_unary(request: Any, context: Context) -> Any:
+        await hook(request)
+        return await handler(request, context)
+
+    return answer_stream if inspect.isasyncgenfunction(handler) else answer_unary
 
 
 def _hold_message(pool: Pool, context: Context, size_bytes: int) -> None:

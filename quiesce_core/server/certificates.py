@@ -93,9 +93,41 @@ def add_authority(directory: Path) -> Path:
         raise InvalidRequest(detail=f"{directory / AUTHORITY} has two authorities already: finish that rotation first")
     new_pem = _sign_authority(_read_or_create_key(next_key_path))
     current_pem = current_authority.public_bytes(serialization.Encoding.PEM)
-    write_user_file(directory / AUTHORITY, new_pem + current_pem, replace=True)
+    return _activate_next_key(directory, new_pem + current_pem)
+
+
+def adopt_authority(directory: Path, certificates: bytes, key: bytes) -> Path:
+    """Like `add_authority`, with the authority that `export_authority` has returned at another site.
+
+    Raises:
+        InvalidRequest: that authority is damaged, or is not newer than the one in the directory.
+        FileUnusable: the files cannot be read or written.
+    """
+    _, current_authority, other_authorities = _read_authorities(directory)
     try:
-        next_key_path.replace(directory / _AUTHORITY_KEY)
+        trusted = x509.load_pem_x509_certificates(certificates)
+        public_key = serialization.load_pem_private_key(key, None).public_key()
+        [new_authority] = [certificate for certificate in trusted if certificate.public_key() == public_key]
+    except (ValueError, TypeError):
+        raise InvalidRequest(detail="the certificate authority in the kit is damaged. Write the kit again") from None
+    is_unchanged = new_authority == current_authority and not other_authorities
+    # An older authority may have been replaced because its key has leaked.
+    if is_unchanged or new_authority.not_valid_before_utc < current_authority.not_valid_before_utc:
+        raise InvalidRequest(
+            detail=f"the kit has no newer certificate authority than {directory}. First run `quiesce certs rotate` at "
+            "the primary's site, and write the kit again"
+        )
+    all_trusted = dict.fromkeys((*trusted, current_authority, *other_authorities))
+    pem = b"".join(certificate.public_bytes(serialization.Encoding.PEM) for certificate in all_trusted)
+    write_user_file(directory / _NEXT_AUTHORITY_KEY, key, secret=True, replace=True)
+    return _activate_next_key(directory, pem)
+
+
+def _activate_next_key(directory: Path, trusted_certificates: bytes) -> Path:
+    """Write `ca.crt`, and only then let the next key issue certificates. Return the path of `ca.crt`."""
+    write_user_file(directory / AUTHORITY, trusted_certificates, replace=True)
+    try:
+        (directory / _NEXT_AUTHORITY_KEY).replace(directory / _AUTHORITY_KEY)
         fsync(directory)
     except OSError as error:
         raise build_write_error(directory / _AUTHORITY_KEY, error) from error

@@ -2,11 +2,21 @@
 
 from __future__ import annotations
 
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
 import click
 
 from quiesce.client import Client, Coordinator
+from quiesce.client.coordinator.calls import FAILOVER_S
+from quiesce.errors import Unavailable
 from quiesce_core.base.store_timeouts import get_store_timeouts
 from quiesce_tools.cli.options import TIMEOUT_S, find_credentials
+from quiesce_tools.cli.output import Output
+
+Result = TypeVar("Result")
+_CONNECT_PAUSE_S = 0.5
 
 
 def connect_cluster(addresses: str, timeout_s: float = TIMEOUT_S) -> Client:
@@ -30,3 +40,30 @@ def create_coordinator(addresses: str, timeout_s: float | None = None) -> Coordi
     return Coordinator(
         addresses, timeout_s=timeout_s, repository_wait_s=repository_wait_s, **find_credentials(addresses)
     )
+
+
+class DaemonStartWait:
+    """Repeats calls to daemons that do not listen yet. All calls share one time limit."""
+
+    def __init__(self, output: Output, wait_ms: int) -> None:
+        self._output = output
+        self._deadline_s = time.monotonic() + wait_ms / 1000
+
+    def call(self, request: Callable[[], Result]) -> Result:
+        """Return the result of a request. Raises its errors, but a failure to connect only after the time limit."""
+        is_reported = False
+        while True:
+            try:
+                return request()
+            except Unavailable as error:
+                if not error.never_sent or time.monotonic() >= self._deadline_s:
+                    raise
+                if not is_reported:
+                    self._output.print_message(f"Waiting for {error.fields['addresses']}: {error.fields['detail']}.")
+                is_reported = True
+            time.sleep(_CONNECT_PAUSE_S)
+
+
+def wait_for_coordinator(output: Output, request: Callable[[], Result]) -> Result:
+    """Return the result of a request. Wait for a restart of the only coordinator as long as for a takeover."""
+    return DaemonStartWait(output, int(FAILOVER_S * 1000)).call(request)

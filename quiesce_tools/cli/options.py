@@ -121,7 +121,7 @@ REPOSITORY = _Location("repository", require_repository_address)
 NEW_REPOSITORY = _Location("repository", _parse_address)
 # The name of a repository of the coordinator stays as it is.
 NAMED_REPOSITORY = _Location("repository", _parse_name_or_address)
-# For work that only the coordinator can do. It is passed as `repository: str`, empty for the default repository.
+# For work that only the coordinator can do. It is passed as `repository: str`, empty for the main repository.
 coordinator_repository_option = click.option(
     "--repository",
     type=NAMED_REPOSITORY,

@@ -37,6 +37,8 @@ class RestoreSummary:
     point: ResolvedTarget | None
     options: RestoreOptions
     plan: RestorePlan
+    # A quorum had finished the restore of a standby earlier, and was promoted since.
+    is_promoted: bool = False
 
     def to_json(self) -> dict[str, Any]:
         """Return the fields for `--output json`. `users` and `tokens` are counts, or None if they are left out."""
@@ -94,6 +96,8 @@ class RestoreSummary:
         return [policy.name for policy in self.snapshot.policies or []]
 
     def _format_policies(self) -> str:
+        if self.is_promoted:
+            return "The standby was promoted meanwhile, so the cluster accepts writes."
         if self.options.standby:
             return "As a standby, the cluster follows the archive, and refuses writes. `quiesce status` shows its lag."
         if self.snapshot.policies is None:

@@ -11,7 +11,6 @@ from quiesce.client.coordinator.snapshot_records import AsyncSnapshotRecords
 from quiesce.errors import InvalidRequest, RepositoryMissing, suppress_errors
 from quiesce.records.changes import format_statement_id
 from quiesce.v1.history_pb2 import GetHistoryResponse, StatementSummary
-from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_tools.json_forms import to_json
 from quiesce_tools.web.headlines import Headline, Urgency
 
@@ -22,9 +21,9 @@ async def fetch_history(records: AsyncSnapshotRecords, database: str, options: M
         filters: dict[str, Any] = {name: int(options.get(name) or 0) for name in ("until_ms", "min_records")}
     except ValueError:
         raise InvalidRequest(detail="`until_ms` and `min_records` must be whole numbers") from None
-    # A user who may only read data cannot see which repository has the archive.
-    for name in [options["repository"]] if options.get("repository") else await records.list_repositories():
-        with suppress_errors(reasons.change_log_off, reasons.no_archive, RepositoryMissing):
+    # A user who may only read data cannot see which repository has the archive. The empty name is the main one.
+    for name in [options["repository"]] if options.get("repository") else ["", *await records.list_repositories()]:
+        with suppress_errors(reasons.change_log_off, reasons.no_archive, reasons.unknown_repository, RepositoryMissing):
             history = await records.get_history(database, user=options.get("user", ""), repository=name, **filters)
             return _describe_history(history, name)
     remedy = "It needs a policy with `--continuous`: see `quiesce policies update --help`."
@@ -46,7 +45,7 @@ def _describe_history(history: GetHistoryResponse, repository: str) -> dict[str,
 def _format_undo(statement: StatementSummary, repository: str) -> str:
     """Return the command that brings back the records as they were. Empty: only the schema was changed."""
     words = [format_statement_id(statement.id), "--database", statement.database]
-    if repository != DEFAULT_REPOSITORY:
+    if repository:
         words += ["--repository", repository]
     if statement.drops_records:
         classes = (word for name in statement.classes for word in ("--class", name))

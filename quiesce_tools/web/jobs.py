@@ -39,7 +39,7 @@ async def fetch_jobs(client: AsyncClient, coordinator: AsyncCoordinator) -> dict
 
 
 async def start_backup(request: WebRequest, coordinator: AsyncCoordinator) -> dict[str, Any]:
-    """Start a backup of all databases into the default repository, and return the id of its job.
+    """Start a backup of all databases into the main repository, and return the id of its job.
 
     Raises:
         NotAllowed: the user lacks the right `backup`.

@@ -15,12 +15,12 @@ from coordinator.jobs.runner import JobRunner
 from coordinator.repositories.access import Repositories
 from coordinator.repositories.lineage import LineageChecker
 from coordinator.state.jobs import JobStore, is_running
-from quiesce import reasons
 from quiesce.errors import InvalidRequest, LeaseInUse, WrongCluster
 from quiesce.text import clock_ms
 from quiesce.v1.backup_pb2 import BackupReport, CreateBackupRequest, Drain, PreviewBackupRequest
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_STANDBY
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY
 from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, Job
+from quiesce_core.base.cluster_role import build_read_only_error
 from quiesce_core.server.daemon_client import DaemonClient
 
 
@@ -73,8 +73,9 @@ class BackupHandler(JobHandler):
         if request.drain not in Drain.values():
             raise InvalidRequest(detail=f"drain is {request.drain}, a value that this coordinator does not know")
         # With such a snapshot, a restore could no longer tell which cluster has the newest state.
-        if (role := (await self._client.admin.get_replication()).role) != CLUSTER_ROLE_PRIMARY:
-            raise reasons.read_only_cluster(role="a standby" if role == CLUSTER_ROLE_STANDBY else "demoted")
+        replication = await self._client.admin.get_replication()
+        if replication.role != CLUSTER_ROLE_PRIMARY:
+            raise build_read_only_error(replication)
         for name in request.databases:
             # Check this before a replica is drained in vain.
             await self._client.database(name)

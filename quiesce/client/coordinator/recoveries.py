@@ -60,7 +60,7 @@ class AsyncRecoveries(AsyncJobClient):
         Args:
             snapshot_id: the snapshot, or `latest`.
             database: the name of the database in the snapshot.
-            repository: the repository of the snapshot; empty: the coordinator's default.
+            repository: the repository of the snapshot; empty: the main repository.
             source_cluster: name or id of the cluster that `latest` means; empty: this one, if it has snapshots there.
             at: recover the state at this target, with archived changes. A text is as for `--at`.
             upload_id: read a file from `upload` in place of a repository. It also needs the right `write`.
@@ -138,7 +138,7 @@ class AsyncRecoveries(AsyncJobClient):
             until_ms: the end of that time. 0: now, which needs `user`.
             database: look only in this database.
             user: look only at the statements of this user.
-            repository: the repository of the archive; empty: the coordinator's default.
+            repository: the repository of the archive; empty: the main repository.
             on_conflict: what to do with later changes and deletions, taken keys and constraints (default: fail).
             allow_steps: as in `run`.
             dry_run: as in `run`.

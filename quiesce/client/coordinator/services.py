@@ -59,7 +59,7 @@ class AsyncBackups(AsyncJobClient):
             snapshot_id = coordinator.backups.create().wait().snapshot_id
 
         Args:
-            repository: the target repository; empty: the coordinator's default.
+            repository: the target repository; empty: the main repository.
             databases: the databases to back up; empty: all.
             node_id: the replica to read; 0: the coordinator chooses.
             lease_ms: how long the replica may stay drained without a renewal; 0: the coordinator's default.
@@ -99,7 +99,7 @@ class AsyncBackups(AsyncJobClient):
 
 
 class AsyncSnapshots(ServiceClient):
-    """A client for the snapshots in repositories. An empty `repository` is the coordinator's default."""
+    """A client for the snapshots in repositories. An empty `repository` is the main repository."""
 
     _timeout_s = 60.0
 
@@ -121,7 +121,7 @@ class AsyncSnapshots(ServiceClient):
 
         Args:
             snapshot_id: its id, or `latest` for the newest snapshot that contains all databases of a cluster.
-            repository: the repository; empty: the coordinator's default.
+            repository: the repository; empty: the main repository.
             source_cluster: the name of the snapshot's cluster, its id, or the beginning of that id; empty: any cluster.
             at: return the snapshot from which this target is restored, with `point`. A text is as for `--at`.
             with_window: also return `sole_base_end_ms`, which says what the recovery window loses with the snapshot.
@@ -206,9 +206,9 @@ class AsyncSnapshots(ServiceClient):
         )
         return await self._call(rpc.Snapshots.PlanRestore.with_request(request))
 
-    async def confirm_new_lineage(self, *, repository: str = "", dry_run: bool = False) -> snapshot_pb2.OtherSnapshots:
-        """Let the cluster back up after LineageConflict. Return the snapshots of the other lineages, which stay."""
-        return await self._call(rpc.Snapshots.ConfirmNewLineage(repository=repository, dry_run=dry_run))
+    async def accept_loss(self, *, repository: str = "", dry_run: bool = False) -> snapshot_pb2.OtherSnapshots:
+        """Accept a LineageConflict or a shortened recovery window. Return the snapshots of other lineages."""
+        return await self._call(rpc.Snapshots.AcceptLoss(repository=repository, dry_run=dry_run))
 
     async def hand_over(
         self, source_cluster: str, *, repository: str = "", dry_run: bool = False
@@ -335,7 +335,7 @@ class AsyncPolicies(ServiceClient):
 
 
 class AsyncRetention(ServiceClient):
-    """A client for the retention of snapshots. An empty `repository` is the coordinator's default."""
+    """A client for the retention of snapshots. An empty `repository` is the main repository."""
 
     _timeout_s = 60.0
 
@@ -428,7 +428,7 @@ class AsyncDrills(AsyncJobClient):
 
         Args:
             snapshot_id: the snapshot to restore; empty: the newest.
-            repository: the repository of the snapshot; empty: the coordinator's default.
+            repository: the repository of the snapshot; empty: the main repository.
             policy: restore the newest snapshot of this policy instead. The result is recorded with the policy.
             assertions: queries that must be true in the restored data. Each needs the right `read` in its database.
 

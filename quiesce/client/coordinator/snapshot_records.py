@@ -39,7 +39,7 @@ _IDS_PER_CALL = 1_000
 
 
 class AsyncSnapshotRecords(ServiceClient):
-    """A client for the records in snapshots. An empty `repository` is the coordinator's default."""
+    """A client for the records in snapshots. An empty `repository` is the main repository."""
 
     _timeout_s = 120.0
 

@@ -18,6 +18,7 @@ from itertools import chain
 
 import msgspec
 
+from quiesce import reasons
 from quiesce.errors import DamagedObject, ObjectArchived, RepositoryFull, RepositoryUnusable, UnknownSnapshot
 from quiesce_core.base import event_log
 from quiesce_core.base.throttle import Throttle
@@ -179,7 +180,11 @@ def _list_damages(
         read_key_slots(window.repository.encrypted.inner, errors.append)
     yield from (ObjectDamage(error.fields["object"], error, []) for error in errors)
     for name, (error, archive) in sorted(findings.errors.items()):
-        yield ObjectDamage(name, error, snapshots_by_object.get(name, []), archive)
+        if archive and not isinstance(error, ObjectArchived):
+            # The usual remedy does not help, because no other snapshot contains the times of a change file.
+            yield ObjectDamage(name, reasons.archive_object_damaged(**error.fields), [], archive)
+        else:
+            yield ObjectDamage(name, error, snapshots_by_object.get(name, []), archive)
 
 
 def _select_next_objects(

@@ -64,7 +64,7 @@ function StartButton({ jobs, isRunning }) {
   return html`<div class="next">
     <p class="start"><button type="button" class="primary" disabled=${start.busy || awaitsList || isRunning}
       onClick=${start.run}>Back up now</button>
-      <small>All databases, into the default repository. The snapshot stays until you delete it.</small></p>
+      <small>All databases, into the main repository. The snapshot stays until you delete it.</small></p>
     <${Refusal} action=${start} />
   </div>`;
 }

@@ -120,7 +120,7 @@ def test_trial_restore_is_named_and_never_chosen_silently(tmp_path: Path) -> Non
             trial.wait_for_status(lambda status: has_window(status["archive"]))
             status = shop.wait_for_conditions("warning other-lineage")
             assert paused["cluster_id"] in str(status["conditions"])
-            shop.run("snapshots", "new-lineage", "--yes")
+            shop.run("snapshots", "accept-loss", "--yes")
             shop.wait_for_conditions()
             shop.cluster.kill()
             trial.insert("x")
@@ -145,6 +145,7 @@ def test_lost_file_of_a_summarized_group_raises_an_alarm_and_starts_a_snapshot(
         until(lambda: list(tmp_path.rglob(f"{lost.parent.name}.summary")), 30, "its group has a summary")
         shop.cluster.coordinator.kill()
         lost.unlink()
+        refused(shop.try_run("repository", "check", shop.address), reasons.archive_object_damaged, "accept-loss")
         refused(answer := shop.restore("--at", "end"), reasons.outside_recovery_window, "last good position")
         assert "1 record," in shop.run_offered_restore(answer.error)
         shop.cluster.start()
@@ -156,7 +157,7 @@ def test_lost_file_of_a_summarized_group_raises_an_alarm_and_starts_a_snapshot(
         status = shop.wait_for_status(lambda status: "change files 0 to" in str(status["archive"]["periods"]))
         assert all(period["start"] < period["end"] for period in status["archive"]["periods"] if period["gap"])
         shop.wait_for_conditions("warning archive-gap")
-        shop.run("snapshots", "new-lineage", "--yes")
+        shop.run("snapshots", "accept-loss", "--yes")
         shop.wait_for_conditions()
 
 
@@ -244,10 +245,10 @@ def test_disks_that_were_set_back_stop_backups_until_a_new_history_begins(
             with contextlib.suppress(ProcessLookupError):
                 os.kill(archiver, signal.SIGCONT)
         else:
-            refused(shop.try_run("backup"), errors.ArchiveDiverged, "new-lineage")
+            refused(shop.try_run("backup"), errors.ArchiveDiverged, "accept-loss")
         shop.wait_for_conditions("error archive-diverged")
         assert shop.read_tags("--at", "end", "--repository", shop.address) == "ab"
-        shop.run("snapshots", "new-lineage", "--yes")
+        shop.run("snapshots", "accept-loss", "--yes")
         status = shop.wait_for_status(lambda status: status["archive"]["earlier"] and has_window(status["archive"]))
         shop.insert("y")
         shop.wait_for_conditions()

@@ -103,7 +103,7 @@ def test_rolled_back_directory_gives_correct_snapshot(tmp_path: Path) -> None:
             answer, job = backup(cluster)
             if answer.code == reasons.lineage_conflict.exit_code:
                 # The id stays the same, so the old snapshot remains a possible base.
-                confirmed = quiesce("snapshots", "new-lineage", "--yes", "--coordinator", cluster.coordinator_address)
+                confirmed = quiesce("snapshots", "accept-loss", "--yes", "--coordinator", cluster.coordinator_address)
                 assert confirmed.code == 0, confirmed.error
                 answer, job = backup(cluster)
             assert answer.code == 0, answer.error

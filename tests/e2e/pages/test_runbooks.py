@@ -202,6 +202,7 @@ def failover(reader: ProductionReader) -> None:
         primary.s3.kill()
         reader.run(f"export XDG_CONFIG_HOME={standby.operator}")
         reader.follow("docs/runbooks/failover.md")
+        reader.wait_for("quiesce status")
         with standby.connect_application(1) as client:
             assert read_databases(client) == expected
             write_person(client, 200)

@@ -13,6 +13,7 @@ from quiesce import errors, reasons
 from quiesce_core.repository import open_repository
 from scripts.harness.cluster import Cluster
 from scripts.harness.standby import wait_for_standby
+from scripts.harness.waiting import until
 from tests.support.e2e.production import DAILY, NAME, POLICY, Production, wait_for_site_archive
 from tests.support.e2e.second_site import open_second_site
 from tests.support.e2e.shop import Shop
@@ -59,17 +60,19 @@ def test_retention_explains_its_plan_and_deletes_nothing_else(tmp_path: Path) ->
 
 @pytest.mark.promise("P21", fault="the first site is lost, and its bucket hangs")
 def test_standby_serves_after_two_commands(production: Production, tmp_path: Path) -> None:
-    with open_second_site(production, tmp_path / "second") as site:
+    with open_second_site(production, tmp_path / "second", size=3) as site:
         site.application_token = create_token(production, "late", "writer")["QUIESCE_TOKEN"]
         with production.connect_application() as client:
             write_person(client, 100)
             expected = read_databases(client)
         wait_for_standby(production, site)
         assert "in repository offsite" in site.run("status")
-        with site.connect_application(1) as client:
+        with site.connect_application() as client:
             assert read_databases(client) == expected
             with raises_error(reasons.read_only_cluster):
                 write_person(client, 101)
+            primary_id = production.read_status()["cluster_id"]
+            assert primary_id in site.try_run("users", "tokens", "revoke", "--user", "late").error
             production.lose_site()
             production.s3.send_signal(signal.SIGSTOP)
             assert f"quiesce policies update {POLICY} --resume" in site.run("standby", "promote", "--force", "--yes")
@@ -78,3 +81,6 @@ def test_standby_serves_after_two_commands(production: Production, tmp_path: Pat
         site.run("policies", "update", POLICY, "--repository", "offsite", "--no-copies")
         site.run("policies", "update", POLICY, "--resume")
         wait_for_site_archive(site)
+        until(lambda: "does not need it" in site.try_run("status").output, 60, "the loss of `default` is noticed")
+        for command in ("status", "snapshots", "history"):
+            site.run(command)

@@ -87,7 +87,7 @@ def test_an_empty_cluster_with_the_same_name_backs_up_only_after_a_confirmation(
             old_client.list_databases()
         with raises_error(reasons.lineage_conflict, match=old) as refusal:
             back_up(cluster)
-        [remedy] = re.findall(r"`quiesce (snapshots new-lineage .*?)`", refusal.value.message())
+        [remedy] = re.findall(r"`quiesce (snapshots accept-loss .*?)`", refusal.value.message())
         run(cluster, *shlex.split(remedy), "--yes")
         new = back_up(cluster)
     repository = open_repository(cluster.repository)
@@ -131,7 +131,7 @@ def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Pa
         cluster.start()
         restart_refusing_coordinator(cluster, 1)
         run(cluster, "policies", "create", "nightly", *DAILY, "--keep-last", "1", "--retries", "0")
-        run_policy("new-lineage")
+        run_policy("accept-loss")
         assert "ALARM" in run(cluster, "policies")
         assert repository.list_snapshot_ids() == {first.snapshot_id}
 
@@ -189,7 +189,7 @@ def test_rolled_back_cluster_is_rejected_even_after_its_log_grows(tmp_path: Path
         with raises_error(reasons.lineage_conflict, match=abandoned):
             back_up(cluster)
         check_no_part_is_recovered(cluster, abandoned)
-        run(cluster, "snapshots", "new-lineage", "--yes")
+        run(cluster, "snapshots", "accept-loss", "--yes")
         check_no_part_is_recovered(cluster, abandoned)
         repository = open_repository(cluster.repository)
         current = repository.read_manifest(back_up(cluster))

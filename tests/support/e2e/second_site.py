@@ -24,14 +24,14 @@ def compute_content_id(data: Path) -> str:
 
 
 @contextmanager
-def open_second_site(primary: Production, directory: Path, *init_arguments: str) -> Iterator[Production]:
-    """Turn on continuous backup, and run a standby with one host and an operator of its own during the block."""
+def open_second_site(primary: Production, directory: Path, *init_arguments: str, size: int = 1) -> Iterator[Production]:
+    """Turn on continuous backup, and run a standby with `size` hosts and an operator of its own during the block."""
     turn_on_in_production(primary)
     until(lambda: has_window(primary.read_status()["archive"]["copies"][0]), 120, "the copy has changes", every_s=1)
     site = Production(directory, primary.s3, primary.offsite_s3)
     site.application_ca, site.application_token = primary.application_ca, primary.application_token
     try:
-        options = ("--from-kit", str(primary.kit), "--standby", *site.format_host_options(1))
+        options = ("--from-kit", str(primary.kit), "--standby", *site.format_host_options(*range(1, size + 1)))
         prepared = site.run_json("init", *init_arguments, *options)
         site.deploy(prepared["context"])
         site.run(*shlex.split(prepared["next_command"])[1:])

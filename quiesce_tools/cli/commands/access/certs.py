@@ -8,10 +8,12 @@ from pathlib import Path
 
 import click
 
+from quiesce.errors import FileUnusable
 from quiesce.text import format_amount
 from quiesce_core.server.certificates import (
     CertificateInfo,
     add_authority,
+    adopt_authority,
     create_authority,
     format_rotate_command,
     issue_certificate,
@@ -101,8 +103,15 @@ def _format_hosts(certificate: CertificateInfo) -> str:
 @certs_group.command("rotate")
 @_authority_directory_option
 @click.option("--finish", is_flag=True, help="Remove the old authority, after all certificates are replaced.")
+@click.option(
+    "--from-kit",
+    "kit_path",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="On a standby: take the new authority from this kit.",
+)
 @pass_output
-def rotate_authority(output: Output, directory: Path, finish: bool) -> None:
+def rotate_authority(output: Output, directory: Path, finish: bool, kit_path: Path | None) -> None:
     """Replace the certificate authority while the cluster serves.
 
     $ quiesce certs rotate
@@ -110,14 +119,39 @@ def rotate_authority(output: Output, directory: Path, finish: bool) -> None:
     From now on, ca.crt contains the old authority and a new one, which issues all certificates. Copy ca.crt to all
     daemons and clients. Then issue the certificates of all daemons again, and copy them. At the end, run this command
     with --finish, and copy ca.crt again.
+
+    A standby needs the same authority as its primary: see docs/guide/standby-certificates.md.
     """
-    path = remove_old_authority(directory) if finish else add_authority(directory)
+    if finish and kit_path:
+        raise click.UsageError("--finish and --from-kit exclude each other.")
+    if finish:
+        path = remove_old_authority(directory)
+    elif kit_path:
+        path = _adopt_kit_authority(directory, kit_path)
+    else:
+        path = add_authority(directory)
     text = "contains only the new authority" if finish else "contains the old authority and a new one"
     output.print_result({"authority": str(path)}, f"{path} {text}. Copy it to all daemons and clients.")
+    if kit_path:
+        return
     output.print_message(
         f"Write the recovery kit again, with --certs {shlex.quote(str(directory))}: "
         "see `quiesce repository kit write --help`"
     )
+    if not finish:
+        output.print_message(
+            "If there is a standby, both sites need this authority: docs/guide/standby-certificates.md"
+        )
+
+
+def _adopt_kit_authority(directory: Path, kit_path: Path) -> Path:
+    # Imported here, because the other commands do not need the code of repositories.
+    from quiesce_core.repository.keys.key_files import read_kit
+
+    authority = read_kit(kit_path).authority
+    if authority is None:
+        raise FileUnusable(file=kit_path, detail="it has no certificate authority. Write it again, with --certs")
+    return adopt_authority(directory, authority.certificates.encode(), authority.key.encode())
 
 
 @certs_group.command("show")

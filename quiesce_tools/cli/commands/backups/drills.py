@@ -55,7 +55,7 @@ def drills_group(ctx: click.Context, coordinator: str) -> None:
     "--repository",
     type=NAMED_REPOSITORY,
     metavar="NAME",
-    help="Repository of the snapshot (default: the coordinator's default).",
+    help="Repository of the snapshot (default: the main repository).",
 )
 @assert_option
 @add_source_cluster_option

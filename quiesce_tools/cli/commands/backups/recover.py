@@ -18,7 +18,7 @@ from quiesce.text import format_amount, format_time
 from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, Job, JobProgress
 from quiesce.v1.recovery_pb2 import PlannedRecord, RecoveryReport, UploadResponse
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
-from quiesce_tools.cli.clients import create_coordinator
+from quiesce_tools.cli.clients import create_coordinator, wait_for_coordinator
 from quiesce_tools.cli.completion import complete_databases, complete_snapshots
 from quiesce_tools.cli.formatting import RepositoryWaitPrinter, format_properties
 from quiesce_tools.cli.options import (
@@ -123,7 +123,8 @@ def confirm_and_run(
     change_limit = 0 if dry_run else _PREVIEWED_CHANGES
     preview = _ChangePreview(output, change_limit)
     try:
-        plan = _follow_events(output, start_dry_run(change_limit), preview.show_changes)
+        dry_run_events = wait_for_coordinator(output, lambda: start_dry_run(change_limit))
+        plan = _follow_events(output, dry_run_events, preview.show_changes)
     except NotApplied as error:
         # These errors say that a dry run lists the records.
         if is_error(error, reasons.records_conflict, reasons.undo_conflict) and not preview.count:
@@ -142,7 +143,7 @@ def confirm_and_run(
     output.confirm_change(lambda: describe_plan(plan))
     if output.confirmed and plan.recovery.report.HasField("part") and not plan.recovery.report.part.atomic:
         output.print_message(NOT_ATOMIC)
-    events = start_job(plan)
+    events = wait_for_coordinator(output, lambda: start_job(plan))
     if detach:
         job = next(events).job
         output.print_result(job, f"Recovery {job.id} is running. Follow it with: quiesce jobs show --watch {job.id}")

@@ -364,7 +364,7 @@ def accept_repository(output: Output, repository: str, coordinator: str) -> None
         raise reasons.build_error_from_reason(status.error_reason, dict(status.error_fields))
     expected, actual = Protection.from_message(status.expected), Protection.from_message(status.actual)
     output.confirm_change(lambda: f"This accepts repository {status.address}, which is {actual}. It was {expected}.")
-    snapshots.accept_repository(repository, status.actual)
+    snapshots.accept_repository(status.name, status.actual)
     output.print_result(status.actual, f"Repository {status.address} accepted: {actual}.", repository=status.address)
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -33,6 +33,7 @@ from quiesce.errors import (
 )
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_amount, format_duration, format_protection
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY
 from quiesce.v1.node_pb2 import (
     SERVING_STATE_AWAITING_RESTORE,
     NodeStatus,
@@ -48,7 +49,7 @@ from quiesce_core.base.paths import DEFAULT_REPOSITORY, build_past_address
 from quiesce_core.repository import Repository
 from quiesce_core.repository.snapshots.targets import check_no_later_changes, resolve_target
 from quiesce_core.snapshot.manifest import LATEST, Manifest, decode_manifest
-from quiesce_tools.cli.clients import connect_cluster, connect_coordinator
+from quiesce_tools.cli.clients import DaemonStartWait, connect_cluster, connect_coordinator
 from quiesce_tools.cli.completion import complete_snapshots
 from quiesce_tools.cli.formatting import RepositoryWaitPrinter, format_snapshot_protection, show_restore_progress
 from quiesce_tools.cli.options import (
@@ -74,8 +75,6 @@ from quiesce_tools.cli.source.options import add_point_options, has_relative_tim
 from quiesce_tools.cli.source.point import Source, print_point
 from quiesce_tools.cli.source.routes import DirectRoute
 
-Result = TypeVar("Result")
-_CONNECT_PAUSE_S = 0.5
 _STATUS_TIMEOUT_S = 2.0
 # Enough for three change files of the largest size, at 0.5 Mbit/s.
 _SLOW_LINK_TIMEOUT_S = 900.0
@@ -92,28 +91,6 @@ _LOGIN_CHECK_HINT = (
     "Nothing was restored. With TLS, a coordinator cannot check the token of a user while its cluster is down. Run "
     "this command on the machine of a daemon, with QUIESCE_CERTIFICATES set to its certificate directory."
 )
-
-
-class DaemonStartWait:
-    """Repeats calls to daemons that do not listen yet. All calls share one time limit."""
-
-    def __init__(self, output: Output, wait_ms: int) -> None:
-        self._output = output
-        self._deadline_s = time.monotonic() + wait_ms / 1000
-
-    def call(self, request: Callable[[], Result]) -> Result:
-        """Return the result of a request. Raises its errors, but a failure to connect only after the time limit."""
-        is_reported = False
-        while True:
-            try:
-                return request()
-            except Unavailable as error:
-                if not error.never_sent or time.monotonic() >= self._deadline_s:
-                    raise
-                if not is_reported:
-                    self._output.print_message(f"Waiting for {error.fields['addresses']}: {error.fields['detail']}.")
-                is_reported = True
-            time.sleep(_CONNECT_PAUSE_S)
 
 
 @dataclass(frozen=True, slots=True)
@@ -541,7 +518,8 @@ def _restore_into_waiting_nodes(
         if earlier_request is None and was_attempted:
             # Perhaps only a node that is still starting can show that an earlier restore is unfinished.
             _wait_for_members(client, addresses, wait)
-            earlier_request = _find_earlier_restore(output, _fetch_statuses(client, addresses))
+            statuses = _fetch_statuses(client, addresses)
+            earlier_request = _find_earlier_restore(output, statuses)
     if earlier_request is not None:
         source = _select_earlier_point(source, earlier_request)
         options = replace(options, target=source.target)
@@ -582,7 +560,8 @@ def _restore_into_waiting_nodes(
         ):
             plan = snapshots.restore(manifest.snapshot_id, members, on_progress=show_progress, **arguments)
     restored = decode_manifest(plan.point_manifest) if has_changes else manifest
-    summary = RestoreSummary(manifest, restored, point, options, plan)
+    is_promoted = any(status.replication.role == CLUSTER_ROLE_PRIMARY for status in statuses)
+    summary = RestoreSummary(manifest, restored, point, options, plan, is_promoted=options.standby and is_promoted)
     lines = [f"{summary.format_headline()} on each of {format_members(members)}.", *summary.format_lines()]
     if plan.staging and not manifest.authority_fingerprints:
         lines.append(

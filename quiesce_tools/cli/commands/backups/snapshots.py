@@ -403,34 +403,35 @@ def _describe_forgotten_snapshots(decisions: list[RetentionDecision]) -> str:
     )
 
 
-@snapshots_group.command(name="new-lineage", cls=MutatingCommand)
+@snapshots_group.command(name="accept-loss", cls=MutatingCommand)
 @coordinator_repository_option
 @add_yes_option
 @coordinator_option
 @pass_output
-def confirm_new_lineage(output: Output, repository: str, coordinator: str) -> None:
-    """Confirm a new beginning, so that backups continue.
+def accept_loss(output: Output, repository: str, coordinator: str) -> None:
+    """Accept a known loss, so that backups continue and its alarm ends.
 
-    $ quiesce snapshots new-lineage
+    $ quiesce snapshots accept-loss
+
+    Use it if the recovery window has lost times for good: after a clock jump, a lost change file, or a snapshot that
+    was deleted on purpose. The command deletes nothing.
 
     Backups are refused if the repository has snapshots of this cluster's name from another lineage. That happens after
     a new installation, or if the disks were set back. If you need the data of those snapshots, restore one instead.
-    They stay restorable with their archive, and retention does not delete them.
+    Otherwise accept that the cluster lacks that data. The snapshots stay restorable, and retention keeps them.
 
-    The command also accepts a trial cluster that has used the repository, and times that the recovery window has lost.
+    The command also accepts a trial cluster that has used the repository.
     """
     snapshots = connect_coordinator(coordinator).snapshots
-    output.confirm_change(
-        lambda: _describe_new_lineage(snapshots.confirm_new_lineage(repository=repository, dry_run=True))
-    )
-    others = snapshots.confirm_new_lineage(repository=repository)
-    text = "Nothing to confirm: no snapshot is in conflict."
-    if accepted := _describe_new_lineage(others):
-        text = f"New lineage confirmed. {accepted} Nothing is deleted."
+    output.confirm_change(lambda: _describe_loss(snapshots.accept_loss(repository=repository, dry_run=True)))
+    others = snapshots.accept_loss(repository=repository)
+    text = "Nothing to accept: no snapshot is in conflict, and the recovery window has lost no time."
+    if accepted := _describe_loss(others):
+        text = f"Loss accepted. {accepted} Nothing is deleted."
     output.print_result(others, text)
 
 
-def _describe_new_lineage(others: OtherSnapshots) -> str:
+def _describe_loss(others: OtherSnapshots) -> str:
     losses = [f"the data of {_format_other_snapshots(others)}"] if others.count else []
     losses += ["the archived writes from before it was set back"] if others.archive_diverged else []
     losses += ["the times that its recovery window has lost"] if others.window_short else []

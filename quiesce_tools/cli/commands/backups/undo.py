@@ -9,7 +9,7 @@ import click
 
 from quiesce.v1.job_pb2 import Job, JobProgress
 from quiesce.v1.recovery_pb2 import OnConflict
-from quiesce_tools.cli.clients import connect_coordinator
+from quiesce_tools.cli.clients import connect_coordinator, wait_for_coordinator
 from quiesce_tools.cli.commands.backups.history import PAST_TIME
 from quiesce_tools.cli.commands.backups.recover import confirm_and_run, follow_recovery
 from quiesce_tools.cli.completion import complete_databases
@@ -62,7 +62,8 @@ def undo_statement(
     selection: dict[str, Any] = {"since_ms": since_ms or 0, "until_ms": until_ms or 0, "database": database}
     # The job makes all checks of a dry run before it writes. After --detach, though, nobody would see its refusal.
     if output.confirmed and not (dry_run or detach):
-        follow_recovery(output, recoveries.undo(*statements, **selection, **options).watch())
+        job = wait_for_coordinator(output, lambda: recoveries.undo(*statements, **selection, **options))
+        follow_recovery(output, job.watch())
         return
 
     def start_dry_run(change_limit: int) -> Iterator[JobProgress]:

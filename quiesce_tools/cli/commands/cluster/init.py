@@ -59,7 +59,7 @@ from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
 from quiesce_core.server.signed_tokens import sign_token
 from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
-from quiesce_core.snapshot.lineage import select_cluster_snapshots
+from quiesce_core.snapshot.lineage import Lineage, select_cluster_snapshots
 from quiesce_core.snapshot.manifest import LATEST, Manifest
 from quiesce_tools.cli.alarm_options import heartbeat_option, update_alarms, webhook_option
 from quiesce_tools.cli.options import DIRECTORY, NEW_REPOSITORY
@@ -106,13 +106,29 @@ class PreparedRepositories:
 
     def choose_source(self, plan: ClusterPlan) -> tuple[str, Manifest | None]:
         """Return the repository to restore from, and its newest snapshot. Among equal ones, the first is preferred."""
-        # A standby follows a copy, because the first repository may be lost together with the primary.
-        if plan.standby and (copies := [name for name in self.latest_snapshots if name != DEFAULT_REPOSITORY]):
-            return copies[0], self.latest_snapshots[copies[0]]
+        if plan.standby:
+            name = self._choose_followed_repository()
+            return name, self.latest_snapshots[name]
         # A repository that needs a choice comes first, because a copy may lack one of its lineages.
         return max(
             self.latest_snapshots.items(), key=lambda item: item[1].log_position.time_ms if item[1] else math.inf
         )
+
+    def _choose_followed_repository(self) -> str:
+        """Return a repository with the backups of the present primary, if possible one that is not at its site.
+
+        We assume that `default` is at the site of the first primary, and that each promotion has changed the site.
+        """
+        snapshots = {name: manifest for name, manifest in self.latest_snapshots.items() if manifest is not None}
+        names = list(self.latest_snapshots)
+        promotions = 0
+        if snapshots:
+            newest = max(snapshots.values(), key=lambda manifest: manifest.log_position.time_ms)
+            names = [name for name, manifest in snapshots.items() if manifest.cluster_id == newest.cluster_id]
+            promotions = len(Lineage.from_manifest(newest).list_takeovers())
+        if promotions % 2 and DEFAULT_REPOSITORY in names:
+            return DEFAULT_REPOSITORY
+        return next((name for name in names if name != DEFAULT_REPOSITORY), DEFAULT_REPOSITORY)
 
 
 @click.command("init")
@@ -244,7 +260,7 @@ def init_cluster(
         # Late, because the kit of an unfinished attempt is never deleted: it may be the operator's only one.
         write_kit(directory / DEFAULT_KIT_FILE, new_kit, clock_ms())
         if hosts:
-            _write_admin_context(context, authority, plan)
+            prepared.warnings += _write_admin_context(context, authority, plan)
         (directory / _UNFINISHED_MARKER).unlink()
         fsync(directory)
     except OSError as error:
@@ -507,9 +523,10 @@ def _write_cluster_files(
         write_release_files(directory, plan, source_repository, source_cluster)
 
 
-def _write_admin_context(name: str, authority: Path, plan: ClusterPlan) -> None:
-    """Write a context for the first administrator, and make it the current one."""
+def _write_admin_context(name: str, authority: Path, plan: ClusterPlan) -> list[str]:
+    """Write a context for the first administrator, and make it the current one. Return the warnings about it."""
     contexts = read_contexts()
+    previous = contexts.contexts.get(name)
     contexts.contexts[name] = ClusterContext(
         plan.node_addresses,
         plan.coordinator_addresses,
@@ -518,6 +535,12 @@ def _write_admin_context(name: str, authority: Path, plan: ClusterPlan) -> None:
     )
     contexts.current = name
     write_contexts(contexts)
+    if previous is None or (previous.cluster, previous.ca) == (plan.node_addresses, str(authority / AUTHORITY)):
+        return []
+    return [
+        f"Context `{name}` was replaced. It had the nodes {previous.cluster} and the coordinators "
+        f"{previous.coordinator}. If that cluster still runs, give it another context: see `quiesce context add --help`."
+    ]
 
 
 def _sign_admin_token(authority: Path) -> str:
@@ -568,6 +591,8 @@ def _format_next_steps(
         lines += _format_helm_steps(directory)
         restore_step = "3. Wait for the restore:"
     lines += [restore_step if plan.await_restore else "3. Schedule backups:", f"     {next_command}"]
+    if plan.standby and not plan.staging:
+        lines.append("   The standby must follow a repository that would survive the loss of the primary's site.")
     if plan.await_restore and not (plan.staging or plan.standby):
         lines.append("4. Resume the policies, which come back paused. The restore prints the command.")
         lines.append("5. Restart the applications, because their clients refuse the new cluster.")

@@ -101,7 +101,7 @@ async def test_a_confirmed_history_is_kept_and_the_next_one_is_refused(
     repository, lineage_checker = new_repository(tmp_path), make_lineage_checker(InProcessCluster())
     publish(repository, "old", cluster_id, 5_000)
     assert (await lineage_checker.confirm_new_lineage(AnyRepositories().get(repository), dry_run=True))[0]
-    with raises_error(reasons.lineage_conflict, match=f"{words}.*quiesce restore old .*snapshots new-lineage"):
+    with raises_error(reasons.lineage_conflict, match=f"{words}.*quiesce restore old .*snapshots accept-loss"):
         await lineage_checker.check_lineage_conflicts(AnyRepositories().get(repository))
     await lineage_checker.confirm_new_lineage(AnyRepositories().get(repository), dry_run=False)
     await lineage_checker.check_lineage_conflicts(AnyRepositories().get(repository))

@@ -182,4 +182,4 @@ async def test_a_copy_into_another_history_of_the_same_name_fails(site: CopierFi
     there.publish_manifest(msgspec.structs.replace(lost, cluster_id="earlier", cluster_name="c1"))
     await site.backup(10)
     assert await site.copy() == ["lost"]
-    assert "snapshots new-lineage" in (await site.result()).error
+    assert "snapshots accept-loss" in (await site.result()).error

@@ -197,6 +197,12 @@ def test_kit_brings_helm_values_back(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "storage" not in yaml.safe_load(Path("trial/values.yaml").read_text())
 
 
+def test_replaced_context_is_named_with_its_addresses(capsys: pytest.CaptureFixture[str]) -> None:
+    lose_site()
+    assert run([*RECOVER, "--host", "db2"]) == 0
+    assert "Context `shop` was replaced. It had the nodes db1:7101" in read_errors(capsys)
+
+
 def test_remedy_for_a_lost_repository_works(capsys: pytest.CaptureFixture[str]) -> None:
     lose_site()
     shutil.rmtree("first")

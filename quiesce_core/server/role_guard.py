@@ -1,0 +1,78 @@
+"""Refuses the calls that belong on the primary, if this cluster is a standby or is demoted.
+
+Such a call would have no effect on the primary, as a revocation of a token, or would change the primary's backups. The
+proto files decide which methods these are: see `StandbyRule`. The state machine refuses the changes of databases.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from google.protobuf.descriptor_pb2 import MethodOptions
+from google.protobuf.message import Message
+
+from quiesce.v1 import access_pb2
+from quiesce.v1.access_pb2 import (
+    STANDBY_RULE_ALLOW,
+    STANDBY_RULE_POLICIES,
+    STANDBY_RULE_REFUSE,
+    STANDBY_RULE_USERS,
+    RevokeTokensRequest,
+    StandbyRule,
+)
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_STANDBY, Replication
+from quiesce_core.base.cluster_role import build_read_only_error
+from quiesce_core.server.access import get_method_options
+from quiesce_core.server.admission import RequestHook
+
+_ALLOWED_RIGHTS = {
+    # The health checks and the reflection of gRPC.
+    access_pb2.RIGHT_UNSPECIFIED,
+    # Each cluster has its own nodes, coordinators and jobs.
+    access_pb2.RIGHT_MEMBERS,
+    access_pb2.RIGHT_COORDINATE,
+    access_pb2.RIGHT_CANCEL,
+    # The state machine checks these, so that a retried write from before a demotion still gets its result.
+    access_pb2.RIGHT_READ,
+    access_pb2.RIGHT_WRITE,
+    access_pb2.RIGHT_SCHEMA,
+}
+
+
+def get_standby_rule(method: str) -> StandbyRule.ValueType:
+    """Return the rule for a method, given as `/package.Service/Method`. A new kind of change is refused by default."""
+    options = get_method_options(method)
+    if rule := options.Extensions[access_pb2.standby_rule]:
+        return rule
+    only_reads = options.idempotency_level == MethodOptions.NO_SIDE_EFFECTS
+    if only_reads or options.Extensions[access_pb2.right] in _ALLOWED_RIGHTS:
+        return STANDBY_RULE_ALLOW
+    return STANDBY_RULE_REFUSE
+
+
+def build_role_check(read_replication: Callable[[], Awaitable[Replication]], method: str) -> RequestHook | None:
+    """Return the check for the requests of a method, or None if every cluster accepts them.
+
+    The check raises ReadOnlyCluster, or the errors of `read_replication`.
+    """
+    rule = get_standby_rule(method)
+    if rule == STANDBY_RULE_ALLOW:
+        return None
+
+    async def check_role(request: Message) -> None:
+        is_log_out = isinstance(request, RevokeTokensRequest) and not request.user
+        if is_log_out or getattr(request, "dry_run", False):
+            return
+        replication = await read_replication()
+        if not _is_allowed(rule, replication):
+            raise build_read_only_error(replication)
+
+    return check_role
+
+
+def _is_allowed(rule: StandbyRule.ValueType, replication: Replication) -> bool:
+    if replication.role == CLUSTER_ROLE_STANDBY:
+        return rule == STANDBY_RULE_USERS and not replication.source.with_users
+    if replication.role == CLUSTER_ROLE_DEMOTED:
+        return rule == STANDBY_RULE_POLICIES and not replication.successor_id
+    return True

@@ -1,0 +1,57 @@
+"""Which methods of the protocol each kind of cluster refuses."""
+
+from __future__ import annotations
+
+from unittest.mock import AsyncMock
+
+import pytest
+from google.protobuf.empty_pb2 import Empty
+from google.protobuf.message import Message
+
+from quiesce import reasons
+from quiesce.errors import suppress_errors
+from quiesce.v1.access_pb2 import RevokeTokensRequest
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_STANDBY, Replication
+from quiesce.v1.retention_pb2 import CollectGarbageRequest
+from quiesce_core.server.role_guard import build_role_check
+from scripts.generate_docs import list_methods
+
+USERS = {f"Users/{name}" for name in ("Create", "Update", "SetPassword", "Delete", "CreateToken", "RevokeTokens")}
+POLICIES = {f"Policies/{name}" for name in ("Create", "Update", "Pause", "Resume", "Delete")}
+SNAPSHOTS = {f"Snapshots/{name}" for name in ("AcceptLoss", "HandOver", "Delete", "Pin", "Unpin")}
+BACKUPS = SNAPSHOTS | {"Policies/Run", "Drills/Run", "Recoveries/Run", "Retention/Apply", "Retention/Collect"}
+STANDBY = Replication(role=CLUSTER_ROLE_STANDBY, source={"with_users": True})
+
+
+async def is_refused(replication: Replication, method: str, request: Message) -> bool:
+    with suppress_errors(reasons.read_only_cluster):
+        if check := build_role_check(AsyncMock(return_value=replication), f"/quiesce.v1.{method}"):
+            await check(request)
+        return False
+    return True
+
+
+@pytest.mark.parametrize(
+    ("replication", "expected"),
+    [
+        pytest.param(Replication(role=CLUSTER_ROLE_PRIMARY, source=STANDBY.source), set(), id="promoted"),
+        pytest.param(STANDBY, USERS | POLICIES | BACKUPS, id="standby"),
+        pytest.param(
+            Replication(role=CLUSTER_ROLE_STANDBY, source={"staging": True}), POLICIES | BACKUPS, id="staging"
+        ),
+        pytest.param(Replication(role=CLUSTER_ROLE_DEMOTED), USERS | BACKUPS, id="demoted"),
+        pytest.param(
+            Replication(role=CLUSTER_ROLE_DEMOTED, successor_id="b"), USERS | POLICIES | BACKUPS, id="replaced"
+        ),
+    ],
+)
+async def test_each_role_refuses_exactly_its_methods(replication: Replication, expected: set[str]) -> None:
+    methods = [method.removeprefix("/quiesce.v1.") for method in list_methods()]
+    assert {method for method in methods if await is_refused(replication, method, Empty())} == expected
+
+
+async def test_standby_accepts_log_outs_and_dry_runs() -> None:
+    assert not await is_refused(STANDBY, "Users/RevokeTokens", RevokeTokensRequest())
+    assert await is_refused(STANDBY, "Users/RevokeTokens", RevokeTokensRequest(user="web"))
+    assert not await is_refused(STANDBY, "Retention/Collect", CollectGarbageRequest(dry_run=True))
+    assert await is_refused(STANDBY, "Retention/Collect", CollectGarbageRequest())
