@@ -180,6 +180,11 @@ COMMANDS = {
         finished="two authorities already",
         before=(_CREATE_AUTHORITY, _ISSUE),
     ),
+    "authority-from-kit": Command(
+        "certs rotate --directory work/certs --from-kit home/shop/recovery-kit.toml",
+        _check_rotation,
+        before=(_CREATE_AUTHORITY, _ISSUE, "init shop --host db1 --repository backups/shop --directory home/shop"),
+    ),
     "repository": Command(
         _CREATE_REPOSITORY,
         lambda workspace: _check_keys(workspace, "work/cluster.key", "home/recovery.key"),

@@ -537,10 +537,11 @@ def _write_admin_context(name: str, authority: Path, plan: ClusterPlan) -> list[
     write_contexts(contexts)
     if previous is None or (previous.cluster, previous.ca) == (plan.node_addresses, str(authority / AUTHORITY)):
         return []
-    return [
+    warning = (
         f"Context `{name}` was replaced. It had the nodes {previous.cluster} and the coordinators "
-        f"{previous.coordinator}. If that cluster still runs, give it another context: see `quiesce context add --help`."
-    ]
+        f"{previous.coordinator}. If that cluster still runs, add a context for it: see `quiesce context add --help`."
+    )
+    return [warning]
 
 
 def _sign_admin_token(authority: Path) -> str:
