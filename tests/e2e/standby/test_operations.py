@@ -38,7 +38,7 @@ def reader(tmp_path: Path) -> Iterator[ProductionReader]:
 def primary(reader: ProductionReader, tmp_path: Path) -> Production:
     """Deploy both sites. Afterwards `reader.site` and the current context are the standby."""
     site = reader.site
-    repositories = (f"--repository={tmp_path / 'default'}", f"--repositories=offsite={tmp_path / 'offsite'}")
+    repositories = (f"--repository={tmp_path / 'default'}", f"--repositories=offsite={tmp_path / 'copy'}")
     site.run("init", "shop", *site.format_host_options(1), *repositories)
     shutil.move(site.operator / "shop/recovery-kit.toml", site.kit)
     shutil.copy(site.operator / "shop/certs/ca.crt", site.application_ca)

@@ -278,8 +278,10 @@ def init_cluster(
         "next_command": next_command,
     }
     output.print_result(result_json, _format_next_steps(directory, context, plan, prepared.report, next_command))
-    for warning in prepared.warnings:
-        output.print_message(f"Warning: {warning}")
+    # A structured result contains the warnings, and stays the last line.
+    if not output.structured:
+        for warning in prepared.warnings:
+            output.print_message(f"Warning: {warning}")
 
 
 def _refuse_finished_directory(directory: Path) -> None:
