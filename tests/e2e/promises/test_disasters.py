@@ -82,5 +82,5 @@ def test_standby_serves_after_two_commands(production: Production, tmp_path: Pat
         site.run("policies", "update", POLICY, "--resume")
         wait_for_site_archive(site)
         until(lambda: "does not need it" in site.try_run("status").output, 60, "the loss of `default` is noticed")
-        for command in ("status", "snapshots", "history"):
-            site.run(command)
+        for command in ("status", "snapshots", "history --database orders"):
+            site.run(*command.split())

@@ -278,9 +278,13 @@ def init_cluster(
         "next_command": next_command,
     }
     output.print_result(result_json, _format_next_steps(directory, context, plan, prepared.report, next_command))
+    _print_warnings(output, prepared.warnings)
+
+
+def _print_warnings(output: Output, warnings: Sequence[str]) -> None:
     # A structured result contains the warnings, and stays the last line.
     if not output.structured:
-        for warning in prepared.warnings:
+        for warning in warnings:
             output.print_message(f"Warning: {warning}")
 
 
