@@ -264,6 +264,8 @@ def test_killed_node_finishes_later_and_keeps_the_writes_of_the_others(source: S
         wait_until_waiting(cluster, 2)
         status = run("status", *options).output
         assert "Node 2 has not finished its restore" in status
+        nodes = json.loads(run("nodes", "list", "--cluster", cluster.addresses, "--output=json").output)["nodes"]
+        assert nodes[1]["lag"] is None
         assert f"quiesce restore s1 --at {source.replica.end.position}" in status
 
         source.archive_records(10)
