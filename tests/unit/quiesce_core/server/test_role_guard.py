@@ -19,7 +19,14 @@ from scripts.generate_docs import list_methods
 USERS = {f"Users/{name}" for name in ("Create", "Update", "SetPassword", "Delete", "CreateToken", "RevokeTokens")}
 POLICIES = {f"Policies/{name}" for name in ("Create", "Update", "Pause", "Resume", "Delete")}
 SNAPSHOTS = {f"Snapshots/{name}" for name in ("AcceptLoss", "HandOver", "Delete", "Pin", "Unpin")}
-BACKUPS = SNAPSHOTS | {"Policies/Run", "Drills/Run", "Recoveries/Run", "Retention/Apply", "Retention/Collect"}
+BACKUPS = SNAPSHOTS | {
+    "Policies/Run",
+    "Drills/Run",
+    "Recoveries/Run",
+    "Retention/Apply",
+    "Retention/Collect",
+    "Standby/Expect",
+}
 STANDBY = Replication(role=CLUSTER_ROLE_STANDBY, source={"with_users": True})
 
 
