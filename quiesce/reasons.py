@@ -392,8 +392,7 @@ def undo_in_selection(*, statement: object, undone: object) -> None:
 
 @_row(NotApplied, Status.FAILED_PRECONDITION)
 def promotion_not_archived() -> None:
-    """The writes since the promotion of this cluster are not archived yet, so an undo could overwrite them. Nothing was
-    changed.
+    """The writes since the promotion of this cluster are not archived yet, so an undo could overwrite them.
 
     Resume the policy with continuous backup: `quiesce policies update NAME --resume`. Then repeat the undo.
     """
@@ -1537,8 +1536,8 @@ def switchover_not_ready(*, detail: object) -> None:
 def standby_obsolete(*, detail: object) -> None:
     """This standby is obsolete: {detail}. Promoting it could leave two clusters that accept writes.
 
-    Use the other cluster, and create a new standby for it. If that cluster is lost too, restore its backup, or promote
-    this standby with `--force --allow-obsolete`, which gives up the writes of that cluster.
+    Use the other cluster, or restore its backup if it is lost too. If it is only a trial, or to give up its writes,
+    promote this standby with `--force --allow-obsolete`.
     """
 
 

@@ -141,7 +141,13 @@ class StatementSearch:
                 raise reasons.statement_running(statement=format_statement_id(request.undo.resolved.ids[-1]))
 
     async def wait_after_takeover(self, repository: RepositoryHandle) -> None:
-        """Wait until the archive has all writes so far, although its archiver starts again. Raises ArchiveBehind."""
+        """Wait until the archive has all writes so far, although its archiver starts again.
+
+        Raises:
+            ArchiveBehind, PromotionNotArchived: it lacks some writes.
+        """
+        if await self._is_paused_since_promotion(await self._fetch_change_log()):
+            raise reasons.promotion_not_archived()
         await self._wait_for_archive(
             repository, await self._lineage_checker.fetch_timeline_id(), extra_s=_ARCHIVER_START_S
         )

@@ -69,6 +69,7 @@ class Failover:
         await self.context.repositories.known.load()
         await asyncio.gather(*map(self._read_archive_end, self.context.repositories.configured))
         await self._check_for_replacement()
+        self._warn_of_lost_users()
         if self.archive_ends and not self.replication.source.staging:
             age_ms = self.context.clock() - max(end.written_ms for end in self.archive_ends.values())
             if age_ms < MAX_QUIET_MS:
@@ -92,6 +93,19 @@ class Failover:
         if end is not None:
             self.archive_ends[name] = end
 
+    def _warn_of_lost_users(self) -> None:
+        source = self.replication.source
+        if not source.with_users or source.repository in self._plain_names or not self.archive_ends:
+            return
+        name = max(
+            self.archive_ends, key=lambda name: (self.archive_ends[name].position, name not in self._plain_names)
+        )
+        if name in self._plain_names:
+            self.warnings.append(
+                f"The last changes are only in repository `{name}`, which is not encrypted and so stores no passwords "
+                "or tokens. Catching up from it removes the users that changed in that time. Check `quiesce users`."
+            )
+
     async def _check_for_replacement(self) -> None:
         # A copy that lags would make a trial restore look like the primary's replacement.
         last_alive_ms = max([self.replication.cursor.time_ms, *(end.time_ms for end in self.archive_ends.values())])
@@ -113,13 +127,10 @@ class Failover:
             StandbyNotReady: the end of the archive is unknown, or some of its changes could not be applied in time.
         """
         # A failed read must not look like the end of the archive (wal-g/wal-g#1126).
-        last_end = max(self.archive_ends.values(), key=lambda end: (end.number, bool(end.digest)), default=None)
-        if last_end is not None and not last_end.digest:
-            raise reasons.standby_not_ready(detail=f"the last change file, number {last_end.number}, is damaged")
-        if last_end is None or last_end.position < ChangePosition.from_message(self.replication.cursor.position):
+        target = max((end.position for end in self.archive_ends.values()), default=None)
+        if target is None or target < ChangePosition.from_message(self.replication.cursor.position):
             sentences = ["no readable repository contains the end of the archive.", *self.warnings]
             raise reasons.standby_not_ready(detail=" ".join(sentences).rstrip("."))
-        target = max(end.position for end in self.archive_ends.values())
         # One repository may contain the file that is damaged in another. So rounds repeat while they make progress.
         reached = await self._fetch_position()
         while reached < target:
@@ -129,6 +140,16 @@ class Failover:
             if reached < target and (reached == previous or time.monotonic() >= deadline_s):
                 sentences = [f"it has reached position {reached} of {target}.", *failures]
                 raise reasons.standby_not_ready(detail=" ".join(sentences).rstrip("."))
+        # This check comes last, so that an operator who gives up the damaged file loses nothing else.
+        last_end = max(self.archive_ends.values(), key=lambda end: (end.number, bool(end.digest)))
+        if not last_end.digest:
+            raise reasons.standby_not_ready(detail=f"the last change file, number {last_end.number}, is damaged")
+
+    def warn_of_unapplied_changes(self, reached: ChangePosition) -> None:
+        """Name the repositories whose last changes a promotion without a catch-up has given up."""
+        for name, end in self.archive_ends.items():
+            if end.position > reached:
+                self.warnings.append(f"Repository `{name}` reaches position {end.position}, which was not applied.")
 
     async def _follow_each_repository(self, reached: ChangePosition, deadline_s: float) -> list[str]:
         """Give each repository with later changes an equal share of the time. Return a sentence for each failure."""
@@ -154,19 +175,15 @@ class Failover:
             return
         # This names the cause if the next file is missing.
         await self._call_repository(name, partial(read_source_end, replication=replication))
-        source = replication.source
-        if source.with_users and name in self._plain_names and source.repository not in self._plain_names:
-            self.warnings.append(
-                f"The last changes came from repository `{name}`, which is not encrypted and so stores no passwords or "
-                "tokens. Users that changed in that time were removed. Check `quiesce users`."
-            )
         await self.supervisor.follow_archive(name, until=end_position)
 
     async def claim_succession(self) -> None:
         """Win the race against other standbys that are promoted at the same time. Raises StandbyObsolete."""
 
         def claim(repository: Repository) -> None:
-            claimant_id = PromotionMarkers(repository, self.replication.source.cluster_id).claim_failover(self._own_id)
+            claimant_id = PromotionMarkers(repository, self.replication.source.cluster_id).claim_succession(
+                self._own_id
+            )
             if claimant_id != self._own_id:
                 raise reasons.standby_obsolete(detail=f"the promotion of cluster {claimant_id} has begun first")
 

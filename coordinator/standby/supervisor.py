@@ -62,8 +62,12 @@ def check_not_obsolete(repository: Repository, source: StandbySource, own_id: st
     Raises:
         StandbyObsolete: another standby was promoted, or the primary was restored, salvaged or rolled back.
     """
-    if successor_ids := PromotionMarkers(repository, source.cluster_id).list_successors() - {own_id}:
-        raise reasons.standby_obsolete(detail=f"cluster {min(successor_ids)} was promoted in the place of its primary")
+    for name, marker in PromotionMarkers(repository, source.cluster_id).read_promotions().items():
+        if marker is None:
+            raise reasons.standby_obsolete(detail=f"its primary has the promotion marker {name}, which is damaged")
+        if marker.successor_id != own_id:
+            detail = f"cluster {marker.successor_id} was promoted in the place of its primary"
+            raise reasons.standby_obsolete(detail=detail)
     # The primary reports damaged manifests.
     for manifest in repository.iter_manifests_newest_first(on_damage=lambda _: None):
         is_descendant = Lineage.from_manifest(manifest).descends_from(source.cluster_id)

@@ -212,7 +212,8 @@ class StandbyService(StandbyServicer):
             # Only the builds of unique indexes can remain.
             await self._wait_for_catch_up(ChangePosition(0), round((deadline_s - time.monotonic()) * 1000))
         await failover.claim_succession()
-        await self._change_role(ChangeRoleRequest(promote=ChangeRoleRequest.Promotion(forced=True)))
+        promoted = await self._change_role(ChangeRoleRequest(promote=ChangeRoleRequest.Promotion(forced=True)))
+        failover.warn_of_unapplied_changes(ChangePosition.from_message(promoted.cursor.position))
         # The markers come last, so that a promotion that fails never stops the primary.
         await asyncio.gather(*(self._announce_promotion(name, failover.warnings) for name in failover.archive_ends))
         return failover.warnings
@@ -248,6 +249,9 @@ class StandbyService(StandbyServicer):
             if not successor_id:
                 detail = "the demotion was cancelled. Finish `quiesce standby demote --cancel`, and demote again"
                 raise reasons.role_change_refused(detail=detail)
+            if successor_id == own_id:
+                # Another standby may be in a failover, which writes its marker only at the end.
+                successor_id = markers.claim_succession(own_id)
             if successor_id != own_id:
                 raise reasons.standby_was_promoted(cluster_id=successor_id)
 

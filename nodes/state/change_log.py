@@ -156,7 +156,7 @@ def record_write(
     if state is None:
         raise AssertionError
     log_index, number = position
-    statement_id = command.write.statement_id or derive_statement_id(log_index, number)
+    statement_id = command.write.statement_id or derive_statement_id(log_index, number, state.time_ms)
     value = encode_change(
         (log_index, number, state.time_ms, schema.id, schema.name, command.user, statement_id),
         write_set.records,
@@ -261,7 +261,9 @@ def _append_command_change(working: WorkingState, command: Command, position: Ch
     if state is None:
         raise AssertionError
     change.position.index, change.position.number = position
-    change.time_ms, change.user, change.statement_id = state.time_ms, command.user, derive_statement_id(*position)
+    change.time_ms = state.time_ms
+    change.user = command.user
+    change.statement_id = derive_statement_id(*position, state.time_ms)
     _append_change(working, state, position, change.SerializeToString(deterministic=True))
 
 

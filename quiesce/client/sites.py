@@ -16,6 +16,7 @@ from itertools import takewhile
 from quiesce.client.connections import ConnectionPool
 from quiesce.client.routing import Router
 from quiesce.errors import QuiesceError
+from quiesce.records.changes import ChangePosition
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1.node_pb2 import MemberList
 
@@ -110,6 +111,8 @@ class PrimaryTracker:
         self._move = move
         # The clusters from which the client has moved away.
         self.former_ids: set[str] = set()
+        # Where their successors took over from them.
+        self.takeover_positions: dict[str, ChangePosition] = {}
         # The cluster that has last answered at each address.
         self._cluster_ids: dict[str, str] = {}
         self._search_task: asyncio.Task[bool] | None = None
@@ -213,6 +216,10 @@ class PrimaryTracker:
                 self.former_ids.add(self._connections.cluster_id)
                 # A client returns to the standby on which it began if that is promoted later.
                 self.former_ids.discard(primary.cluster_id)
+                self.takeover_positions = {
+                    ancestor.cluster_id: ChangePosition.from_message(ancestor.takeover.position)
+                    for ancestor in primary.ancestors
+                }
                 move(primary)
         finally:
             self.schedule_search()

@@ -278,7 +278,7 @@ class ClientDatabase:
     raise DatabaseReplaced, because the record ids and versions that were read mean nothing there.
 
     A move to a new primary counts as the loss of the view, because a failover may have lost what the statement has read
-    or written. So a statement begins again if it has written nothing, and fails otherwise.
+    or written. So a statement begins again only if neither it nor an earlier statement of its script has written.
     """
 
     def __init__(self, client: StatementClient, loop: CoroutineRunner, name: str) -> None:
@@ -291,6 +291,7 @@ class ClientDatabase:
         self._database_id = 0
         # The cluster of the last view. Empty: there was none since the start, or since the last move.
         self._cluster_id = ""
+        self._has_written = False
 
     @contextmanager
     def open_view(self) -> Iterator[ClientView]:
@@ -340,13 +341,17 @@ class ClientDatabase:
         if isinstance(self._loop, StatementThread):
             self._loop.has_sent_change = True
         try:
-            return self._loop.run(call)
+            result = self._loop.run(call)
         except ClusterReplaced as error:
             self._record_move(error)
             raise
+        self._has_written = True
+        return result
 
     def _record_move(self, error: ClusterReplaced) -> None:
-        self._view_error = error
+        if not self._has_written:
+            self._view_error = error
+        self._has_written = False
         self._cluster_id = ""
 
 

@@ -84,6 +84,12 @@ async def join_fragments(messages: AsyncGenerator[WatchResponse, None]) -> Async
                 yield response
 
 
+def _is_after_takeover(response: WatchResponse, takeover: ChangePosition | None) -> bool:
+    if takeover is None:
+        return False
+    return not response.changes or ChangePosition.from_message(response.changes[-1].position) > takeover
+
+
 async def stream_changes(calls: CallDispatcher, request: WatchRequest) -> AsyncGenerator[WatchResponse, None]:
     """Yield whole answers until the caller stops, or no node answers within the client's timeout."""
     call = rpc.Changes.Watch.with_request(request)
@@ -95,8 +101,8 @@ async def stream_changes(calls: CallDispatcher, request: WatchRequest) -> AsyncG
         answer_count = 0
         try:
             async for response in responses:
-                if not response.changes:
-                    # An old primary that is not fenced would report progress for ever.
+                if _is_after_takeover(response, calls.tracker.takeover_positions.get(attempts.cluster_id)):
+                    # An old primary that is not fenced would continue for ever, with changes that its successor lacks.
                     calls.check_not_moved(attempts.cluster_id)
                 answer_count += 1
                 request.after.CopyFrom(response.token)

@@ -117,10 +117,14 @@ def get_statement_hour_ms(statement_id: int) -> int:
     return statement_id % _ID_HOURS * _HOUR_MS
 
 
-def derive_statement_id(log_index: int, number: int) -> int:
-    """Return the id of a command that came without one. It is never 0."""
+def derive_statement_id(log_index: int, number: int, time_ms: int = 0) -> int:
+    """Return the id of a command that came without one. It is never 0.
+
+    The time of the change is included because a promoted standby may reuse the log indexes of its primary. The ids in
+    older archives were derived without it.
+    """
     # Every replica does this for every write, and a hash takes ten times as long. Neighbours still share no digits.
-    return ((log_index << 20) + number) * _ID_FACTOR % _ID_PRIME or 1
+    return ((log_index << 20) + number + time_ms * _ID_FACTOR) * _ID_FACTOR % _ID_PRIME or 1
 
 
 def format_statement_id(statement_id: int) -> str:

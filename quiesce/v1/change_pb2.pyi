@@ -130,8 +130,8 @@ class Change(_message.Message):
     user: _builtins.str
     """Set by the leader. Empty: the cluster has no users, or the cluster itself made the change."""
     statement_id: _builtins.int
-    """`WriteRequest.statement_id`. If the command had none, the id is derived from the position. Never 0. A statement is
-    identified by its user, its database and this id.
+    """`WriteRequest.statement_id`. If the command had none, the id is derived from position and time. Never 0.
+    A statement is identified by its user, its database and this id.
     """
     hidden: _builtins.bool
     """Clients cannot see the effect yet: an import, a merge, a recovery or an index build is at work. Also set with

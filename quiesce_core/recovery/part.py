@@ -279,8 +279,11 @@ class PartRecovery:
         live, attempt, failed_drafts = self._live, self._attempt, 0
         # An undo finds its earlier writes in the archive.
         if not (self.rules.is_undo or attempt.version_floor):
-            margin = _VERSION_FLOOR_MARGIN if live.highest_read_version < _MAX_VERSION_WITH_MARGIN else 1
-            await attempt.save_start(live.highest_read_version + margin, live.last_read_index)
+            # After a failover, an application's update jumps to a floor, and must not look like a write of this run.
+            failover_floors = (floor.min_version for floor in live.schema.definition.version_floors.values())
+            highest_version = max([live.highest_read_version, *failover_floors])
+            margin = _VERSION_FLOOR_MARGIN if highest_version < _MAX_VERSION_WITH_MARGIN else 1
+            await attempt.save_start(highest_version + margin, live.last_read_index)
         while failed_drafts < RECOVERY_WRITE_ATTEMPTS:
             needed_count, may_fall_back = self._sheet.count_needed(), self._is_atomic and self._request.allow_steps
             max_attempts = _ATTEMPTS_BEFORE_STEPS if may_fall_back else RECOVERY_WRITE_ATTEMPTS

@@ -21,7 +21,6 @@ from quiesce.v1.recovery_pb2 import (
 )
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_core.recovery.history import describe_gaps, summarize_statement
-from quiesce_core.recovery.undo_ids import is_undo
 from quiesce_core.repository.archive.chain import ArchiveChain, ChainPosition, ChangeRange
 from quiesce_core.repository.archive.history import ArchivedStatement, StatementFilter, find_statements, list_statements
 from quiesce_core.repository.snapshots.targets import resolve_position
@@ -118,11 +117,10 @@ def _leave_out_undos(statements: list[ArchivedStatement]) -> list[ArchivedStatem
     earlier_ids: set[int] = set()
     for statement in statements:
         outside_ids = [undone_id for undone_id in statement.undoes if undone_id not in earlier_ids]
-        # Older archives do not say what an undo has reverted.
-        if outside_ids or (is_undo(statement.statement_id) and not statement.undoes):
+        if outside_ids:
             raise reasons.undo_in_selection(
                 statement=format_statement_id(statement.statement_id),
-                undone=format_statement_ids(outside_ids) or "unknown statements",
+                undone=format_statement_ids(outside_ids),
             )
         earlier_ids.add(statement.statement_id)
     return [statement for statement in statements if not statement.undoes]

@@ -304,7 +304,7 @@ def find_statements(
     for generation, change in _scan_statement_changes(source, ids):
         if not change.hidden and database in ("", change.database) and is_selected(change):
             # A command without an id is a whole statement, so not even its own user can add writes to it.
-            # Another generation derives the same id if it has a command at the same position.
+            # In older archives, another generation derives the same id if it has a command at the same position.
             origin = change.user, change.database_id, generation if _has_derived_id(change) else None
             by_origin = by_id.setdefault(change.statement_id, {})
             statement = by_origin.setdefault(origin, ArchivedStatement.from_last_change(change, generation))
@@ -351,7 +351,8 @@ def _scan_statement_changes(source: ArchiveChain | Timeline, ids: set[int]) -> I
 
 
 def _has_derived_id(change: Change) -> bool:
-    return change.statement_id == derive_statement_id(change.position.index, change.position.number)
+    position = ChangePosition.from_message(change.position)
+    return change.statement_id in (derive_statement_id(*position, change.time_ms), derive_statement_id(*position))
 
 
 def scan_changes(

@@ -39,7 +39,7 @@ class PromotionMarker(msgspec.Struct, frozen=True):
     signature: str = ""
     # None in a cancellation, and in the marker of an earlier version.
     takeover: Takeover | None = None
-    # Only in the claim of a failover, which names no successor and so stops no primary.
+    # Only in the claim of a standby, which names no successor and so stops no primary.
     claimant_id: Annotated[str, msgspec.Meta(max_length=100)] = ""
 
 
@@ -117,6 +117,6 @@ class PromotionMarkers:
             self._store.remove(name)
         self._store.remove(f"{self._prefix}/{_CLAIM}.json")
 
-    def claim_failover(self, standby_id: str) -> str:
-        """Claim the right to a forced promotion, and return the id of the first claimant. Raises DamagedObject."""
+    def claim_succession(self, standby_id: str) -> str:
+        """Claim the right to a promotion, and return the id of the first claimant. Raises DamagedObject."""
         return self._put_first(f"{self._prefix}/{_CLAIM}.json", PromotionMarker(claimant_id=standby_id)).claimant_id

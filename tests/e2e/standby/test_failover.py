@@ -13,6 +13,7 @@ import pytest
 from quiesce import RID
 from quiesce.errors import PartlyApplied, StaleVersion
 from quiesce.records import create, update
+from quiesce_core.repository.storage.storage import ARCHIVE_ENDS
 from scripts.harness.archiving import wait_until_restorable
 from scripts.harness.cluster import Cluster
 from scripts.harness.standby import open_standby, seed_standby
@@ -73,3 +74,18 @@ def test_only_one_of_two_standbys_is_promoted(primary: Cluster, tmp_path: Path) 
         assert "This standby is obsolete" in answers[loser].result().error
         assert "This standby is obsolete" in Shop(loser).try_run(*_PROMOTE, "--without-catch-up").error
         assert "Warning: This standby is obsolete" in Shop(loser).run(*_PROMOTE, "--allow-obsolete")
+
+
+def test_damaged_last_file_costs_only_its_own_changes(primary: Cluster, tmp_path: Path) -> None:
+    with open_standby_of_stalled_copy(tmp_path / "standby", primary) as standby:
+        with primary.client() as client:
+            for number in (20, 21):
+                client.write(DATABASE, [create(person(number), class_name="Person")])
+                wait_until_restorable(primary)
+        primary.kill()
+        max(primary.repository.rglob("*.changes")).write_bytes(b"")
+        shutil.rmtree(primary.repository / ARCHIVE_ENDS)
+        assert "is damaged" in " ".join(Shop(standby).try_run(*_PROMOTE).error.split())
+        Shop(standby).run(*_PROMOTE, "--without-catch-up")
+        with standby.client() as client:
+            assert RID(6, 20) in contents(client)

@@ -806,7 +806,11 @@ self.store.commit(self.pending.drain_to_batch(), state)
         breaks="a failover loses writes that a readable repository contains",
         kill="pytest tests/e2e/standby/test_failover.py -k all_repositories",
         where="coordinator.standby.failover:Failover.catch_up",
-        changes={"max(end.position for end in self.archive_ends.values())": "ChangePosition(0)"},
+        changes={
+            "max((end.position for end in self.archive_ends.values()), default=None)": (
+                "min(end.position for end in self.archive_ends.values())"
+            )
+        },
     ),
     Mutant(
         "failover-ignores-versions-of-the-seed",

@@ -11,7 +11,14 @@ import pytest
 
 from quiesce import RID, AsyncClient, Client, create, reasons
 from quiesce.client import sites
-from quiesce.errors import ClusterReplaced, NoAnswer, OutcomeUnknown, PartlyApplied, TransactionAborted
+from quiesce.errors import (
+    ClusterReplaced,
+    FailedAfterChange,
+    NoAnswer,
+    OutcomeUnknown,
+    PartlyApplied,
+    TransactionAborted,
+)
 from quiesce.v1.node_pb2 import MemberList
 from quiesce.v1.record_pb2 import WriteResponse
 from quiesce_core.snapshot.lineage import Lineage
@@ -233,3 +240,28 @@ async def test_statement_does_not_continue_after_batches_that_may_be_lost(two: T
         with pytest.raises(PartlyApplied):
             await client.command("d", "DELETE FROM P")
     assert two.count_records() == [100, 600]
+
+
+async def test_script_does_not_continue_after_a_statement_that_may_be_lost(two: TwoSites) -> None:
+    def switch_after_first_write(response: object) -> None:
+        if isinstance(response, WriteResponse):
+            two.switch_over()
+
+    two.old.listeners[1].on_response = switch_after_first_write
+    async with two.connect() as client:
+        with pytest.raises(FailedAfterChange):
+            await client.command("d", "INSERT INTO P SET n = 1; INSERT INTO P SET n = 2")
+    assert two.count_records() == [1, 0]
+
+
+async def test_watch_delivers_no_late_write_of_an_unfenced_primary(
+    two: TwoSites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sites, "SEARCH_INTERVAL_S", 0.05)
+    async with two.connect() as client, contextlib.aclosing(client.watch("d", progress=True)) as events:
+        await anext(events)
+        two.promote()
+        two.old.apply(entries.write(*WRITE, database="d"))
+        await async_until(lambda: client.cluster_id == "c2")
+        with pytest.raises(ClusterReplaced):
+            await anext(events)

@@ -90,7 +90,7 @@ def test_write_records_the_last_state_of_each_record(replica: LoggingReplica) ->
     rows = zip(columns.positions, columns.versions, columns.kinds, columns.created, columns.bodies, strict=True)
     assert list(rows) == [(0, 2, 1, False, edit), (1, 2, 0, False, b""), (3, 2, 1, True, edit)]
     assert (columns.class_name, columns.next_position, columns.records) == ("Person", 4, 2)
-    assert change.statement_id == derive_statement_id(replica.position.log_index, 0)
+    assert change.statement_id == derive_statement_id(replica.position.log_index, 0, change.time_ms)
     (change,) = replica.apply_and_read(write(put(PERSON, 1, edit)))
     assert list(change.clusters[0].created) == [True]
     check_replay(replica)
