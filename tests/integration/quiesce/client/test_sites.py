@@ -250,7 +250,7 @@ async def test_script_does_not_continue_after_a_statement_that_may_be_lost(two: 
     two.old.listeners[1].on_response = switch_after_first_write
     async with two.connect() as client:
         with pytest.raises(FailedAfterChange):
-            await client.command("d", "INSERT INTO P SET n = 1; INSERT INTO P SET n = 2")
+            await client.command("d", "LET first = INSERT INTO P SET n = 1; INSERT INTO P SET n = 2")
     assert two.count_records() == [1, 0]
 
 

@@ -120,6 +120,5 @@ def test_undo_in_an_older_archive_is_a_later_write(site: ArchivedSite, old_undo_
     site.write([update(ADA, {**site.read(ADA), "age": 30})], old_undo_id)
     with raises_error(reasons.undo_conflict):
         site.undo(wrong)
-    with raises_error(reasons.undo_in_selection, match="unknown statements"):
-        site.undo([], user="ada", since_ms=site.time_ms)
-    assert site.undo(old_undo_id).records == 1
+    # Any writer can choose such an id, so it must not keep a selection by time from undoing the write.
+    assert site.undo([], user="ada", since_ms=site.time_ms).records == 1
