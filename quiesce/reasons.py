@@ -394,7 +394,7 @@ def undo_in_selection(*, statement: object, undone: object) -> None:
 def promotion_not_archived() -> None:
     """The writes since the promotion of this cluster are not archived yet, so an undo could overwrite them.
 
-    Resume the policy with continuous backup: `quiesce policies update NAME --resume`. Then repeat the undo.
+    Resume the policy with continuous backup: `quiesce status` shows the command. Then repeat the undo.
     """
 
 
@@ -604,7 +604,7 @@ def snapshot_read_timeout(*, repository: object, seconds: object) -> None:
 def archive_object_damaged(*, object: object, repository: object, detail: object) -> None:
     """Object {object} of the archive in repository {repository} is damaged: {detail}.
 
-    Repair it from a copy of the repository. Without a copy, `quiesce repository window` shows which times can still be
+    Repair it from a copy of the repository. Without a copy, `quiesce status` shows which times can still be
     restored, and `quiesce snapshots accept-loss` ends the alarm.
     """
 

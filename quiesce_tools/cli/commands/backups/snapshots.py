@@ -409,7 +409,7 @@ def _describe_forgotten_snapshots(decisions: list[RetentionDecision]) -> str:
 @coordinator_option
 @pass_output
 def accept_loss(output: Output, repository: str, coordinator: str) -> None:
-    """Accept a known loss, so that backups continue and its alarm ends.
+    """Accept a known loss, so that backups continue.
 
     $ quiesce snapshots accept-loss
 
