@@ -105,7 +105,7 @@ def read_history(chain: ArchiveChain, request: GetHistoryRequest, search_s: floa
     if chain.ends_at_promotion:
         response.warnings.append(
             "The writes since the promotion are not in this repository yet. The new primary archives them after "
-            "`quiesce status` shows the command."
+            "you have updated its policy with `--resume`."
         )
     selection = StatementFilter(
         request.database,

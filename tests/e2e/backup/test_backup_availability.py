@@ -343,8 +343,8 @@ def wait_for_long_read(cluster: Cluster, client: Client) -> int:
 def test_update_finishes_on_the_drained_node(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     backed_up, write = threading.Event(), ClientDatabase.write_records
 
-    def write_and_pause(database: ClientDatabase, *arguments: Any) -> Any:
-        written = write(database, *arguments)
+    def write_and_pause(database: ClientDatabase, *arguments: Any, **options: Any) -> Any:
+        written = write(database, *arguments, **options)
         backed_up.wait(120)
         return written
 
