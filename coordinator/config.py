@@ -270,4 +270,4 @@ def get_default_drill_directory(listen: str) -> Path:
 
 def _get_default_spool_directory(listen: str) -> Path:
     # No other coordinator on this machine uses it.
-    return Path(tempfile.gettempdir()) / f"quiesce-spool-{os.geteuid()}-{listen.rpartition(':')[2]}"
+    return Path(tempfile.gettempdir()) / f"quiesce-spool-{os.geteuid()}-{listen.replace(':', '-')}"

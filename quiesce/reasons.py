@@ -1532,6 +1532,14 @@ def switchover_not_ready(*, detail: object) -> None:
     """
 
 
+@_row(QuiesceError, Status.FAILED_PRECONDITION)
+def promotion_unfinished() -> None:
+    """The promotion of this standby was interrupted after it had replaced its primary, so no cluster accepts writes.
+
+    Repeat the promotion with the same token.
+    """
+
+
 @_row(NotApplied, Status.FAILED_PRECONDITION)
 def standby_obsolete(*, detail: object) -> None:
     """This standby is obsolete: {detail}. Promoting it could leave two clusters that accept writes.
@@ -1545,8 +1553,8 @@ def standby_obsolete(*, detail: object) -> None:
 def standby_not_ready(*, detail: object) -> None:
     """The standby was not promoted, because it has not caught up: {detail}.
 
-    Repeat the command, or cancel the demotion of the primary. To give up what the standby lacks, use `--force
-    --without-catch-up`.
+    Repeat the command. To give up what the standby may lack, use `--force --without-catch-up`. In a planned
+    switchover, you can also cancel the demotion of the primary.
     """
 
 

@@ -36,9 +36,10 @@ from coordinator.state.standbys import StandbyRosterStore
 from coordinator.upkeep.archive_state import ArchiveStateStore
 from coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from coordinator.upkeep.repository_monitor import RepositoryMonitor
-from quiesce.errors import QuiesceError, RepositoryBusy, UnknownDatabase
+from quiesce.errors import ClusterReplaced, QuiesceError, RepositoryBusy, UnknownDatabase
 from quiesce.text import clock_ms
 from quiesce.v1 import health_pb2
+from quiesce.v1.database_pb2 import Database
 from quiesce.v1.health_pb2_grpc import ConditionsServicer
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
@@ -129,7 +130,7 @@ class HealthMonitor(ConditionsServicer):
         }
         self._costly_readers: dict[str, Callable[[], Awaitable[Any]]] = {
             "repositories": self._read_repositories,
-            "databases": client.list_databases,
+            "databases": self._read_databases,
             "staging": self._read_is_staging,
         }
         # On the monotonic clock.
@@ -182,6 +183,13 @@ class HealthMonitor(ConditionsServicer):
         while len(report.conditions) > 1 and report.ByteSize() > get_max_response_bytes(request):
             del report.conditions[len(report.conditions) // 2 :]
         return report
+
+    async def _read_databases(self) -> Sequence[Database]:
+        try:
+            return await self._client.list_databases()
+        except ClusterReplaced:
+            # Its databases need no more backups, and the condition `cluster-demoted` says why.
+            return ()
 
     async def _read_state(self) -> HealthState:
         """Return the new state. A fact that cannot be read keeps its last value."""

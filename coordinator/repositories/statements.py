@@ -20,11 +20,12 @@ from quiesce.errors import ArchiveDiverged, QuiesceError, is_error, suppress_err
 from quiesce.limits import ARCHIVE_WAIT_S, RECOVERY_S, SNAPSHOT_READ_S
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import clock_ms, format_duration, format_time
-from quiesce.v1.change_pb2 import ChangeLogStatus
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY, ChangeLogStatus
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, StatementSummary
 from quiesce.v1.recovery_pb2 import ArchiveRange, RecoverRequest
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce.v1.snapshot_records_pb2 import OpenSnapshotDatabaseRequest
+from quiesce_core.base.cluster_role import build_read_only_error
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.undo_selection import resolve_undo
@@ -96,6 +97,9 @@ class StatementSearch:
 
     async def read_history(self, repository: RepositoryHandle, request: GetHistoryRequest) -> GetHistoryResponse:
         """Answer a request. If the archive stays behind, the answer has a warning. Raises HistoryTimeout."""
+        replication = await self._client.admin.get_replication()
+        if replication.role == CLUSTER_ROLE_STANDBY:
+            raise build_read_only_error(replication)
         warnings, timeline_id = [], await self._lineage_checker.fetch_timeline_id()
         try:
             if not await self._is_paused_since_promotion(await self._fetch_change_log()):

@@ -45,7 +45,11 @@ def read_source_end(repository: Repository, replication: Replication) -> Archive
     archive, cursor = Archive(repository, replication.source.timeline_id), replication.cursor
     end, position = archive.read_end(), ChangePosition.from_message(cursor.position)
     if end is None or end.position < position:
-        raise reasons.standby_stopped(detail=f"the archive was deleted or set back: it lacks position {position}")
+        # A failover may have taken later changes from another repository.
+        raise reasons.standby_stopped(
+            detail=f"its repository lacks position {position}. If a failover was interrupted, only repeat "
+            "`quiesce standby promote --force`. Otherwise the archive was deleted or set back"
+        )
     if not cursor.file_digest or end.digest == cursor.file_digest:
         return end
     if end.number <= cursor.file_number:
@@ -127,7 +131,7 @@ class StandbySupervisor:
             raise reasons.follower_failed(detail=failure) from failure
 
     async def check_source(self) -> None:
-        """Raise the errors of `check_not_obsolete` and `read_source_end`."""
+        """Raise PromotionUnfinished, or the errors of `check_not_obsolete` and `read_source_end`."""
         with postpone_on_error():
             replication = await self._context.client.admin.get_replication()
             last_result = (await self._queue.load_results()).get_worst(CHECK_SOURCE_KEY)
@@ -142,5 +146,8 @@ class StandbySupervisor:
             raise
 
     def _check_repository(self, repository: Repository, replication: Replication) -> None:
+        own_id = self._context.client.cluster_id or ""
         end = read_source_end(repository, replication)
-        check_not_obsolete(repository, replication.source, self._context.client.cluster_id or "", end.time_ms)
+        check_not_obsolete(repository, replication.source, own_id, end.time_ms)
+        if own_id in PromotionMarkers(repository, replication.source.cluster_id).list_successors():
+            raise reasons.promotion_unfinished()

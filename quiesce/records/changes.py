@@ -90,7 +90,7 @@ class WatchToken(NamedTuple):
         """
         cluster_id, _, position = text.rpartition(":")
         if not cluster_id:
-            raise InvalidRequest(detail=f"`{text}` is no token of a watch, which has the form CLUSTER_ID:POSITION")
+            raise InvalidRequest(detail=f"`{text}` is not a valid token, which has the form CLUSTER_ID:POSITION")
         return cls(cluster_id, ChangePosition.parse(position))
 
     @classmethod

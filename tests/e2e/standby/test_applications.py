@@ -96,7 +96,6 @@ def test_one_client_writes_through_two_switchovers(primary: Cluster, standby: Cl
             switch_over(primary, standby, acknowledged)
             primary.kill()
             Shop(standby).run("policies", "update", CONTINUOUS_POLICY, "--resume")
-            until(lambda: read_newest_status(standby).change_log.enabled, 60, "the change log is on")
             wait_until_restorable(standby)
             options = {"repository": str(primary.repository)}
             back = stack.enter_context(

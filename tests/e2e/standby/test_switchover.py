@@ -106,7 +106,6 @@ def test_two_switchovers_under_load_lose_nothing(primary: Cluster, standby: Clus
     restore = ("restore", "--repository", str(primary.repository), "--data", "restored", "--dry-run", "--at", "end")
     assert "has no snapshot here yet" in read_refusal(primary, *restore)
     Shop(standby).run("policies", "update", CONTINUOUS_POLICY, "--resume")
-    until(lambda: read_newest_status(standby).change_log.enabled, 60, "the change log is on")
     wait_until_restorable(standby)
     Shop(standby).run("snapshots", "show", "latest", "--repository", str(primary.repository))
     with open_standby(tmp_path / "back", str(primary.repository), size=1) as back:
@@ -128,6 +127,8 @@ def test_each_step_can_be_killed_and_repeated(primary: Cluster, standby: Cluster
     token = demote(primary)
     for failpoint in _FAILPOINTS:
         kill_during(standby, failpoint, "promote", "--after", token)
+        if failpoint == _FAILPOINTS[0]:
+            wait_for_condition(standby, Kind.STANDBY_STOPPED, "Repeat the promotion")
         assert "has taken over" in read_refusal(primary, "standby", "demote", "--cancel")
     Shop(standby).run("standby", "promote", "--after", token)
     assert (accepts_writes(primary), accepts_writes(standby)) == (False, True)
@@ -172,6 +173,7 @@ def test_unreadable_repository_prevents_promotion(primary: Cluster, standby: Clu
         (tmp_path / "away").rename(primary.repository)
     until(lambda: not accepts_writes(primary), 90, "the old primary is fenced", every_s=1)
     wait_for_condition(primary, Kind.CLUSTER_DEMOTED, "has replaced it")
+    assert Kind.STATE_UNKNOWN not in {condition.kind for condition in read_report(primary).conditions}
     wait_until_restorable(primary)
     old_id = read_newest_status(primary).cluster_id
     with primary.client() as old, standby.client() as new:
@@ -185,7 +187,6 @@ def test_unreadable_repository_prevents_promotion(primary: Cluster, standby: Clu
 
     # The way back. The late writes of the old primary are no reason to ask.
     Shop(standby).run("policies", "update", CONTINUOUS_POLICY, "--resume")
-    until(lambda: read_newest_status(standby).change_log.enabled, 60, "the change log is on")
     wait_until_restorable(standby)
     with open_standby(tmp_path / "back", str(primary.repository), size=1) as back:
         assert accepts_writes(standby)
@@ -240,6 +241,7 @@ def test_forced_promotion_warns_while_the_archive_advances(standby: Cluster) -> 
         terminal.close()
     assert not accepts_writes(standby)
     assert "makes no backups" in read_refusal(standby, "backup")
+    assert "addresses of the primary" in read_refusal(standby, "history", "--database", DATABASE)
 
 
 def test_primary_obeys_only_a_marker_that_is_signed_for_it(primary: Cluster) -> None:
