@@ -23,7 +23,13 @@ async def fetch_history(records: AsyncSnapshotRecords, database: str, options: M
         raise InvalidRequest(detail="`until_ms` and `min_records` must be whole numbers") from None
     # A user who may only read data cannot see which repository has the archive. The empty name is the main one.
     for name in [options["repository"]] if options.get("repository") else ["", *await records.list_repositories()]:
-        with suppress_errors(reasons.change_log_off, reasons.no_archive, reasons.unknown_repository, RepositoryMissing):
+        with suppress_errors(
+            reasons.change_log_off,
+            reasons.read_only_cluster,
+            reasons.no_archive,
+            reasons.unknown_repository,
+            RepositoryMissing,
+        ):
             history = await records.get_history(database, user=options.get("user", ""), repository=name, **filters)
             return _describe_history(history, name)
     remedy = "It needs a policy with `--continuous`: see `quiesce policies update --help`."
