@@ -148,14 +148,15 @@ class LineageRule:
             for successor_id, ancestor in zip(lineage.cluster_ids, lineage.ancestors, strict=False):
                 if ancestor.takeover is not None and is_timeline_of(timeline.id, ancestor.cluster_id):
                     ends.append(TimelineEnd(ancestor.takeover, successor_id))
+        ends = [end for end in ends if not self._was_left_before(timeline, end.takeover)]
         if not ends:
             ends = [
                 TimelineEnd(takeover, successor_id)
                 for cluster_id in self._marked_ids
                 if is_timeline_of(timeline.id, cluster_id)
                 for successor_id, takeover in self._get_succession(cluster_id).takeovers.items()
+                if not self._was_left_before(timeline, takeover)
             ]
-        ends = [end for end in ends if not self._was_left_before(timeline, end.takeover)]
         # After two promotions, only the part that both successors have is certain.
         return min(ends, key=lambda end: (end.takeover.timeline_id == timeline.id, end.takeover.position), default=None)
 

@@ -279,7 +279,10 @@ class _Checker:
             for state in cluster.states:
                 if {state.log_index, state.log_index + 1} <= good:
                     yield format_exact_time(state.true_ms)
-            if not promotions and not self.site.damaged and self.find_last_stored_index(cluster) in good:
+            last_index = self.find_last_stored_index(cluster)
+            # A repository that knows of lost changes after that index must refuse to call it the end.
+            may_end_in_gap = any(not file.names and last_index + 1 in file.indexes for file in cluster.files)
+            if not promotions and not self.site.damaged and last_index in good and not may_end_in_gap:
                 yield "end"
 
     def check_latest(self, asker: Cluster | None) -> None:
