@@ -55,7 +55,7 @@ class StoreClient:
         return Scan(batch for batch in batches)
 
     def watch(self, database: str, *, after: WatchToken, progress: bool) -> Iterator[WatchEvent]:
-        calls: Any = Mock(stream_with_retries=self._stream_until_idle)
+        calls: Any = Mock(stream_with_retries=self._stream_until_idle, tracker=Mock(takeover_positions={}))
         events = stream_events(calls, build_watch_request(database, after), progress=progress)
         while True:
             yield self._loop.run_until_complete(anext(events))
