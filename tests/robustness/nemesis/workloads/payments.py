@@ -180,7 +180,7 @@ async def _run_backup(backups: AsyncBackups, database: str) -> Job:
     job = Job()
     loop = asyncio.get_running_loop()
     # A drain would move the leadership, and disturb the faults that aim at the leader.
-    backup = await backups.create(databases=[database], lease_ms=_LEASE_MS, drain=DRAIN_NEVER)
+    backup = await backups.create(databases=[database], repository="default", lease_ms=_LEASE_MS, drain=DRAIN_NEVER)
     try:
         async with asyncio.timeout(None) as timeout:
             async for update in backup.watch():
