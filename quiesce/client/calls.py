@@ -78,8 +78,8 @@ class CallDispatcher:
         attempt_timeout_s: float,
         follow_primary: bool,
     ) -> None:
-        self.timeout_s = arguments.check_seconds("timeout_s", timeout_s)
-        self._attempt_timeout_s = arguments.check_seconds("attempt_timeout_s", attempt_timeout_s)
+        self.timeout_s = arguments.to_seconds("timeout_s", timeout_s)
+        self._attempt_timeout_s = arguments.to_seconds("attempt_timeout_s", attempt_timeout_s)
         self._random = Random()  # noqa: S311  for load balancing, not for security
         self.connections = ConnectionPool(credentials)
         self.router = Router(seeds, self._random)
@@ -97,7 +97,7 @@ class CallDispatcher:
 
     def new_retry_state(self, operation: str, idempotency: Idempotency, timeout_s: float | None = None) -> RetryState:
         """Return the state of the attempts for a call that begins now. Error messages name the `operation`."""
-        total_s = self.timeout_s if timeout_s is None else arguments.check_seconds("timeout_s", timeout_s)
+        total_s = self.timeout_s if timeout_s is None else arguments.to_seconds("timeout_s", timeout_s)
         return RetryState(operation, idempotency, time.monotonic(), total_s, self._attempt_timeout_s, self._random)
 
     async def call_any_node(self, call: RpcCall[ResponseT]) -> ResponseT:

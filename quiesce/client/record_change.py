@@ -45,7 +45,7 @@ class RecordChange:
         self._client = client
         self._database = arguments.check_database_name(database)
         self._rid = arguments.check_record_id("rid", rid)
-        self._timeout_s = client.timeout_s if timeout_s is None else arguments.check_seconds("timeout_s", timeout_s)
+        self._timeout_s = client.timeout_s if timeout_s is None else arguments.to_seconds("timeout_s", timeout_s)
         self._deadline_s = time.monotonic() + self._timeout_s
         # The record that the function gets, and its fields.
         self._base_record: Record | None = None

@@ -7,6 +7,7 @@ remedy.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import timedelta
 from typing import Any, ParamSpec, TypeVar, cast
 
 from google.protobuf.descriptor import FieldDescriptor
@@ -16,6 +17,9 @@ from quiesce.errors import InvalidRequest
 from quiesce.limits import REQUEST_TEXT
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION, RID
 from quiesce.v1.record_pb2 import Operation
+
+# A number is a duration in seconds.
+Duration = float | timedelta
 
 Item = TypeVar("Item")
 Fields = ParamSpec("Fields")
@@ -95,8 +99,10 @@ def _check_field(message_class: Callable[..., Message], name: str, value: object
         raise build_argument_error(name, expected, value) from None
 
 
-def check_seconds(name: str, value: float) -> float:
-    """Check a time limit."""
+def to_seconds(name: str, value: Duration) -> float:
+    """Check a positive duration, and return it in seconds."""
+    if isinstance(value, timedelta):
+        value = value.total_seconds()
     if not isinstance(value, int | float) or not value > 0:
         raise build_argument_error(name, "a number of seconds above 0", value)
     return value

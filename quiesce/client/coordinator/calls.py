@@ -152,8 +152,8 @@ class ServiceClient:
 
     def __init__(self, dispatcher: CoordinatorDispatcher, timeout_s: float | None, idle_s: float | None) -> None:
         self._dispatcher = dispatcher
-        self._timeout_s = self._timeout_s if timeout_s is None else arguments.check_seconds("timeout_s", timeout_s)
-        self._idle_s = self._idle_s if idle_s is None else arguments.check_seconds("idle_s", idle_s)
+        self._timeout_s = self._timeout_s if timeout_s is None else arguments.to_seconds("timeout_s", timeout_s)
+        self._idle_s = self._idle_s if idle_s is None else arguments.to_seconds("idle_s", idle_s)
 
     async def _call(self, call: RpcCall[ResponseT], extra_s: float = 0.0) -> ResponseT:
         try:

@@ -51,7 +51,7 @@ class AsyncJobHandle:
             QuiesceError: the job has failed or was cancelled, or no coordinator answers.
         """
         if timeout_s is not None:
-            arguments.check_seconds("timeout_s", timeout_s)
+            arguments.to_seconds("timeout_s", timeout_s)
         job = self._first.job
         try:
             async with asyncio.timeout(timeout_s):

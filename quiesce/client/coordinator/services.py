@@ -384,7 +384,7 @@ class AsyncStandby(ServiceClient):
             SwitchoverNotReady: no standby has caught up. If none is declared: a repository lacks changes.
             RoleChangeRefused: the cluster is a standby, or has no continuous backup.
         """
-        wait_ms = max(round(arguments.check_seconds("wait_s", wait_s) * 1000), 1)
+        wait_ms = max(round(arguments.to_seconds("wait_s", wait_s) * 1000), 1)
         response = await self._call(rpc.Standby.Demote(force=force, wait_ms=wait_ms), extra_s=wait_s)
         for warning in response.warnings:
             on_warning(warning)
@@ -426,7 +426,7 @@ class AsyncStandby(ServiceClient):
             without_catch_up=without_catch_up,
             allow_obsolete=allow_obsolete,
             dry_run=dry_run,
-            wait_ms=round(arguments.check_seconds("wait_s", wait_s) * 1000),
+            wait_ms=round(arguments.to_seconds("wait_s", wait_s) * 1000),
         )
         if after:
             call.request.after.CopyFrom(WatchToken.parse(after).to_message())
