@@ -6,7 +6,8 @@ form `X`. `calls.py` sends each call to a suitable node and retries it.
 The library never imports the daemons, and raises only the errors of `quiesce.errors`.
 """
 
-from quiesce.client.blocking import Client, Coordinator, JobHandle
+from quiesce.client.blocking import Client
+from quiesce.client.coordinator.blocking import Coordinator, JobHandle
 from quiesce.client.client import AsyncClient
 from quiesce.client.coordinator.client import AsyncCoordinator
 from quiesce.client.coordinator.jobs import AsyncJobHandle

@@ -17,7 +17,7 @@ import pytest
 
 from quiesce import RID, Client, create, reasons, update
 from quiesce.client import Coordinator
-from quiesce.client.blocking import Recoveries
+from quiesce.client.coordinator.blocking import Recoveries
 from quiesce.errors import InvalidRequest, NotAllowed, StaleVersion, WrongCluster
 from quiesce.v1.database_pb2 import PublishRecoveredRequest
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import click
 
 from quiesce import reasons
-from quiesce.client.blocking import Backups
+from quiesce.client.coordinator.blocking import Backups
 from quiesce.client.coordinator.recoveries import RECOVERY_ID_PREFIX
 from quiesce.errors import Unavailable
 from quiesce.text import format_size

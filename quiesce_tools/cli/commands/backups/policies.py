@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 import click
 
 from quiesce import reasons
-from quiesce.client.blocking import Backups, Policies
+from quiesce.client.coordinator.blocking import Backups, Policies
 from quiesce.errors import QuiesceError, suppress_errors
 from quiesce.text import (
     escape_to_single_line,

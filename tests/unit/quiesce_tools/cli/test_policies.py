@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from quiesce.client import blocking
+from quiesce.client.coordinator import blocking
 from quiesce.v1.policy_pb2 import NextRun, PolicySpec
 from quiesce_tools.cli.commands.backups.policies import create_policy
 from quiesce_tools.cli.main import run
