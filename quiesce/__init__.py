@@ -10,7 +10,6 @@ This package is a distribution of its own. It must stay pure Python, and import 
 from __future__ import annotations
 
 import importlib
-import os
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -41,9 +40,6 @@ __all__ = [
     "update",
 ]
 
-# Otherwise gRPC prints "Got goaway" when a server closes a connection, even one of a closed client that is not garbage
-# collected yet. This comes too late if the application has used gRPC already: see `client_idle_timeout_ms`.
-os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 
 # The names that are not from `quiesce.client`.
 _MODULE_BY_NAME = {

@@ -325,6 +325,19 @@ class InvalidRequest(NotApplied, status=Status.INVALID_ARGUMENT):
     """The request is not valid: {detail}."""
 
 
+class ClientClosed(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """The client is closed. Create a new client. A change that was in progress during `close()` may have been applied,
+    and a job that has started continues.
+    """
+
+
+class UnsafeFork(NotApplied, status=Status.FAILED_PRECONDITION):
+    """This process cannot use gRPC, because it was forked while process {parent_pid} was using it. Before the fork,
+    finish all calls, iterators and transactions, and close asynchronous clients and other `grpc.aio` channels. Or start
+    workers with `multiprocessing.get_context("spawn")`, or load the application after the fork (no `--preload`).
+    """
+
+
 # --- data
 
 

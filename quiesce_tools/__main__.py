@@ -9,7 +9,8 @@ def _exit_without_finalization(code: int) -> None:
     """Flush the output, and end the process before Python frees the state of its threads.
 
     A daemon thread that wakes up during the finalization can use its freed state (python/cpython#110052 and #124878).
-    gRPC's poller is such a thread, and we cannot join it. A command that has succeeded would then end with SIGSEGV.
+    The client library stops its own threads. But commands and daemons have others that cannot be joined, such as those
+    that wait for a bucket. A command that has succeeded would then end with SIGSEGV.
     """
     try:
         for stream in (sys.stdout, sys.stderr):
@@ -26,6 +27,8 @@ def main() -> None:
     # The daemons fork only to exec. Without this setting gRPC waits at each fork until its own threads are idle. This
     # can block the whole daemon for a minute (grpc/grpc#31885; doc/fork_support.md).
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+    # Otherwise gRPC prints informational messages, such as "Got goaway", between our output.
+    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     code: int | None = None
 
     # The first handler runs last: after Python has joined the other threads, and removed temporary directories.

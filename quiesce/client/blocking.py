@@ -2,32 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import inspect
-import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
-from contextvars import Context
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from quiesce.client.admin import AsyncAdmin, AsyncAuditLog, AsyncUsers
 from quiesce.client.calls import ATTEMPT_TIMEOUT_S
 from quiesce.client.client import AsyncClient
-from quiesce.client.coordinator.client import AsyncCoordinator
-from quiesce.client.coordinator.jobs import AsyncJobClient, AsyncJobHandle
-from quiesce.client.coordinator.recoveries import AsyncRecoveries
-from quiesce.client.coordinator.services import (
-    AsyncBackups,
-    AsyncDrills,
-    AsyncOrientDbFiles,
-    AsyncPolicies,
-    AsyncRetention,
-    AsyncSnapshots,
-    AsyncStandby,
-)
-from quiesce.client.coordinator.snapshot_records import AsyncSnapshotRecords, ServedDatabase
+from quiesce.client.loop_thread import LoopThread
 from quiesce.client.record_change import ChangeFunction, RecordChange
 from quiesce.client.results import AsyncScan, Scan
 from quiesce.records import RID, Record
@@ -40,7 +25,6 @@ if TYPE_CHECKING:
     from quiesce.sql.rows import Row
     from quiesce.sql.scripts import ScriptSession
     from quiesce.sql.syntax import Select
-    from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 
 class _AsyncClosable(Protocol):
@@ -51,72 +35,6 @@ AsyncClientT_co = TypeVar("AsyncClientT_co", covariant=True)
 ClosableT = TypeVar("ClosableT", bound=_AsyncClosable)
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
-
-
-class _ClientLoop(asyncio.SelectorEventLoop):
-    """An event loop that drops callbacks after it is closed.
-
-    All loops of a process share gRPC's queue of results. The result of a cancelled call can arrive after its client is
-    closed. The loop of another client then forwards it, and would log "Event loop is closed" with a traceback.
-    """
-
-    def call_soon_threadsafe(  # type: ignore[override]
-        self, callback: Callable[..., object], *args: Any, context: Context | None = None
-    ) -> asyncio.Handle:
-        try:
-            return super().call_soon_threadsafe(callback, *args, context=context)
-        except RuntimeError:
-            if not self.is_closed():
-                raise
-            return asyncio.Handle(callback, args, self, context)
-
-
-def run_coroutine(coroutine: Coroutine[Any, Any, Result]) -> Result:
-    """Run a coroutine like `asyncio.run`. Use this for an asynchronous client while other clients are open."""
-    with asyncio.Runner(loop_factory=_ClientLoop) as runner:
-        return runner.run(coroutine)
-
-
-class LoopThread:
-    """An event loop in a daemon thread."""
-
-    def __init__(self) -> None:
-        self._loop = _ClientLoop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name="quiesce-client", daemon=True)
-        self._thread.start()
-
-    def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
-        """Run a coroutine in the loop, and wait for its result."""
-        if not self._thread.is_alive():
-            coroutine.close()
-            raise RuntimeError("the client is closed")
-        future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
-        try:
-            return future.result()
-        except BaseException:
-            # Ctrl-C in the waiting thread must not leave the call running.
-            future.cancel()
-            raise
-
-    def start(self, coroutine: Coroutine[Any, Any, object]) -> None:
-        """Run a coroutine in the loop, and do not wait. After the client is closed, do nothing."""
-        if self._thread.is_alive():
-            asyncio.run_coroutine_threadsafe(coroutine, self._loop)
-        else:
-            coroutine.close()
-
-    def close(self) -> None:
-        """Stop the loop and its thread."""
-        if self._thread.is_alive():
-            self.run(self._loop.shutdown_asyncgens())
-            self._loop.call_soon_threadsafe(self._loop.stop)
-            self._thread.join()
-            self._loop.close()
-
-    @property
-    def alive(self) -> bool:
-        """Whether the thread is running."""
-        return self._thread.is_alive()
 
 
 class Blocking(Generic[AsyncClientT_co]):
@@ -163,7 +81,7 @@ def make_blocking_iterator(
     def iterate_blocking(
         self: Blocking[AsyncClientT_co], /, *args: Parameters.args, **kwargs: Parameters.kwargs
     ) -> Iterator[Result]:
-        return _iterate_async_stream(self._thread, method(self._async_client, *args, **kwargs))
+        return self._thread.iterate(method(self._async_client, *args, **kwargs))
 
     _copy_signature(method, iterate_blocking)
     return iterate_blocking
@@ -175,50 +93,17 @@ def make_blocking_scan(
     """Return the blocking form of a method that scans. Each batch, not each record, takes a step in the loop."""
 
     def scan_blocking(self: Blocking[AsyncClientT_co], /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Scan:
-        return Scan(_iterate_async_stream(self._thread, method(self._async_client, *args, **kwargs).batches))
+        return Scan(self._thread.iterate(method(self._async_client, *args, **kwargs).batches))
 
     _copy_signature(method, scan_blocking)
     return scan_blocking
-
-
-def _iterate_async_stream(thread: LoopThread, stream: AsyncIterator[Result]) -> Generator[Result, None, None]:
-    """Yield the items of an asynchronous stream."""
-
-    async def read_next_item() -> Result:
-        return await anext(stream)
-
-    async def close_stream() -> None:
-        # After Ctrl-C the cancelled step may still be running, and a running generator cannot be closed.
-        while getattr(stream, "ag_running", False):  # noqa: ASYNC110 - there is no event to wait for
-            await asyncio.sleep(0.001)
-        close = getattr(stream, "aclose", None)
-        if close is not None:
-            await close()
-
-    try:
-        while True:
-            try:
-                item = thread.run(read_next_item())
-            except StopAsyncIteration:
-                return
-            yield item
-    finally:
-        if thread.alive:
-            thread.run(close_stream())
 
 
 class BlockingClient(Blocking[ClosableT]):
     """A blocking client that has its own event loop and stops it when it is closed. It is a context manager."""
 
     def __init__(self, create_client: Callable[[], ClosableT]) -> None:
-        """Create the asynchronous client in its loop."""
-        loop = LoopThread()
-        try:
-            async_client = loop.run(_create_in_loop(create_client))
-        except BaseException:
-            loop.close()
-            raise
-        super().__init__(loop, async_client)
+        super().__init__(LoopThread(), create_client())
 
     def __enter__(self) -> Self:
         return self
@@ -228,9 +113,8 @@ class BlockingClient(Blocking[ClosableT]):
 
     def close(self) -> None:
         """Cancel running calls, close the connections and stop the loop."""
-        if self._thread.alive:
-            self._thread.run(self._async_client.close())
-            self._thread.close()
+        self._thread.start(self._async_client.close(), wait=True)
+        self._thread.close()
 
 
 class Admin(Blocking[AsyncAdmin]):
@@ -380,8 +264,3 @@ class Client(BlockingClient[AsyncClient]):
     drop_index = make_blocking_method(AsyncClient.drop_index)
     alter_schema = make_blocking_method(AsyncClient.alter_schema)
     publish_database = make_blocking_method(AsyncClient.publish_database)
-
-
-async def _create_in_loop(create_client: Callable[[], Result]) -> Result:
-    """Create a client inside its loop, because gRPC binds a channel to the loop in which it is created."""
-    return create_client()

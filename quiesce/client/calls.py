@@ -12,11 +12,11 @@ import contextlib
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from random import Random
+from random import Random, SystemRandom
 from typing import TYPE_CHECKING, Any
 
 from quiesce import reasons
-from quiesce.client.connections import Connection, ConnectionPool, Request, Response, build_selector
+from quiesce.client.connections import Connection, ConnectionPool, Request, Response, build_selector, cancel_tasks
 from quiesce.client.routing import (
     DrainReported,
     MembersReported,
@@ -80,7 +80,8 @@ class CallDispatcher:
     ) -> None:
         self.timeout_s = arguments.to_seconds("timeout_s", timeout_s)
         self._attempt_timeout_s = arguments.to_seconds("attempt_timeout_s", attempt_timeout_s)
-        self._random = Random()  # noqa: S311  for load balancing, not for security
+        # It has no state, so forked workers do not all choose the same nodes and pauses.
+        self._random = SystemRandom()
         self.connections = ConnectionPool(credentials)
         self.router = Router(seeds, self._random)
         self.tracker = PrimaryTracker(self.router, self.connections, self._move_to if follow_primary else None)
@@ -88,15 +89,17 @@ class CallDispatcher:
         self._slots = {target: asyncio.Semaphore(CLIENT_REQUESTS) for target in RoutingTarget}
         # The node that gets the reads that wait now.
         self._batch_address: str | None = None
+        self.connections.call_before_disconnect(self._leave_loop)
 
-    async def close(self) -> None:
-        """Cancel running calls and close the connections."""
-        await self.tracker.close()
-        await self.discovery.close()
-        await self.connections.close()
+    async def _leave_loop(self) -> None:
+        await self.tracker.stop()
+        await self.discovery.stop()
+        # A semaphore belongs to the first loop that waits for it.
+        self._slots = {target: asyncio.Semaphore(CLIENT_REQUESTS) for target in RoutingTarget}
 
     def new_retry_state(self, operation: str, idempotency: Idempotency, timeout_s: float | None = None) -> RetryState:
         """Return the state of the attempts for a call that begins now. Error messages name the `operation`."""
+        self.connections.check_usable()
         total_s = self.timeout_s if timeout_s is None else arguments.to_seconds("timeout_s", timeout_s)
         return RetryState(operation, idempotency, time.monotonic(), total_s, self._attempt_timeout_s, self._random)
 
@@ -537,7 +540,6 @@ class Discovery:
         # Set while `_drain_watch_task` runs, after the members were requested for the first time.
         self._drain_known = asyncio.Event()
         self._refreshed_s = self._last_used_s = 0.0
-        self._closed = False
         self._has_members = False
 
     @property
@@ -553,6 +555,7 @@ class Discovery:
         """
         known_cluster_id = self.cluster_id
         while self.cluster_id is None:
+            self._connections.check_usable()
             attempts.contacted.update(dict.fromkeys(self._seeds))
             remaining_s = attempts.check_remaining_s(time.monotonic())
             # All callers share one task, because many tasks may make their first call at the same time.
@@ -560,6 +563,7 @@ class Discovery:
                 self._discover_task = asyncio.create_task(self._discover_cluster(grace_s=remaining_s / 4))
             discover_task = self._discover_task
             await asyncio.wait({discover_task}, timeout=remaining_s)
+            self._connections.check_usable()
             if not discover_task.done() or (error := discover_task.result()) is None:
                 continue
             if not (error.retryable or is_outcome_ambiguous(error)):
@@ -568,8 +572,10 @@ class Discovery:
             await attempts.back_off()
         if known_cluster_id is None:
             attempts.contacted.clear()
-        if self._closed:
-            return
+        self._connections.check_usable()
+        if self._drain_watch_task is None:
+            # This is the first call in this event loop.
+            self._tracker.schedule_search()
         self._last_used_s = time.monotonic()
         if self._drain_watch_task is None or self._drain_watch_task.done():
             self._drain_watch_task = asyncio.create_task(self._watch_drains(refresh=known_cluster_id is not None))
@@ -614,6 +620,8 @@ class Discovery:
         Nodes are added and removed. Without this, a client that is rarely used could find that all nodes it knows are
         gone.
         """
+        if self._connections.is_closed:
+            return
         overdue = time.monotonic() - self._refreshed_s >= REFRESH_S
         if not (overdue or self._router.members_stale) or (
             self._discover_task is not None and not self._discover_task.done()
@@ -626,16 +634,20 @@ class Discovery:
 
     def start_probing(self) -> None:
         """Start to probe the nodes that do not serve. The probes end when all nodes serve."""
+        if self._connections.is_closed:
+            return
         if self._probe_task is None or self._probe_task.done():
             self._probe_task = asyncio.create_task(self._probe_blocked_nodes())
 
-    async def close(self) -> None:
-        """Cancel the background tasks."""
-        self._closed = True
-        tasks = [task for task in (self._discover_task, self._probe_task, self._drain_watch_task) if task is not None]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+    async def stop(self) -> None:
+        """Cancel the background tasks. The next call starts them again, possibly in another event loop."""
+        await cancel_tasks(self._discover_task, self._probe_task, self._drain_watch_task)
+        self._discover_task = None
+        self._probe_task = None
+        self._drain_watch_task = None
+        # Calls that still wait must learn that the client is closed.
+        self._drain_known.set()
+        self._drain_known = asyncio.Event()
 
     async def _discover_cluster(self, grace_s: float) -> QuiesceError | None:
         """Choose the first cluster among those at the given addresses. Return the error if no node answers."""
@@ -643,7 +655,6 @@ class Discovery:
         if not survey.clusters:
             return self._merge_discovery_errors(survey.errors)
         self.update_members(choose_first_cluster(survey.clusters))
-        self._tracker.schedule_search()
         return None
 
     async def _discover_members(self, addresses: Iterable[str]) -> QuiesceError | None:
@@ -662,9 +673,7 @@ class Discovery:
                 else:
                     return None
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_tasks(*tasks)
         return self._merge_discovery_errors(errors)
 
     def _merge_discovery_errors(self, errors: Sequence[QuiesceError]) -> QuiesceError:

@@ -124,8 +124,7 @@ class AsyncClient:
 
     async def close(self) -> None:
         """Cancel running calls and close the connections."""
-        await self._writes.close()
-        await self._calls.close()
+        await self._calls.connections.close()
 
     @property
     def credentials(self) -> Credentials:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
@@ -12,7 +13,9 @@ import grpc.aio
 
 from quiesce.addresses import split_address
 from quiesce.client.batching import BatchedMethod, Batcher
-from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, Unavailable
+from quiesce.client.lifecycle import process
+from quiesce.client.loop_thread import ClientLoop
+from quiesce.errors import ClientClosed, DeadlineExceeded, InvalidRequest, QuiesceError, Unavailable
 from quiesce.records import arguments
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.channel import wait_for_pending_results
@@ -63,6 +66,14 @@ class Connection:
         )
 
 
+async def cancel_tasks(*tasks: asyncio.Task[Any] | None) -> None:
+    """Cancel the given background tasks, and wait for their end."""
+    started = [task for task in tasks if task is not None]
+    for task in started:
+        task.cancel()
+    await asyncio.gather(*started, return_exceptions=True)
+
+
 def build_selector(call: RpcCall[Any]) -> Callable[[Connection], Any]:
     """Return the argument `select_method` for a call."""
     return lambda connection: call.method.bind(connection.channel)
@@ -72,6 +83,9 @@ class ConnectionPool:
     """The connections by address. Each is opened on first use.
 
     A call raises the error of the daemon, or Unavailable or DeadlineExceeded.
+
+    The pool disconnects when its event loop ends, and can then be used in another loop or in a forked child. gRPC stops
+    only when all its objects are freed (see `lifecycle`), so the traceback of an error must not refer to any of them.
 
     Args:
         credentials: what the connections trust, and what the calls present.
@@ -91,7 +105,22 @@ class ConnectionPool:
         self._by_address: dict[str, Connection] = {}
         # Also those from before a change of the trusted authorities, because some calls may still use them.
         self._channels: list[grpc.aio.Channel] = []
-        self._closed = False
+        self._streams: set[grpc.aio.UnaryStreamCall[Any, Any]] = set()
+        # The loop to which the channels belong, and the generator that notices its end.
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._loop_watcher: AsyncGenerator[None, None] | None = None
+        self._disconnect_callbacks: list[Callable[[], Awaitable[None]]] = []
+        self.is_closed = False
+
+    def check_usable(self) -> None:
+        """Raise ClientClosed or UnsafeFork if no call can be made."""
+        if self.is_closed:
+            raise ClientClosed
+        process.check_grpc_usable()
+
+    def call_before_disconnect(self, callback: Callable[[], Awaitable[None]]) -> None:
+        """Register a function that ends background work in the current loop. The last one registered runs first."""
+        self._disconnect_callbacks.insert(0, callback)
 
     def set_cluster_id(self, cluster_id: str) -> None:
         """Send further calls with this id. Waiting requests leave first, because a batch has only one id."""
@@ -101,14 +130,15 @@ class ConnectionPool:
 
     def get_connection(self, address: str) -> Connection:
         """Return the connection to an address."""
+        self.check_usable()
         if self._authorities and self._trusted_certificates != (certificates := self._authorities.load_certificates()):
             # A channel keeps the authorities that it got at first, and could not connect to a renewed node again.
             self._trusted_certificates = certificates
             self._by_address = {}
         connection = self._by_address.get(address)
         if connection is None:
-            if self._closed:
-                raise RuntimeError("the client is closed")
+            if self._loop is None:
+                self._bind_to_loop()
             self._channels.append(
                 open_channel(address, self.credentials, self._authorities, connect_timeout_ms=self._connect_timeout_ms)
             )
@@ -155,12 +185,12 @@ class ConnectionPool:
         metadata: Metadata = (),
     ) -> Response:
         """Send a request and return the answer. With `any_cluster`, a node of another cluster may answer, too."""
-        method = select_method(self.get_connection(address))
         metadata += self._build_metadata(any_cluster=any_cluster)
         try:
-            return await method(request, timeout=timeout_s, metadata=metadata)
-        except grpc.aio.AioRpcError as rpc_error:
-            raise _to_typed_error(rpc_error, address, operation, timeout_s, self.credentials) from None
+            return await select_method(self.get_connection(address))(request, timeout=timeout_s, metadata=metadata)
+        except (grpc.aio.AioRpcError, grpc.aio.UsageError, QuiesceError, asyncio.CancelledError) as failure:
+            error = self._translate_failure(failure, address, operation, timeout_s)
+        raise error
 
     async def read_stream(
         self,
@@ -175,28 +205,48 @@ class ConnectionPool:
         metadata: Metadata = (),
     ) -> AsyncGenerator[Response, None]:
         """Yield the responses. The first may take `first_timeout_s`, each further one `idle_timeout_s`."""
-        method = select_method(self.get_connection(address))
+        metadata += self._build_metadata(any_cluster=any_cluster)
         # The stream as a whole has no deadline: it may last as long as answers arrive, and the caller may be slow.
-        stream = method(request, metadata=metadata + self._build_metadata(any_cluster=any_cluster))
+        stream = select_method(self.get_connection(address))(request, metadata=metadata)
+        self._streams.add(stream)
         timeout_s = first_timeout_s
         try:
             while True:
+                self.check_usable()
                 read_started_s = time.monotonic()
                 try:
                     async with asyncio.timeout(timeout_s):
                         response = await stream.read()
                 except TimeoutError:
-                    raise DeadlineExceeded(operation=operation, seconds=f"{timeout_s:g}") from None
-                except grpc.aio.AioRpcError as rpc_error:
+                    error: BaseException = DeadlineExceeded(operation=operation, seconds=f"{timeout_s:g}")
+                    break
+                except (grpc.aio.AioRpcError, asyncio.CancelledError) as failure:
                     # A stream can break long before its limit. So the message names the time spent on this answer.
                     waited_s = max(round(time.monotonic() - read_started_s, 1), 0.1)
-                    raise _to_typed_error(rpc_error, address, operation, waited_s, self.credentials) from None
+                    error = self._translate_failure(failure, address, operation, waited_s)
+                    break
                 if response is grpc.aio.EOF:
                     return
                 yield cast("Response", response)
                 timeout_s = idle_timeout_s
         finally:
-            stream.cancel()
+            if not process.is_grpc_inherited():
+                stream.cancel()
+                self._streams.discard(stream)
+            del stream
+        raise error
+
+    def _translate_failure(self, failure: BaseException, address: str, operation: str, seconds: float) -> BaseException:
+        """Return the error for the caller. Raise it outside the `except` block, so that it refers to no gRPC object."""
+        if isinstance(failure, grpc.aio.AioRpcError):
+            return _to_typed_error(failure, address, operation, seconds, self.credentials)
+        if isinstance(failure, asyncio.CancelledError | grpc.aio.UsageError) and self.is_closed:
+            # Closing a channel cancels its calls, and refuses those that waited for a batch.
+            task = asyncio.current_task()
+            if task is not None and not task.cancelling():
+                return ClientClosed()
+        failure.__context__ = None
+        return failure.with_traceback(None)
 
     def _build_metadata(self, *, any_cluster: bool = False) -> Metadata:
         metadata = build_auth_metadata(self.credentials)
@@ -209,12 +259,61 @@ class ConnectionPool:
         await self.close()
 
     async def close(self) -> None:
-        """Close all connections. Running calls are cancelled."""
-        self._closed = True
+        """Close all connections. Running and later calls raise ClientClosed."""
+        self.is_closed = True
+        await self._disconnect()
+
+    def _bind_to_loop(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        process.add_user(self)
+        # asyncio has no callback for the end of a loop, but it closes all asynchronous generators that have started.
+        self._loop_watcher = self._wait_for_loop_end()
+        with contextlib.suppress(StopIteration):
+            self._loop_watcher.asend(None).send(None)
+
+    async def _wait_for_loop_end(self) -> AsyncGenerator[None, None]:
+        try:
+            yield
+        except GeneratorExit:
+            self._loop_watcher = None
+            await self._disconnect()
+
+    async def _disconnect(self) -> None:
+        if process.is_grpc_inherited():
+            return
+        for callback in self._disconnect_callbacks:
+            await callback()
         self._by_address = {}
         await asyncio.gather(*(channel.close() for channel in self._channels))
         if self._channels:
             await wait_for_pending_results()
+        self._channels = []
+        self._streams.clear()
+        self.read_batcher = Batcher()
+        self._write_batcher = Batcher()
+        if self._loop_watcher is not None:
+            # Let the generator end, so that the loop has nothing left to close.
+            await anext(self._loop_watcher, None)
+        self._loop = None
+        process.remove_user(self)
+
+    def prevents_fork(self) -> bool:
+        """Return whether a stream is open."""
+        return bool(self._streams)
+
+    def has_running_calls(self) -> bool:
+        """Return False: only the owner of the loop can tell the application's calls from background work."""
+        return False
+
+    def release(self) -> None:
+        """Disconnect if the application has paused the loop without ending it, as `run_until_complete` does."""
+        loop = self._loop
+        if loop is None or isinstance(loop, ClientLoop) or loop.is_running() or loop.is_closed():
+            return
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            loop.run_until_complete(self._disconnect())
 
 
 # The beginning of gRPC's message if it could not connect, so that the request was never sent. gRPC has no status code

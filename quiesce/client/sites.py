@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
 
-from quiesce.client.connections import ConnectionPool
+from quiesce.client.connections import ConnectionPool, cancel_tasks
 from quiesce.client.routing import Router
 from quiesce.errors import QuiesceError
 from quiesce.records.changes import ChangePosition
@@ -119,14 +119,12 @@ class PrimaryTracker:
         self._timer: asyncio.TimerHandle | None = None
         self._next_search_s = 0.0
 
-    async def close(self) -> None:
-        """Stop searching."""
-        self._move = None
+    async def stop(self) -> None:
+        """Stop searching, until `schedule_search` or `start_search` is called again."""
+        await cancel_tasks(self._search_task)
+        self._search_task = None
         if self._timer is not None:
             self._timer.cancel()
-        if self._search_task is not None:
-            self._search_task.cancel()
-            await asyncio.gather(self._search_task, return_exceptions=True)
 
     def list_foreign_addresses(self) -> list[str]:
         """Return the given addresses that no member has. They belong to another site, or are aliases in DNS."""
@@ -168,9 +166,7 @@ class PrimaryTracker:
                         if answers and grace.when() is None:
                             grace.reschedule(asyncio.get_running_loop().time() + grace_s)
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_tasks(*tasks)
         survey.clusters = _keep_newest([answers[address] for address in self._router.seeds if address in answers])
         return survey
 
@@ -183,7 +179,7 @@ class PrimaryTracker:
 
     def start_search(self) -> asyncio.Task[bool] | None:
         """Search in the background. Concurrent callers share the returned task. None: this client never moves."""
-        if self._move is None:
+        if self._move is None or self._connections.is_closed:
             return None
         if self._search_task is None or self._search_task.done():
             self._search_task = asyncio.create_task(self._search(self._move))
@@ -199,6 +195,7 @@ class PrimaryTracker:
             if remaining_s <= 0 or (search := self.start_search()) is None:
                 break
             await asyncio.wait({search}, timeout=remaining_s)
+            self._connections.check_usable()
             if not (expects_promotion and self._has_other_site()):
                 break
             if search.done() and search.result():

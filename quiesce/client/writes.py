@@ -11,6 +11,7 @@ is sent to a new primary only if the old primary has certainly not applied it.
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Sequence
@@ -19,6 +20,7 @@ from typing import cast
 
 from quiesce import reasons
 from quiesce.client.calls import LOST_ATTEMPT, CallDispatcher, RetryState, describe_failure, is_outcome_ambiguous
+from quiesce.client.connections import cancel_tasks
 from quiesce.client.routing import RoutingTarget
 from quiesce.errors import (
     FINAL_OUTCOME_FIELD,
@@ -130,7 +132,9 @@ class SessionWriter:
         self._settle_task: asyncio.Task[None] | None = None
         # Why the last attempt to settle them failed.
         self._settle_error: QuiesceError | None = None
-        self._closed = False
+        # The process to which the session belongs.
+        self._pid = os.getpid()
+        calls.connections.call_before_disconnect(self._leave_loop)
 
     async def write(
         self,
@@ -210,7 +214,7 @@ class SessionWriter:
                 if pending.open:
                     # The caller has received OutcomeUnknown, or has cancelled the call.
                     self._abandoned_writes.add(pending)
-                    if not self._closed:
+                    if not self._calls.connections.is_closed:
                         self._start_settle_task()
                 self._wake_waiting_writes()
 
@@ -221,6 +225,7 @@ class SessionWriter:
             EarlierWriteOpen: a write could not be settled within the time of the call.
             NotAuthenticated, WrongCluster: the cluster refuses all calls of this client.
         """
+        self._drop_inherited_session()
         while self._abandoned_writes:
             remaining_s = attempts.started_s + attempts.timeout_s - time.monotonic()
             if remaining_s <= 0:
@@ -229,6 +234,7 @@ class SessionWriter:
                 )
             settle_task = self._start_settle_task()
             await asyncio.wait({settle_task}, timeout=remaining_s)
+            self._calls.connections.check_usable()
             if settle_task.done():
                 settle_task.result()
                 refusal = self._settle_error.__cause__ if isinstance(self._settle_error, FailedAfterChange) else None
@@ -239,13 +245,26 @@ class SessionWriter:
                     seconds = f"{time.monotonic() - attempts.started_s:.3g}"
                     raise reasons.earlier_write_open(seconds=seconds, detail=refusal.message())
 
-    async def close(self) -> None:
-        """Cancel the tasks that open a session or settle writes."""
-        self._closed = True
-        tasks = [task for task in (self._open_task, self._settle_task) if task is not None]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+    def _drop_inherited_session(self) -> None:
+        """After a fork, leave the session and its open writes to the parent.
+
+        If two processes used the same sequence number, the cluster would take the second write for a retry of the
+        first, and acknowledge it without applying it.
+        """
+        if self._pid != os.getpid():
+            self._pid = os.getpid()
+            self._session = None
+            self._abandoned_writes.clear()
+
+    async def _leave_loop(self) -> None:
+        """Cancel the tasks that open a session or settle writes. The next call starts them again."""
+        await cancel_tasks(self._open_task, self._settle_task)
+        self._open_task = None
+        self._settle_task = None
+        if self._calls.connections.is_closed:
+            # Writes that wait for a sequence number must learn that the client is closed.
+            self._session = None
+            self._wake_waiting_writes()
 
     async def _resolve_write_outcome(self, pending: _PendingWrite, call_attempts: RetryState) -> WriteResponse:
         """Settle a write in the rest of its time, and return its answer.
@@ -305,8 +324,7 @@ class SessionWriter:
 
     def _start_settle_task(self) -> asyncio.Task[None]:
         """Return the task that settles the open numbers. Concurrent callers share one task."""
-        if self._closed:
-            raise RuntimeError("the client is closed")
+        self._calls.connections.check_usable()
         if self._settle_task is None or self._settle_task.done():
             self._settle_task = asyncio.create_task(self._settle_abandoned_writes())
         return self._settle_task
@@ -370,10 +388,12 @@ class SessionWriter:
 
     async def _wait_for_session(self, attempts: RetryState) -> None:
         """Wait until there is a session. Writes that begin together share one."""
+        self._calls.connections.check_usable()
         if self._open_task is None or self._open_task.done():
             self._open_task = asyncio.create_task(self._open_session())
         open_task = self._open_task
         await asyncio.wait({open_task}, timeout=attempts.check_remaining_s(time.monotonic()))
+        self._calls.connections.check_usable()
         if open_task.done() and (error := open_task.result()) is not None:
             if not isinstance(error, NoAnswer):
                 raise error

@@ -5,10 +5,12 @@ A temporary id has a position below -1. See docs/decisions/0110-transactions.md.
 
 from __future__ import annotations
 
+import functools
 import itertools
+import os
 import re
 import secrets
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from quiesce.records.types import RID
 
@@ -18,13 +20,20 @@ _TEMPORARY_ID = r"#-?[0-9]{1,5}:-[0-9]{1,19}"
 # A whole JSON string. After a backslash, the first quote would be a part of a longer string.
 _QUOTED_ID = re.compile(rb'"(?<!\\")(%b)"' % _TEMPORARY_ID.encode())
 _ALLOCATED_POSITIONS = range(-(10**13) + 1, -(10**12) + 1)
-# The start is random, so that an id equals no stored text, and no id that another process has shown to its user.
-_next_positions = itertools.count(_ALLOCATED_POSITIONS.start + secrets.randbelow(len(_ALLOCATED_POSITIONS) // 2))
+
+
+@functools.cache
+def _get_position_counter(_pid: int) -> Iterator[int]:
+    """Return the counter of a process. A forked child gets its own.
+
+    The start is random, so that an id equals no stored text, and no id that another process has shown to its user.
+    """
+    return itertools.count(_ALLOCATED_POSITIONS.start + secrets.randbelow(len(_ALLOCATED_POSITIONS) // 2))
 
 
 def allocate_temporary_id(cluster: int) -> RID:
     """Return a new temporary id for a record that will be created in this record cluster."""
-    return RID(cluster, next(_next_positions))
+    return RID(cluster, next(_get_position_counter(os.getpid())))
 
 
 def is_allocated_id(rid: RID) -> bool:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from quiesce.client import Client
-from quiesce.client.blocking import Blocking, LoopThread, make_blocking_iterator, make_blocking_method
+from quiesce.client.blocking import Blocking, make_blocking_iterator, make_blocking_method
+from quiesce.client.loop_thread import LoopThread
 from quiesce_core.server.daemon_client import DaemonAdmin, DaemonClient
 from tests.support.cleanup import call_after_test
 

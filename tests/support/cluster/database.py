@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Self
 
 from quiesce.client import WriteResult
-from quiesce.client.blocking import LoopThread
+from quiesce.client.loop_thread import LoopThread
 from quiesce.client.statements import ClientDatabase, ClientView
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Record

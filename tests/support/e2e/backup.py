@@ -9,8 +9,8 @@ from typing import Any
 
 from coordinator.state.jobs import decode_job
 from quiesce import Client
-from quiesce.client.blocking import run_coroutine
 from quiesce.client.connections import ConnectionPool
+from quiesce.client.loop_thread import run_coroutine
 from quiesce.errors import QuiesceError
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1 import backup_pb2, job_pb2, node_pb2

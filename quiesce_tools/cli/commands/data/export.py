@@ -14,7 +14,7 @@ import click
 
 from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.client.blocking import run_coroutine
+from quiesce.client.loop_thread import run_coroutine
 from quiesce.records.schema import Schema
 from quiesce.text import escape_to_single_line, format_amount, format_size
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget

@@ -21,7 +21,7 @@ import click
 import msgspec
 
 from quiesce.client import AsyncClient, AsyncCoordinator
-from quiesce.client.blocking import run_coroutine
+from quiesce.client.loop_thread import run_coroutine
 from quiesce.errors import DeadlineExceeded, FileUnusable, InvalidRequest, QuiesceError, Unavailable
 from quiesce.text import format_amount
 from quiesce.v1.orientdb_pb2 import ImportResponse, ImportSettings

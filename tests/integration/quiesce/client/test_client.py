@@ -18,8 +18,9 @@ from grpc.aio import AioRpcError, Metadata
 from quiesce import reasons
 from quiesce.client import AsyncClient, AsyncCoordinator, Client, writes
 from quiesce.client import calls as calls_module
-from quiesce.client.blocking import Blocking, LoopThread, make_blocking_iterator, run_coroutine
+from quiesce.client.blocking import Blocking, make_blocking_iterator
 from quiesce.client.connections import ConnectionPool
+from quiesce.client.loop_thread import LoopThread, run_coroutine
 from quiesce.client.results import WriteResult
 from quiesce.errors import (
     BatchTooLarge,

@@ -1,0 +1,159 @@
+"""Stops gRPC before the process forks or exits.
+
+`grpc.aio` runs a poller thread for as long as any channel or call object exists, even a closed one. A child that is
+forked meanwhile hangs or aborts when it uses gRPC (grpc/grpc#31885), and the thread can crash Python's finalization
+(python/cpython#124878). When the last such object is freed, gRPC shuts down completely, and can start again later.
+
+So idle clients release their threads and channels before a fork, and reconnect on their next call. If gRPC cannot be
+stopped, the parent continues undisturbed, and the child refuses to touch gRPC.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import os
+import threading
+import time
+import weakref
+from typing import Protocol
+
+from quiesce.errors import UnsafeFork
+
+# How long a fork waits for the calls of other threads.
+_CALL_WAIT_S = 1.0
+_POLL_INTERVAL_S = 0.002
+
+
+class GrpcUser(Protocol):
+    """Something that keeps gRPC running: a connection pool, or the thread of a blocking client."""
+
+    def prevents_fork(self) -> bool:
+        """Return whether it is in use for an unknown time, as by an open stream."""
+
+    def has_running_calls(self) -> bool:
+        """Return whether it is in use by calls that will probably end soon."""
+
+    def release(self) -> None:
+        """Stop using gRPC, if the current thread can bring that about."""
+
+
+class ProcessState:
+    """What uses gRPC in this process."""
+
+    def __init__(self) -> None:
+        # Held during a fork, so that no blocking call begins. Signal handlers and finalizers may enter it again.
+        self.fork_lock = threading.RLock()
+        self.is_exiting = False
+        # The process in which gRPC runs. Some servers fork without Python's hooks, so only this id is reliable.
+        self._owner_pid: int | None = None
+        # Not a WeakSet, which cannot be copied while another thread adds to it.
+        self._users: set[weakref.ref[GrpcUser]] = set()
+
+    def is_grpc_inherited(self) -> bool:
+        """Return whether this process was forked while gRPC was running."""
+        return self._owner_pid not in (None, os.getpid())
+
+    def check_grpc_usable(self) -> None:
+        """Raise UnsafeFork if this process must not touch gRPC."""
+        if self.is_grpc_inherited():
+            raise UnsafeFork(parent_pid=self._owner_pid)
+
+    def add_user(self, user: GrpcUser) -> None:
+        """Record that `user` is about to use gRPC."""
+        self._users.add(weakref.ref(user, self._users.discard))
+        self._owner_pid = os.getpid()
+
+    def remove_user(self, user: GrpcUser) -> None:
+        """Record that `user` no longer uses gRPC."""
+        self._users.discard(weakref.ref(user))
+
+    def prepare_fork(self) -> None:
+        """Stop gRPC if all clients are idle."""
+        self.fork_lock.acquire()
+        if self.is_grpc_inherited():
+            return
+        if self._wait_until_idle():
+            self._stop_grpc()
+        # Cleared before the check, so that the id stays set if another thread adds a user at this moment.
+        self._owner_pid = None
+        if self._users or _is_poller_running():
+            self._owner_pid = os.getpid()
+
+    def resume_parent(self) -> None:
+        """Let the calls continue that have waited for the fork."""
+        self.fork_lock.release()
+
+    def resume_child(self) -> None:
+        """Separate the child from the threads and connections of its parent."""
+        self.fork_lock = threading.RLock()
+        self._leak_inherited_users()
+
+    def prepare_exit(self) -> None:
+        """Cancel all calls, and stop gRPC for good."""
+        if self.is_grpc_inherited():
+            self._leak_inherited_users()
+            return
+        with self.fork_lock:
+            self.is_exiting = True
+        self._stop_grpc()
+
+    def _list_users(self) -> list[GrpcUser]:
+        return [user for reference in self._users.copy() if (user := reference()) is not None]
+
+    def _wait_until_idle(self) -> bool:
+        deadline_s = time.monotonic() + _CALL_WAIT_S
+        while True:
+            # In this order, because a call may open a stream just before it ends.
+            has_calls = any(user.has_running_calls() for user in self._list_users())
+            if any(user.prevents_fork() for user in self._list_users()):
+                return False
+            if not has_calls:
+                return True
+            if time.monotonic() >= deadline_s:
+                return False
+            time.sleep(_POLL_INTERVAL_S)
+
+    def _stop_grpc(self) -> None:
+        for user in self._list_users():
+            user.release()
+        if self._users or not _is_poller_running():
+            return
+        # Finished calls are in reference cycles. Preforking servers often freeze all objects, including this garbage.
+        gc.collect()
+        if _is_poller_running() and gc.get_freeze_count():
+            gc.unfreeze()
+            gc.collect()
+            gc.freeze()
+
+    def _leak_inherited_users(self) -> None:
+        """Keep the parent's objects alive even at exit, because their finalizers would use the parent's sockets."""
+        if users := self._list_users():
+            import ctypes
+
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(users))
+
+
+def _is_poller_running() -> bool:
+    """Return whether `grpc.aio` runs, for us or for another library. Its thread is the only sign that grpcio gives."""
+    return any(thread.name.endswith("(_poll_wrapper)") for thread in threading.enumerate())
+
+
+class _LastExitHandler:
+    """Runs after all `atexit` handlers, which may still use clients, in whatever order they were registered.
+
+    Python frees the arguments of the handlers after it has called the last one, and before it stops daemon threads.
+    """
+
+    def __del__(self) -> None:
+        # `multiprocessing` also discards the handlers at the start of a child.
+        if not threading.main_thread().is_alive():
+            process.prepare_exit()
+
+
+process = ProcessState()
+atexit.register(lambda _handler: None, _LastExitHandler())
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(
+        before=process.prepare_fork, after_in_parent=process.resume_parent, after_in_child=process.resume_child
+    )

@@ -1,0 +1,210 @@
+"""The event loop in which a blocking client runs its asynchronous client.
+
+The loop and its thread start with the first call. They end when the client is closed or dropped, and before the process
+forks or exits. A ConnectionPool disconnects when its loop ends, so ending the loop releases everything.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import threading
+import weakref
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator
+from concurrent.futures import Future
+from contextvars import Context
+from typing import Any, NoReturn, TypeVar
+
+from quiesce.client.lifecycle import process
+from quiesce.errors import ClientClosed
+
+Result = TypeVar("Result")
+
+# Cleaning up needs no answer from a server. It takes this long only if the application's token function hangs.
+_CLEANUP_TIMEOUT_S = 10.0
+# How long the calls of a closed client get to raise their own errors, before they are cancelled.
+_CLOSE_GRACE_S = 1.0
+
+
+class ClientLoop(asyncio.SelectorEventLoop):
+    """An event loop that drops callbacks after it is closed.
+
+    All loops of a process share gRPC's queue of results. The result of a cancelled call can arrive after its client is
+    closed. The loop of another client then forwards it, and would log "Event loop is closed" with a traceback.
+    """
+
+    def call_soon_threadsafe(  # type: ignore[override]
+        self, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> asyncio.Handle:
+        """Schedule a callback from another thread, or drop it if the loop is closed."""
+        try:
+            return super().call_soon_threadsafe(callback, *args, context=context)
+        except RuntimeError:
+            if not self.is_closed():
+                raise
+            return asyncio.Handle(callback, args, self, context)
+
+
+def run_coroutine(coroutine: Coroutine[Any, Any, Result]) -> Result:
+    """Run a coroutine like `asyncio.run`. Use this for an asynchronous client while other clients are open."""
+    with asyncio.Runner(loop_factory=ClientLoop) as runner:
+        return runner.run(coroutine)
+
+
+class _RunningLoop:
+    """An event loop and its daemon thread, from their start to their end."""
+
+    def __init__(self, owner: LoopThread) -> None:
+        self.is_stopping = False
+        self.calls: set[Future[Any]] = set()
+        self.cleanups: set[Future[Any]] = set()
+        self._iterators = owner.open_iterators
+        self._loop = ClientLoop()
+        self._stop_requested = asyncio.Event()
+        # Reentrant, because the garbage collector can run a finalizer at any point.
+        self._lock = threading.RLock()
+        self._thread = threading.Thread(target=self._run_loop, name="quiesce-client", daemon=True)
+        self._owner = weakref.ref(owner, lambda _: self._request_stop())
+        process.add_user(self)
+        self._thread.start()
+
+    def _run_loop(self) -> None:
+        try:
+            with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+                runner.run(self._stop_requested.wait())
+        finally:
+            self.is_stopping = True
+            process.remove_user(self)
+
+    def submit(self, coroutine: Coroutine[Any, Any, Result]) -> Future[Result] | None:
+        """Schedule a coroutine. Return None if the loop accepts no more work."""
+        if self.is_stopping or process.is_grpc_inherited():
+            return None
+        with self._lock:
+            return None if self.is_stopping else asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+
+    def wait_for(self, futures: set[Future[Any]], timeout_s: float) -> None:
+        """Wait for work in the loop, unless the caller is a finalizer that runs in the loop itself."""
+        if futures and threading.current_thread() is not self._thread:
+            concurrent.futures.wait(futures.copy(), timeout_s)
+
+    def prevents_fork(self) -> bool:
+        """Return whether an iterator is open, which the end of the loop would cut short."""
+        return bool(self._iterators) or threading.current_thread() is self._thread
+
+    def has_running_calls(self) -> bool:
+        """Return whether a thread waits for a call. First let the streams of finished statements close."""
+        self.wait_for(self.cleanups, _CLOSE_GRACE_S)
+        return any(not call.done() for call in self.calls.copy())
+
+    def release(self) -> None:
+        """Cancel all work in the loop, and wait for the end of the thread."""
+        self._request_stop()
+        if threading.current_thread() is not self._thread:
+            self._thread.join(_CLEANUP_TIMEOUT_S)
+
+    def _request_stop(self) -> None:
+        if self.is_stopping or process.is_grpc_inherited():
+            return
+        with self._lock:
+            self.is_stopping = True
+            self._loop.call_soon_threadsafe(self._stop_requested.set)
+
+
+class LoopThread:
+    """Runs coroutines for other threads, in an event loop that it starts on demand."""
+
+    def __init__(self) -> None:
+        self.open_iterators: set[AsyncIterator[Any]] = set()
+        self._running: _RunningLoop | None = None
+        self._closed = False
+
+    def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
+        """Run a coroutine in the loop, and wait for its result.
+
+        Raises:
+            ClientClosed: the client was closed before or during the call.
+            UnsafeFork: this process cannot use gRPC.
+        """
+        future = None
+        try:
+            process.check_grpc_usable()
+            with process.fork_lock:
+                running = self._ensure_running()
+                future = running.submit(coroutine) or _raise_closed()
+                running.calls.add(future)
+            return future.result()
+        except BaseException as error:
+            if future is None:
+                coroutine.close()
+                raise
+            # Ctrl-C in the waiting thread must not leave the call running.
+            future.cancel()
+            if running.is_stopping and isinstance(error, concurrent.futures.CancelledError):
+                _raise_closed()
+            raise
+        finally:
+            if future is not None:
+                running.calls.discard(future)
+
+    def _ensure_running(self) -> _RunningLoop:
+        if self._closed or process.is_exiting:
+            _raise_closed()
+        if self._running is None or self._running.is_stopping:
+            self._running = _RunningLoop(self)
+        return self._running
+
+    def start(self, coroutine: Coroutine[Any, Any, object], *, wait: bool = False) -> None:
+        """Run a coroutine that cleans up. This is safe in finalizers: it does nothing if the loop has ended."""
+        running = self._running
+        if running is None or (future := running.submit(coroutine)) is None:
+            coroutine.close()
+            return
+        running.cleanups.add(future)
+        future.add_done_callback(running.cleanups.discard)
+        if wait:
+            running.wait_for({future}, _CLEANUP_TIMEOUT_S)
+
+    def iterate(self, stream: AsyncIterator[Result]) -> Generator[Result, None, None]:
+        """Yield the items of an asynchronous stream."""
+
+        async def read_next_item() -> Result:
+            return await anext(stream)
+
+        self.open_iterators.add(stream)
+        try:
+            while True:
+                try:
+                    item = self.run(read_next_item())
+                except StopAsyncIteration:
+                    return
+                yield item
+        finally:
+            self.start(_close_stream(stream), wait=True)
+            self.open_iterators.discard(stream)
+
+    def close(self) -> None:
+        """Stop the loop and its thread, and refuse further calls."""
+        if process.is_exiting or process.is_grpc_inherited():
+            return
+        with process.fork_lock:
+            self._closed = True
+        if self._running is not None:
+            self._running.wait_for(self._running.calls, _CLOSE_GRACE_S)
+            self._running.release()
+
+
+async def _close_stream(stream: AsyncIterator[Any]) -> None:
+    # After Ctrl-C the cancelled step may still be running, and a running generator cannot be closed.
+    while getattr(stream, "ag_running", False):  # noqa: ASYNC110 - there is no event to wait for
+        await asyncio.sleep(0.001)
+    close = getattr(stream, "aclose", None)
+    if close is not None:
+        await close()
+
+
+def _raise_closed() -> NoReturn:
+    if process.is_exiting and threading.current_thread() is not threading.main_thread():
+        # Python is about to stop this daemon thread anyway. SystemExit ends it without a traceback.
+        raise SystemExit
+    raise ClientClosed from None

@@ -1,0 +1,111 @@
+"""Applications can fork, start subprocesses, and exit without closing their clients.
+
+EXIT_TEST_PROGRAMS sets the number of programs in the long tests.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import signal
+import subprocess
+import sys
+import sysconfig
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from scripts.harness.cluster import Cluster
+from scripts.harness.paths import ROOT
+from tests.support.e2e.people import DATABASE, make_database
+from tests.support.e2e.pythons import python_with_quiesce
+
+PROGRAMS_FILE = ROOT / "tests/support/client/process_programs.py"
+EXIT_PROGRAMS = (
+    "exit_after_calls",
+    "exit_with_open_iterators",
+    "exit_with_daemon_threads",
+    "exit_with_handler",
+    "exit_after_asyncio_run",
+    "exit_with_paused_loop",
+)
+LONG_RUN_PROGRAMS = int(os.environ.get("EXIT_TEST_PROGRAMS", "1000"))
+LONG_RUN_MARKS = (pytest.mark.long, pytest.mark.timeout(3_600))
+HANG_S = 20
+
+
+@pytest.fixture(scope="module", autouse=True)
+def database(cluster: Cluster) -> None:
+    with cluster.client() as client:
+        make_database(client, 2_000)
+        client.database(DATABASE).create_class("Note")
+
+
+def run_program(cluster: Cluster, name: str, python: str = sys.executable) -> tuple[int, str]:
+    """Return the exit code and the output of a program. It runs with gRPC's defaults, unlike the tests."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("GRPC_")}
+    with subprocess.Popen(
+        [python, "-X", "faulthandler", PROGRAMS_FILE, name, cluster.addresses, cluster.coordinator_address],
+        env=environment | {"PYTHONPATH": str(ROOT)},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        start_new_session=True,
+    ) as program:
+        try:
+            output, _ = program.communicate(timeout=HANG_S)
+        except subprocess.TimeoutExpired:
+            # The program and its children print where they hang.
+            os.killpg(program.pid, signal.SIGABRT)
+            output, _ = program.communicate(timeout=HANG_S)
+    return program.returncode, output
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "fork_before_first_call",
+        "fork_after_calls",
+        "fork_after_close",
+        "fork_after_asyncio_run",
+        "fork_process_pool",
+        "start_subprocesses",
+        "drop_clients",
+        "close_during_calls",
+        "close_during_async_calls",
+    ],
+)
+def test_program_succeeds_silently(cluster: Cluster, name: str) -> None:
+    code, output = run_program(cluster, name)
+    assert (code, output) == (0, ""), output
+
+
+@pytest.mark.parametrize("name", ["unsafe_fork_in_transaction", "unsafe_fork_in_event_loop"])
+def test_unsafe_fork_fails_in_the_child_and_spares_the_parent(cluster: Cluster, name: str) -> None:
+    code, output = run_program(cluster, name)
+    assert code == 0, output
+    assert "Traceback" not in output
+
+
+@pytest.mark.parametrize(
+    ("version", "count"),
+    [
+        pytest.param(sysconfig.get_python_version(), len(EXIT_PROGRAMS), id="sample"),
+        pytest.param("3.11", LONG_RUN_PROGRAMS, id="oldest", marks=LONG_RUN_MARKS),
+        pytest.param("3.14", LONG_RUN_PROGRAMS, id="newest", marks=LONG_RUN_MARKS),
+    ],
+)
+def test_programs_exit_without_close_beside_a_busy_process(cluster: Cluster, version: str, count: int) -> None:
+    python = python_with_quiesce(version)
+    names = list(itertools.islice(itertools.cycle(EXIT_PROGRAMS), count))
+    with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as busy, ThreadPoolExecutor(3) as pool:
+        try:
+            results = list(pool.map(lambda name: run_program(cluster, name, python), names))
+        finally:
+            busy.kill()
+    failures = [
+        f"{name}: exit code {code}\n{output}"
+        for name, (code, output) in zip(names, results, strict=True)
+        if code or output
+    ]
+    assert not failures, f"{len(failures)} of {count} programs failed:\n" + "\n".join(failures[:10])
