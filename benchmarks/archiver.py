@@ -45,7 +45,7 @@ def measure_lags(site: Site) -> list[float]:
         def write() -> list[tuple[int, float]]:
             answers = []
             while time.monotonic() < deadline_s:
-                written = client.write(DATABASE, [create({"text": "x" * 280}, class_name=_CLASS)])
+                written = client.database(DATABASE).write([create({"text": "x" * 280}, class_name=_CLASS)])
                 answers.append((written.log_index, time.monotonic()))
             return answers
 
@@ -76,7 +76,7 @@ def catch_up(site: Site) -> float:
     ):
         coordinator.policies.pause(CONTINUOUS_POLICY)
         for _ in range(BACKLOG_MIB):
-            client.write(DATABASE, batch)
+            client.database(DATABASE).write(batch)
         began_s = time.monotonic()
         coordinator.policies.resume(CONTINUOUS_POLICY)
     wait_until_restorable(cluster)
@@ -96,7 +96,7 @@ def run(directory: Path) -> None:
     """Measure, and compare with the goals."""
     with open_site(directory, 1_000) as site:
         with site.cluster.client() as client:
-            client.create_class(DATABASE, _CLASS)
+            client.database(DATABASE).create_class(_CLASS)
         turn_on(site.cluster)
         lags_s = measure_lags(site)
         peak_bytes = read_peak_bytes(find_archiver(site.cluster.coordinator) or 0)

@@ -38,7 +38,7 @@ async def write_until(
     random, counts, slots, due_s = Random(1), Counter[RID](), asyncio.Semaphore(_MAX_OPEN_WRITES), time.monotonic()
 
     async def increment(rid: RID) -> None:
-        await client.change(database, rid, lambda fields: {**fields, "seen": fields["seen"] + 1})
+        await client.database(database).change(rid, lambda fields: {**fields, "seen": fields["seen"] + 1})
         counts[rid] += 1
         slots.release()
 
@@ -56,17 +56,18 @@ async def measure_undo(cluster: Cluster, record_count: int, *, deletes_vertex: b
     database = f"shop{record_count}"
     with cluster.client() as client:
         client.create_database(database)
-        client.command(database, "CREATE CLASS Person EXTENDS V")
-        client.command(database, "CREATE CLASS Knows EXTENDS E")
+        handle = client.database(database)
+        handle.command("CREATE CLASS Person EXTENDS V")
+        handle.command("CREATE CLASS Knows EXTENDS E")
         operations = [create({"price": 4, "seen": 0}, class_name="Person")] * record_count
-        rids, mistake = [written.rid for written in client.write(database, operations)], "UPDATE Person SET price = 0"
+        rids, mistake = [written.rid for written in handle.write(operations)], "UPDATE Person SET price = 0"
         if deletes_vertex:
-            hub = client.command(database, "CREATE VERTEX V").records[0].rid
+            hub = handle.command("CREATE VERTEX V").records[0].rid
             for skip in range(0, record_count, 500):
-                client.command(database, f"CREATE EDGE Knows FROM {hub} TO (SELECT FROM Person SKIP {skip} LIMIT 500)")
+                handle.command(f"CREATE EDGE Knows FROM {hub} TO (SELECT FROM Person SKIP {skip} LIMIT 500)")
             mistake = f"DELETE VERTEX {hub}"
         expected = _read_graph(client, database)
-        statement = format_statement_id(client.command(database, mistake).statement_ids[0])
+        statement = format_statement_id(handle.command(mistake).statement_ids[0])
         options = ("--allow-steps", "--yes", "--output=json", "--coordinator", cluster.coordinator_address)
         async with AsyncClient(cluster.addresses) as writer:
             began_s = time.monotonic()
@@ -107,5 +108,5 @@ def _read_graph(client: Client, database: str) -> dict[RID, dict[str, object]]:
         record.rid: {
             name: sorted(value, key=str) if isinstance(value, LinkBag) else value for name, value in record.items()
         }
-        for record in client.scan(database)
+        for record in client.database(database).scan()
     }

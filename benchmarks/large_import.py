@@ -34,7 +34,7 @@ def run(directory: Path, *, records: int = RECORDS, cases: dict[str, list[str]] 
                 database = f"graph{number}"
                 print(f"{name}: {_measure(cluster, file, database, records, options)}", flush=True)
                 with cluster.client() as client:
-                    if database in [one.name for one in client.list_databases()]:
+                    if database in [one.name for one in client.raw.list_databases()]:
                         client.drop_database(database)
 
 

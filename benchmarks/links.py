@@ -231,9 +231,9 @@ class _Quiesce(_System):
         self._cluster.start()
         with self._cluster.client() as client:
             client.create_database(DATABASE)
-            client.create_class(DATABASE, CLASS)
+            client.database(DATABASE).create_class(CLASS)
             for bodies in _generate_megabytes(data_mb):
-                client.write(DATABASE, [create(body, class_name=CLASS) for body in bodies])
+                client.database(DATABASE).write([create(body, class_name=CLASS) for body in bodies])
 
     def begin_round(self, bytes_per_s: float = math.inf, connection_bytes_per_s: float = math.inf) -> None:
         """Also restart the coordinator and the node. A daemon of the harness dies with the thread that started it."""

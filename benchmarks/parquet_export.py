@@ -53,12 +53,12 @@ def run(directory: Path, *, count: int = RECORDS, rounds: int = ROUNDS) -> None:
 def _fill_database(cluster: Cluster, count: int) -> None:
     with cluster.client() as client:
         client.create_database(sample.DATABASE)
-        client.command(sample.DATABASE, f"CREATE CLASS {sample.CLASS}")
+        client.database(sample.DATABASE).command(f"CREATE CLASS {sample.CLASS}")
         for name, property_type in _PROPERTIES.items():
-            client.command(sample.DATABASE, f"CREATE PROPERTY {sample.CLASS}.{name} {property_type}")
+            client.database(sample.DATABASE).command(f"CREATE PROPERTY {sample.CLASS}.{name} {property_type}")
         for first in range(0, count, _BATCH_RECORDS):
             bodies = map(_build_body, range(first, min(first + _BATCH_RECORDS, count)))
-            client.write(sample.DATABASE, [records.create(body, class_name=sample.CLASS) for body in bodies])
+            client.database(sample.DATABASE).write([records.create(body, class_name=sample.CLASS) for body in bodies])
 
 
 def _build_body(number: int) -> bytes:

@@ -60,10 +60,11 @@ def run(directory: Path) -> None:
 
 def _write_day(site: Site) -> None:
     with site.cluster.client() as client, ThreadPoolExecutor(32) as pool:
-        client.command(DATABASE, "CREATE CLASS Visit")
+        database = client.database(DATABASE)
+        database.command("CREATE CLASS Visit")
         turn_on(site.cluster)
-        client.command(DATABASE, f"UPDATE CLUSTER:{VERTICES} SET mark = 0 LIMIT {_UPDATED_RECORDS}")  # noqa: S608
-        list(pool.map(lambda n: client.write(DATABASE, [create({"number": n}, class_name="Visit")]), range(FILES)))
+        database.command(f"UPDATE CLUSTER:{VERTICES} SET mark = 0 LIMIT {_UPDATED_RECORDS}")  # noqa: S608
+        list(pool.map(lambda n: database.write([create({"number": n}, class_name="Visit")]), range(FILES)))
     wait_until_restorable(site.cluster)
 
 

@@ -114,8 +114,8 @@ class Site:
         vertices = self.records * 3 // 10
         numbers = self.random.sample(range(self.records - 1), count)
         rids = [RID(VERTICES, number) if number < vertices else RID(EDGES, number - vertices) for number in numbers]
-        records = client.get(DATABASE, rids).values()
-        client.write(DATABASE, [update(record.rid, {**record, "mark": clock_ms()}) for record in records])
+        records = client.database(DATABASE).get(rids).values()
+        client.database(DATABASE).write([update(record.rid, {**record, "mark": clock_ms()}) for record in records])
         return rids
 
     def restore(self, snapshot_id: str, python_options: Sequence[str] = ()) -> Cost:

@@ -136,7 +136,7 @@ class ScaleRun:
         self, step: Callable[[AsyncClient, StepResult], Coroutine[None, None, None]], result: StepResult
     ) -> None:
         async def run_and_save() -> None:
-            async with AsyncClient(_NODE, timeout_s=_TIMEOUT_S) as client:
+            async with AsyncClient(_NODE, timeout=_TIMEOUT_S) as client:
                 task = asyncio.create_task(step(client, result))
                 try:
                     while not (await asyncio.wait([task], timeout=_SAVE_INTERVAL_S))[0]:
@@ -150,33 +150,34 @@ class ScaleRun:
         result.note = f"the store has {sum_bytes(self._cluster / 'node-1' / 'store') / 1e6:,.0f} MB"
 
     async def _load(self, client: AsyncClient, result: StepResult) -> None:
-        database = await client.create_database(DATABASE, importing=True, request_id="scale")
+        database = await client.raw.create_database(DATABASE, importing=True, request_id="scale")
         if database.state == DATABASE_STATE_ONLINE:
             return
         if all(cluster.id != _CLUSTER for cluster in database.clusters):
             definition = ClassDefinition(name=CLASS, cluster_ids=[_CLUSTER], default_cluster_id=_CLUSTER)
             record_cluster = RecordCluster(id=_CLUSTER, name="item")
             changes = [SchemaChange(create_cluster=record_cluster), SchemaChange(create_class=definition)]
-            await client.alter_schema(DATABASE, changes)
+            await client.raw.alter_schema(DATABASE, changes)
         # The number of records after each write. A repeated write changes nothing.
         writes: dict[int, asyncio.Task[Any]] = {}
         for start in range(result.records, self.records, _BATCH_RECORDS):
             numbers = range(start, min(start + _BATCH_RECORDS, self.records))
             fill = Fill(cluster=_CLUSTER, kind=RECORD_KIND_DOCUMENT, positions=numbers, versions=[1] * len(numbers))
             fill.bodies.extend(map(encode_record, numbers))
-            writes[numbers.stop] = asyncio.create_task(client.write(DATABASE, [Operation(fill=fill)]))
+            writes[numbers.stop] = asyncio.create_task(client.database(DATABASE).write([Operation(fill=fill)]))
             while len(writes) >= (1 if numbers.stop == self.records else _BATCHES_IN_FLIGHT):
                 await writes.pop(oldest := min(writes))
                 result.records = oldest
-        await client.publish_database(DATABASE)
+        await client.raw.publish_database(DATABASE)
 
     async def _build_index(self, client: AsyncClient, result: StepResult) -> None:
-        await client.create_property(DATABASE, CLASS, "key", "LONG")
+        database = client.database(DATABASE)
+        await database.create_property(CLASS, "key", "LONG")
         # An interrupted run has left its index.
-        for index in (await client.database(DATABASE)).indexes:
-            await client.drop_index(DATABASE, index.name)
+        for index in (await client.raw.get_definition(DATABASE)).indexes:
+            await database.drop_index(index.name)
         result.seconds = result.processor_seconds = 0.0
-        await client.create_index(DATABASE, CLASS, ["key"], unique=True)
+        await database.create_index(CLASS, ["key"], unique=True)
 
     # --- steps that begin again
 
@@ -197,10 +198,12 @@ class ScaleRun:
         """Change the same records each time. After an interruption they get yet another text."""
         numbers = random.Random(1).sample(range(self.records), round(self.records * _CHANGED_SHARE))
         salt = random.randrange(1, len(_TEXTS))
-        with Client(_NODE, timeout_s=_TIMEOUT_S) as client:
+        with Client(_NODE, timeout=_TIMEOUT_S) as client:
             for start in range(0, len(numbers), _CHANGE_BATCH_RECORDS):
                 batch = numbers[start : start + _CHANGE_BATCH_RECORDS]
-                client.write(DATABASE, [update(RID(_CLUSTER, number), encode_record(number, salt)) for number in batch])
+                client.database(DATABASE).write(
+                    [update(RID(_CLUSTER, number), encode_record(number, salt)) for number in batch]
+                )
 
     def _restore(self, result: StepResult) -> None:
         """Restore one node. The command reads the store back, and compares it with the snapshot."""
@@ -287,7 +290,7 @@ def _wait_until_serving(process: subprocess.Popen[bytes]) -> None:
     deadline_s = time.monotonic() + _TIMEOUT_S
     while time.monotonic() < deadline_s and process.poll() is None:
         # The first start creates the certificates. Only a new client uses them.
-        with contextlib.suppress(QuiesceError), Client(_NODE, timeout_s=2) as client:
+        with contextlib.suppress(QuiesceError), Client(_NODE, timeout=2) as client:
             if client.admin.status(_NODE).serving == SERVING_STATE_SERVING:
                 return
         time.sleep(_SAMPLE_INTERVAL_S)

@@ -40,7 +40,7 @@ def write_batches(primary: Cluster, records: int) -> float:
     """Write at full speed, and return the seconds."""
     batch, began_s = build_batch(_BATCH_RECORDS), time.monotonic()
     with primary.client() as client, ThreadPoolExecutor(_WRITERS) as threads:
-        list(threads.map(lambda _: client.write(DATABASE, batch).log_index, range(records // _BATCH_RECORDS)))
+        list(threads.map(lambda _: client.database(DATABASE).write(batch).log_index, range(records // _BATCH_RECORDS)))
     return time.monotonic() - began_s
 
 
@@ -58,7 +58,7 @@ def open_sites(parent: Path, records: int, *, through_copy: bool) -> Iterator[tu
     ):
         with primary.client() as client:
             client.create_database(DATABASE)
-            client.create_class(DATABASE, CLASS)
+            client.database(DATABASE).create_class(CLASS)
         write_batches(primary, records)
         turn_on(primary)
         repository = primary.directory / "copy" if through_copy else primary.repository
@@ -81,7 +81,7 @@ def measure_lag_s(primary: Cluster, standby: Cluster, load_s: float) -> float:
     with primary.client() as writer, standby.client() as reader:
         while time.monotonic() < deadline_s + (120 if waiting else 0):
             if time.monotonic() < deadline_s:
-                waiting.append((writer.write(DATABASE, batch).log_index, time.monotonic()))
+                waiting.append((writer.database(DATABASE).write(batch).log_index, time.monotonic()))
             index = read_followed_index(reader, standby.members[1])
             while waiting and waiting[0][0] <= index:
                 lags_s.append(time.monotonic() - waiting.popleft()[1])
@@ -111,7 +111,7 @@ def measure_promotion_s(primary: Cluster, standby: Cluster) -> float:
     began_s = time.monotonic()
     run_command(standby, "standby", "promote", "--force", "--yes")
     with standby.client() as client:
-        client.write(DATABASE, build_batch(1))
+        client.database(DATABASE).write(build_batch(1))
     return time.monotonic() - began_s
 
 

@@ -55,11 +55,11 @@ class QuiesceSystem:
     async def _open(self) -> Self:
         self._stack.callback(self.cluster.stop)
         await asyncio.to_thread(self.cluster.start)
-        self.client = await self._stack.enter_async_context(AsyncClient(self.cluster.addresses, timeout_s=TIMEOUT_S))
+        self.client = await self._stack.enter_async_context(AsyncClient(self.cluster.addresses, timeout=TIMEOUT_S))
         coordinator = await self._stack.enter_async_context(AsyncCoordinator(self.cluster.coordinator_address))
         self.backups = coordinator.backups
         await self.client.create_database(DATABASE)
-        await self.client.create_class(DATABASE, CLASS)
+        await self.client.database(DATABASE).create_class(CLASS)
         return self
 
     async def __aexit__(
@@ -69,11 +69,11 @@ class QuiesceSystem:
 
     async def write_batch(self, numbers: Sequence[int], build_body: Callable[[int], bytes] = body) -> None:
         operations = [create(build_body(number), class_name=CLASS) for number in numbers]
-        answer = await self.client.write(DATABASE, operations)
+        answer = await self.client.database(DATABASE).write(operations)
         self._rids.update(zip(numbers, (record.rid for record in answer), strict=True))
 
     async def write(self, number: int) -> None:
-        await self.client.write(DATABASE, [create(body(number), class_name=CLASS)])
+        await self.client.database(DATABASE).write([create(body(number), class_name=CLASS)])
 
     def leader_pid(self) -> int:
         return self.cluster.nodes[self.cluster.leader()].pid
@@ -96,14 +96,16 @@ class QuiesceSystem:
         """Give records new bodies, by their numbers."""
 
         async def change(numbers: Sequence[int]) -> None:
-            await self.client.write(DATABASE, [update(self._rids[number], bodies[number]) for number in numbers])
+            await self.client.database(DATABASE).write(
+                [update(self._rids[number], bodies[number]) for number in numbers]
+            )
 
         await in_batches(change, list(bodies), BATCH)
 
     async def create_unique_index(self, class_name: str = CLASS) -> None:
-        await self.client.create_class(DATABASE, class_name)
-        await self.client.create_property(DATABASE, class_name, "number", "LONG")
-        await self.client.create_index(DATABASE, class_name, ["number"], unique=True)
+        await self.client.database(DATABASE).create_class(class_name)
+        await self.client.database(DATABASE).create_property(class_name, "number", "LONG")
+        await self.client.database(DATABASE).create_index(class_name, ["number"], unique=True)
 
     async def back_up(self, *, full: bool, drain: Drain.ValueType = DRAIN_AUTO, node_id: int = 0) -> Backup:
         """Take a backup. It ends when the replica serves again."""
@@ -126,8 +128,8 @@ class QuiesceSystem:
         new = Cluster(self._directory / "restored", size=1, await_restore=True, coordinator_options=options)
         try:
             await asyncio.to_thread(_restore_quiesce, new, backup.name)
-            async with AsyncClient(new.addresses, timeout_s=TIMEOUT_S) as client:
-                assert await client.get(DATABASE, [self._rids[number]])
+            async with AsyncClient(new.addresses, timeout=TIMEOUT_S) as client:
+                assert await client.database(DATABASE).get([self._rids[number]])
             return time.perf_counter() - began
         finally:
             await asyncio.to_thread(new.stop)

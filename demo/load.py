@@ -47,12 +47,12 @@ class Load:
         """Get five cities by id, or the cities of a country's link by index."""
         if self._random.random() < 0.7:
             ids = self._random.sample(self._cities, BATCH)
-            found = await self._client.get(self._database, ids)
+            found = await self._client.database(self._database).get(ids)
             if len(found) != BATCH:
                 raise AssertionError(f"cities are missing: {set(ids) - set(found)}")
         else:
             country = self._random.choice(self._countries)
-            await self._client.lookup(self._database, "City.country_name", [[country, "Springfield"]])
+            await self._client.database(self._database).lookup("City.country_name", [[country, "Springfield"]])
 
     async def write(self) -> None:
         """Change a batch of cities, or make some, or remove one that was made."""
@@ -77,11 +77,11 @@ class Load:
 
     async def _set_populations(self, ids: list[RID]) -> None:
         operations = []
-        for rid, record in (await self._client.get(self._database, ids)).items():
+        for rid, record in (await self._client.database(self._database).get(ids)).items():
             document = decode_document(record.body)
             document["population"] = self._random.randrange(1, 40_000_000)
             operations.append(update(rid, document, expected_version=record.version))
-        answer = await self._client.write(self._database, operations)
+        answer = await self._client.database(self._database).write(operations)
         self._note(answer, [operation.update.body for operation in operations])
 
     async def _make(self) -> None:
@@ -98,13 +98,13 @@ class Load:
             )
             for i in range(BATCH)
         ]
-        answer = await self._client.write(self._database, operations)
+        answer = await self._client.database(self._database).write(operations)
         self._note(answer, [operation.create.body for operation in operations])
         self._made += answer
 
     async def _remove(self) -> None:
         rid, version = self._made.pop(self._random.randrange(len(self._made)))
-        self._note(await self._client.write(self._database, [delete(rid, expected_version=version)]), [None])
+        self._note(await self._client.database(self._database).write([delete(rid, expected_version=version)]), [None])
 
     def _note(self, answer: WriteResult, bodies: Sequence[bytes | None]) -> None:
         for (rid, version), body in zip(answer, bodies, strict=True):
@@ -176,7 +176,7 @@ async def main() -> None:
     async with AsyncClient(options.cluster.split(",")) as client:
         places: dict[str, list[RID]] = {"City": [], "Country": []}
         for name, rids in places.items():
-            rids += [record.rid async for record in client.scan(options.database, class_name=name)]
+            rids += [record.rid async for record in client.database(options.database).scan(class_name=name)]
         load = Load(client, options.database, places["City"], places["Country"], options.seed)
         capacity = await closed_loop(load, seconds=2, in_flight=32)
         rate = capacity * options.share

@@ -45,9 +45,9 @@ def read_continuously() -> Iterator[None]:
 
     def read() -> None:
         with Client("127.0.0.1:7101") as client:
-            rid = next(iter(client.scan("world", class_name="Airport"))).rid
+            rid = next(iter(client.database("world").scan(class_name="Airport"))).rid
             while not stop.wait(0.005):
-                client.get("world", [rid])
+                client.database("world").get([rid])
 
     reader = threading.Thread(target=read)
     reader.start()

@@ -186,7 +186,7 @@ class HealthMonitor(ConditionsServicer):
 
     async def _read_databases(self) -> Sequence[Database]:
         try:
-            return await self._client.list_databases()
+            return await self._client.raw.list_databases()
         except ClusterReplaced:
             # Its databases need no more backups, and the condition `cluster-demoted` says why.
             return ()
@@ -247,7 +247,7 @@ class HealthMonitor(ConditionsServicer):
 
     async def _read_is_staging(self) -> bool:
         try:
-            system = await self._client.database(SYSTEM)
+            system = await self._client.raw.get_definition(SYSTEM)
         except UnknownDatabase:
             return False
         return any(definition.name == STAGING for definition in system.classes)

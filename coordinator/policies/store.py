@@ -64,7 +64,7 @@ class PolicyStore(ConfirmedDocumentStore[BackupPolicy]):
 
     async def check_database(self, name: str) -> None:
         """Raise UnknownDatabase if the cluster has no database with this name."""
-        await self._client.database(name)
+        await self._client.raw.get_definition(name)
 
     async def list_policies(self) -> list[StoredDocument[BackupPolicy]]:
         """Return all policies, sorted by name."""

@@ -75,7 +75,7 @@ async def run_follower(task: FollowerTask, parent: Parent[FollowerReport]) -> No
     async def read(call: Callable[[], Result]) -> Result:
         return await wait_for_repositories(asyncio.to_thread(call), [location], hang_s=_HANG_S, on_poll=report_wait)
 
-    async with DaemonClient(task.cluster, name="archive follower", timeout_s=_CALL_TIMEOUT_S) as client:
+    async with DaemonClient(task.cluster, name="archive follower", timeout=_CALL_TIMEOUT_S) as client:
         replication = await client.admin.get_replication()
         repository = await read(partial(open_repository, address, expected=task.protection, retry_limit=RetryLimit.JOB))
         archive, cursor = Archive(repository, replication.source.timeline_id), replication.cursor

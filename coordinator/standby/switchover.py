@@ -188,7 +188,7 @@ class StandbyService(StandbyServicer):
             await self._change_role(ChangeRoleRequest(promote=ChangeRoleRequest.Promotion()))
         replication = await self._admin.get_replication()
         if not request.dry_run:
-            databases = await self._client.list_databases(all=True)
+            databases = await self._client.raw.list_databases(all=True)
             for database in databases:
                 warnings += _describe_cut_statements(replication, database)
             warnings += _describe_unfinished_work(databases)
@@ -272,7 +272,7 @@ class StandbyService(StandbyServicer):
             keys = WorkKey(WorkKind.FOLLOW), WorkKey(WorkKind.CHECK_SOURCE)
             error = (await self._queue.load_results()).get_worst(*keys).error
             return f"it has reached position {reached} of {position}. {error}".rstrip(". ")
-        for database in await self._client.list_databases():
+        for database in await self._client.raw.list_databases():
             for index in database.indexes:
                 # Until the build ends, a write could store a duplicate that the primary would have refused.
                 if index.HasField("build") and not index.build.on_primary and plan_index(database.id, index).unique:

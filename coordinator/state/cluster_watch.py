@@ -91,7 +91,7 @@ async def _fetch_replacement_lineage(
 async def _fetch_lineage(client: AsyncClient, addresses: Sequence[str]) -> Lineage | None:
     # The new cluster refuses the old client.
     with contextlib.suppress(QuiesceError):
-        async with AsyncClient(addresses, timeout_s=_STATUS_TIMEOUT_S, **client.credentials) as new_client:
+        async with AsyncClient(addresses, timeout=_STATUS_TIMEOUT_S, **client.credentials) as new_client:
             return Lineage.from_member_list(await new_client.admin.members())
     return None
 

@@ -16,7 +16,6 @@ import structlog
 from quiesce import reasons, records
 from quiesce.client import AsyncClient
 from quiesce.errors import (
-    DatabaseExists,
     DuplicateKey,
     InvalidSchemaChange,
     OutcomeUnknown,
@@ -115,7 +114,7 @@ class DocumentStore(Generic[Value]):
             store, other_entry, other_value = joint_update
             operations.append(store.build_update(other_entry, other_value))
         try:
-            written = await self._client.write(SYSTEM, operations)
+            written = await self._client.database(SYSTEM).write(operations)
         except OutcomeUnknown:
             # If the document was written, return it. Otherwise a job would exist that no coordinator runs.
             with wrap_errors_after_change(_LOST_WRITE):
@@ -138,7 +137,7 @@ class DocumentStore(Generic[Value]):
         """
         store, other_entry, other_value = joint_update
         operations = [self.build_update(entry, value), store.build_update(other_entry, other_value)]
-        written = await self._client.write(SYSTEM, operations)
+        written = await self._client.database(SYSTEM).write(operations)
         other_entry.version, other_entry.value = written[1].version, other_value
         return StoredDocument(entry.rid, written[0].version, value)
 
@@ -153,14 +152,14 @@ class DocumentStore(Generic[Value]):
             StaleVersion, UnknownRecord: another process has changed or removed the document.
         """
         try:
-            version = (await self._client.write(SYSTEM, [self.build_update(entry, value)]))[0].version
+            version = (await self._client.database(SYSTEM).write([self.build_update(entry, value)]))[0].version
         except (OutcomeUnknown, StaleVersion) as error:
             # The stored value may come from this write, or from an earlier write that got no answer.
             unconfirmed_value = entry.unconfirmed_value
             if isinstance(error, OutcomeUnknown):
                 entry.unconfirmed_value = value
             with wrap_errors_after_change(_LOST_WRITE, has_changed=isinstance(error, OutcomeUnknown)):
-                record = (await self._client.get(SYSTEM, [entry.rid])).get(entry.rid)
+                record = (await self._client.database(SYSTEM).get([entry.rid])).get(entry.rid)
             if record is None or (stored_value := self._class.decode(record.document())) not in (
                 value,
                 unconfirmed_value,
@@ -187,7 +186,7 @@ class DocumentStore(Generic[Value]):
         Raises:
             StaleVersion, UnknownRecord: another process has changed or removed the document.
         """
-        await self._client.write(SYSTEM, [records.delete(entry.rid, expected_version=entry.version)])
+        await self._client.database(SYSTEM).write([records.delete(entry.rid, expected_version=entry.version)])
 
     async def load_all(self) -> list[StoredDocument[Value]]:
         """Return all documents, in no order. Documents that cannot be decoded are logged and left out."""
@@ -212,7 +211,7 @@ class DocumentStore(Generic[Value]):
 
     async def _read_records(self) -> list[Record]:
         try:
-            return [record async for record in self._client.scan(SYSTEM, class_name=self._class.name)]
+            return [record async for record in self._client.database(SYSTEM).scan(class_name=self._class.name)]
         except (UnknownDatabase, UnknownClass):
             return []
 
@@ -257,17 +256,15 @@ async def _ensure_class(client: AsyncClient, name: str, *, key: str) -> None:
     Several coordinators may do this at the same time.
     """
     try:
-        database = await client.database(SYSTEM)
+        database = await client.raw.get_definition(SYSTEM)
     except UnknownDatabase:
-        try:
-            database = await client.create_database(SYSTEM)
-        except DatabaseExists:
-            database = await client.database(SYSTEM)
+        await client.create_database(SYSTEM, exist_ok=True)
+        database = await client.raw.get_definition(SYSTEM)
     if any(existing.name == name for existing in database.classes):
         return
     try:
-        await client.alter_schema(SYSTEM, build_document_class_changes(name, key))
+        await client.raw.alter_schema(SYSTEM, build_document_class_changes(name, key))
     except InvalidSchemaChange:
-        database = await client.database(SYSTEM)
+        database = await client.raw.get_definition(SYSTEM)
         if not any(existing.name == name for existing in database.classes):
             raise

@@ -299,5 +299,5 @@ def _describe_failure(error: Exception) -> str:
 
 async def run_archiver(task: ArchiverTask, parent: Parent[ArchiverReport]) -> None:
     """The function of the child. It returns if its node has stopped, which is no fault."""
-    async with DaemonClient(task.cluster, name="archiver", timeout_s=_CALL_TIMEOUT_S) as client:
+    async with DaemonClient(task.cluster, name="archiver", timeout=_CALL_TIMEOUT_S) as client:
         await Archiver(task, client, parent.report).run()

@@ -15,32 +15,21 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol
 from quiesce.client.admin import AsyncAdmin, AsyncAuditLog, AsyncUsers
 from quiesce.client.calls import ATTEMPT_TIMEOUT_S
 from quiesce.client.client import AsyncClient
-from quiesce.client.coordinator.client import AsyncCoordinator
-from quiesce.client.coordinator.jobs import AsyncJobClient, AsyncJobHandle
-from quiesce.client.coordinator.recoveries import AsyncRecoveries
-from quiesce.client.coordinator.services import (
-    AsyncBackups,
-    AsyncDrills,
-    AsyncOrientDbFiles,
-    AsyncPolicies,
-    AsyncRetention,
-    AsyncSnapshots,
-    AsyncStandby,
-)
-from quiesce.client.coordinator.snapshot_records import AsyncSnapshotRecords, ServedDatabase
+from quiesce.client.database import AsyncDatabase
+from quiesce.client.raw import AsyncRawClient
 from quiesce.client.record_change import ChangeFunction, RecordChange
 from quiesce.client.results import AsyncScan, Scan
 from quiesce.records import RID, Record
+from quiesce.records.arguments import Duration, SqlParameters
 from quiesce.rpc.credentials import Credentials, TokenSource
 
 if TYPE_CHECKING:
-    from quiesce.client.transactions import Transaction
+    from quiesce.client.sql.transactions import Transaction
     from quiesce.sql.database_access import DatabaseView
     from quiesce.sql.execution import CommandResult, WriteStatement
     from quiesce.sql.rows import Row
     from quiesce.sql.scripts import ScriptSession
     from quiesce.sql.syntax import Select
-    from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 
 class _AsyncClosable(Protocol):
@@ -284,8 +273,8 @@ class Client(BlockingClient[AsyncClient]):
         ca: str | Path | None = None,
         token: TokenSource | None = None,
         insecure: bool = False,
-        timeout_s: float = 10.0,
-        attempt_timeout_s: float = ATTEMPT_TIMEOUT_S,
+        timeout: Duration = 10.0,
+        attempt_timeout: Duration = ATTEMPT_TIMEOUT_S,
         name: str = "",
         follow_primary: bool = True,
     ) -> None:
@@ -296,12 +285,13 @@ class Client(BlockingClient[AsyncClient]):
                 ca=ca,
                 token=token,
                 insecure=insecure,
-                timeout_s=timeout_s,
-                attempt_timeout_s=attempt_timeout_s,
+                timeout=timeout,
+                attempt_timeout=attempt_timeout,
                 name=name,
                 follow_primary=follow_primary,
             )
         )
+        self.raw = RawClient(self._thread, self._async_client.raw)
         self.admin = Admin(self._thread, self._async_client.admin)
         self.users = Users(self._thread, self._async_client.users)
         self.audit = AuditLog(self._thread, self._async_client.audit)
@@ -318,68 +308,99 @@ class Client(BlockingClient[AsyncClient]):
         """The id of the cluster, or None before the first call."""
         return self._async_client.cluster_id
 
-    def query(self, database: str, statement: str | Select, /, *values: Any, **parameters: Any) -> Iterator[Row]:
-        """Run a SELECT, and yield its rows. AsyncClient.query describes the arguments and errors."""
-        # The SQL engine takes long to import.
-        from quiesce.client.statements import execute_query
+    def database(self, name: str) -> Database:
+        """Return the handle of a database."""
+        return Database(self._thread, self._async_client.database(name))
 
-        return execute_query(self._async_client, self._thread, database, statement, values, parameters)
+    def create_database(self, name: str, *, exist_ok: bool = False) -> Database:
+        """Create a database, and return its handle."""
+        self._thread.run(self._async_client.create_database(name, exist_ok=exist_ok))
+        return self.database(name)
 
-    def command(
-        self, database: str, statement: str | WriteStatement, /, *values: Any, **parameters: Any
-    ) -> CommandResult:
-        """Run a statement that changes something. AsyncClient.command describes the arguments and errors."""
-        from quiesce.client.statements import execute_command
+    list_databases = make_blocking_method(AsyncClient.list_databases)
+    drop_database = make_blocking_method(AsyncClient.drop_database)
 
-        return execute_command(self._async_client, self._thread, database, statement, values, parameters)
 
-    def transaction(self, database: str) -> Transaction:
-        """Return a transaction of SQL statements, for `with`. Transaction describes it."""
-        from quiesce.client.transactions import Transaction
+class Database(Blocking[AsyncDatabase]):
+    """One database of a cluster."""
 
-        return Transaction(self._async_client, self._thread, database)
+    def __repr__(self) -> str:
+        return f"Database({self.name!r})"
 
-    def open_script_session(self, database: str) -> ScriptSession:
-        """Return a session that runs parsed statements with variables and transactions, as the console does."""
-        from quiesce.client.statements import ClientDatabase
-        from quiesce.sql.scripts import ScriptSession
+    @property
+    def name(self) -> str:
+        """The name of the database."""
+        return self._async_client.name
 
-        return ScriptSession(ClientDatabase(self._async_client, self._thread, database))
+    @property
+    def _raw(self) -> AsyncRawClient:
+        return self._async_client._raw  # noqa: SLF001  one library
 
-    def open_view(self, database: str) -> AbstractContextManager[DatabaseView]:
-        """Open the current state of a database, for Quiesce's own readers. All reads of the view see that state."""
-        from quiesce.client.statements import ClientDatabase
+    get = make_blocking_method(AsyncDatabase.get)
+    lookup = make_blocking_method(AsyncDatabase.lookup)
+    write = make_blocking_method(AsyncDatabase.write)
+    scan = make_blocking_scan(AsyncDatabase.scan)
+    watch = make_blocking_iterator(AsyncDatabase.watch)
+    describe = make_blocking_method(AsyncDatabase.describe)
+    create_class = make_blocking_method(AsyncDatabase.create_class)
+    create_property = make_blocking_method(AsyncDatabase.create_property)
+    create_index = make_blocking_method(AsyncDatabase.create_index)
+    drop_class = make_blocking_method(AsyncDatabase.drop_class)
+    drop_index = make_blocking_method(AsyncDatabase.drop_index)
 
-        return ClientDatabase(self._async_client, self._thread, database).open_view()
-
-    get = make_blocking_method(AsyncClient.get)
-    write = make_blocking_method(AsyncClient.write)
-
-    def change(self, database: str, rid: RID, function: ChangeFunction, *, timeout_s: float | None = None) -> Record:
-        """Change a record with a function. AsyncClient.change describes the arguments and errors."""
-        change = RecordChange(self._async_client, database, rid, function, timeout_s)
+    def change(self, rid: RID, function: ChangeFunction, *, timeout: Duration | None = None) -> Record:
+        """Change a record with a function."""
+        change = RecordChange(self._async_client, rid, function, self._raw.resolve_timeout(timeout))
         while change.record is None:
             document = self._thread.run(change.read_document())
             # The function runs in this thread. So it may use this client, and other threads need not wait for it.
             self._thread.run(change.write_if_unchanged(change.function(document)))
         return change.record
 
-    watch = make_blocking_iterator(AsyncClient.watch)
-    scan = make_blocking_scan(AsyncClient.scan)
-    scan_packed = make_blocking_iterator(AsyncClient.scan_packed)
-    lookup = make_blocking_method(AsyncClient.lookup)
-    scan_index = make_blocking_iterator(AsyncClient.scan_index)
-    create_database = make_blocking_method(AsyncClient.create_database)
-    drop_database = make_blocking_method(AsyncClient.drop_database)
-    list_databases = make_blocking_method(AsyncClient.list_databases)
-    database = make_blocking_method(AsyncClient.database)
-    create_class = make_blocking_method(AsyncClient.create_class)
-    create_property = make_blocking_method(AsyncClient.create_property)
-    create_index = make_blocking_method(AsyncClient.create_index)
-    drop_class = make_blocking_method(AsyncClient.drop_class)
-    drop_index = make_blocking_method(AsyncClient.drop_index)
-    alter_schema = make_blocking_method(AsyncClient.alter_schema)
-    publish_database = make_blocking_method(AsyncClient.publish_database)
+    def query(self, statement: str | Select, parameters: SqlParameters | None = None) -> Iterator[Row]:
+        """Run a SELECT, and yield its rows."""
+        # The SQL engine takes long to import.
+        from quiesce.client.sql.statements import execute_query, split_parameters
+
+        return execute_query(self._raw, self._thread, self.name, statement, *split_parameters(parameters))
+
+    def command(self, statement: str | WriteStatement, parameters: SqlParameters | None = None) -> CommandResult:
+        """Run a statement that changes something."""
+        from quiesce.client.sql.statements import execute_command, split_parameters
+
+        return execute_command(self._raw, self._thread, self.name, statement, *split_parameters(parameters))
+
+    def transaction(self) -> Transaction:
+        """Return a transaction, for `with`."""
+        from quiesce.client.sql.transactions import Transaction
+
+        return Transaction(self._raw, self._thread, self.name)
+
+
+class RawClient(Blocking[AsyncRawClient]):
+    """The blocking form of AsyncRawClient. It is not part of the public API."""
+
+    list_databases = make_blocking_method(AsyncRawClient.list_databases)
+    get_definition = make_blocking_method(AsyncRawClient.get_definition)
+    create_database = make_blocking_method(AsyncRawClient.create_database)
+    publish_database = make_blocking_method(AsyncRawClient.publish_database)
+    write = make_blocking_method(AsyncRawClient.write)
+    alter_schema = make_blocking_method(AsyncRawClient.alter_schema)
+    scan_packed = make_blocking_iterator(AsyncRawClient.scan_packed)
+    scan_index = make_blocking_iterator(AsyncRawClient.scan_index)
+
+    def open_script_session(self, database: str) -> ScriptSession:
+        """Return a session that runs parsed statements with variables and transactions, as the console does."""
+        from quiesce.client.sql.statements import ClientDatabase
+        from quiesce.sql.scripts import ScriptSession
+
+        return ScriptSession(ClientDatabase(self._async_client, self._thread, database))
+
+    def open_view(self, database: str) -> AbstractContextManager[DatabaseView]:
+        """Open the current state of a database, for Quiesce's own readers. All reads of the view see that state."""
+        from quiesce.client.sql.statements import ClientDatabase
+
+        return ClientDatabase(self._async_client, self._thread, database).open_view()
 
 
 async def _create_in_loop(create_client: Callable[[], Result]) -> Result:

@@ -78,8 +78,8 @@ class CallDispatcher:
         attempt_timeout_s: float,
         follow_primary: bool,
     ) -> None:
-        self.timeout_s = arguments.to_seconds("timeout_s", timeout_s)
-        self._attempt_timeout_s = arguments.to_seconds("attempt_timeout_s", attempt_timeout_s)
+        self.timeout_s = timeout_s
+        self._attempt_timeout_s = attempt_timeout_s
         self._random = Random()  # noqa: S311  for load balancing, not for security
         self.connections = ConnectionPool(credentials)
         self.router = Router(seeds, self._random)

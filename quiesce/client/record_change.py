@@ -17,35 +17,30 @@ _FUNCTION_HINT = 'a function, such as `lambda person: {**person, "born": 1815}`'
 
 
 class RecordAccess(Protocol):
-    """The part of AsyncClient that a change uses."""
+    """The part of AsyncDatabase that a change uses."""
 
-    timeout_s: float
+    name: str
 
-    async def get(self, database: str, ids: Iterable[RID], *, timeout_s: float | None = None) -> GetResult:
+    async def get(self, ids: Iterable[RID], *, timeout: float | None = None) -> GetResult:
         """Read records."""
 
-    async def write(
-        self, database: str, operations: Sequence[Operation], *, timeout_s: float | None = None
-    ) -> WriteResult:
+    async def write(self, operations: Sequence[Operation], *, timeout: float | None = None) -> WriteResult:
         """Apply operations as one transaction."""
 
 
 class RecordChange:
-    """One call of `AsyncClient.change`: it repeats read, function and conditional write until `record` is set.
+    """One call of `AsyncDatabase.change`: it repeats read, function and conditional write until `record` is set.
 
     The function is called by the caller, because a blocking client calls it in another thread than its own requests.
     """
 
-    def __init__(
-        self, client: RecordAccess, database: str, rid: RID, function: ChangeFunction, timeout_s: float | None
-    ) -> None:
+    def __init__(self, database: RecordAccess, rid: RID, function: ChangeFunction, timeout_s: float) -> None:
         if not callable(function):
             raise arguments.build_argument_error("function", _FUNCTION_HINT, function)
         self.function = function
-        self._client = client
-        self._database = arguments.check_database_name(database)
+        self._database = database
         self._rid = arguments.check_record_id("rid", rid)
-        self._timeout_s = client.timeout_s if timeout_s is None else arguments.to_seconds("timeout_s", timeout_s)
+        self._timeout_s = timeout_s
         self._deadline_s = time.monotonic() + self._timeout_s
         # The record that the function gets, and its fields.
         self._base_record: Record | None = None
@@ -66,7 +61,7 @@ class RecordChange:
         timeout_s = self._check_remaining_s()
         try:
             # This read waits until a lost write is settled: the write is visible now, or will never be applied.
-            record = (await self._client.get(self._database, [self._rid], timeout_s=timeout_s)).get(self._rid)
+            record = (await self._database.get([self._rid], timeout=timeout_s)).get(self._rid)
         except QuiesceError:
             if unknown_outcome is not None:
                 raise unknown_outcome from None
@@ -77,7 +72,7 @@ class RecordChange:
             # The record has changed, perhaps by the lost write. The function must not be applied a second time.
             raise unknown_outcome
         if record is None:
-            raise UnknownRecord(rid=self._rid, database=self._database)
+            raise UnknownRecord(rid=self._rid, database=self._database.name)
         self._base_record, self._base_document = record, record.document()
         return self._base_document
 
@@ -106,7 +101,7 @@ class RecordChange:
             return
         operation = update(self._rid, body, expected_version=self._base_record.version)
         try:
-            [written] = await self._client.write(self._database, [operation], timeout_s=self._check_remaining_s())
+            [written] = await self._database.write([operation], timeout=self._check_remaining_s())
         except (StaleVersion, OutcomeUnknown) as error:
             self._failure = error
         else:

@@ -1,4 +1,4 @@
-"""Schema changes from plain arguments.
+"""The schema in plain Python: descriptions of databases, and schema changes from plain arguments.
 
 A schema change has no session. If its answer is lost, the client sends it again, and the cluster refuses it because the
 class exists already. `is_applied` then shows that the schema is as requested. So these changes can always be repeated.
@@ -7,8 +7,10 @@ class exists already. `is_applied` then shows that the schema is as requested. S
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 from quiesce.records import arguments
+from quiesce.records.schema import Schema
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import (
     ClassDefinition,
@@ -24,10 +26,89 @@ _TYPE_HINT = 'a type such as "STRING", "INTEGER", "DATE" or "LINK"'
 _FIELDS_HINT = 'names of fields, such as ["name"]'
 
 
+@dataclass(frozen=True, slots=True)
+class ClassInfo:
+    """A class of a database, in the terms of `Database.create_class`.
+
+    Attributes:
+        name: the name of the class.
+        extends: the names of its direct superclasses.
+        abstract: whether the class cannot have records of its own.
+        properties: the type of each property that the class itself declares, such as `{"name": "STRING"}`.
+        record_count: the number of records, including those of its subclasses.
+    """
+
+    name: str
+    extends: list[str]
+    abstract: bool
+    properties: dict[str, str]
+    record_count: int
+
+
+@dataclass(frozen=True, slots=True)
+class IndexInfo:
+    """An index of a database, in the terms of `Database.create_index`.
+
+    Attributes:
+        name: the name of the index, for `Database.lookup`.
+        class_name: the class whose records it covers.
+        fields: the names of the fields that form its key.
+        unique: whether it refuses two records with the same key.
+    """
+
+    name: str
+    class_name: str
+    fields: list[str]
+    unique: bool
+
+
+@dataclass(frozen=True, slots=True)
+class DatabaseInfo:
+    """The description of a database, from `Database.describe` or `Client.list_databases`.
+
+    Attributes:
+        name: the name of the database.
+        record_count: the number of its records.
+        classes: its classes by name.
+        indexes: its indexes by name.
+    """
+
+    name: str
+    record_count: int
+    classes: dict[str, ClassInfo]
+    indexes: dict[str, IndexInfo]
+
+
+def build_database_info(definition: Database) -> DatabaseInfo:
+    """Return the description of a database for applications."""
+    schema = Schema(definition)
+    classes = {
+        entry.name: ClassInfo(
+            name=entry.name,
+            extends=list(entry.super_classes),
+            abstract=entry.abstract,
+            properties={declared.name: declared.type for declared in entry.properties},
+            record_count=schema.count_records(schema.list_cluster_ids(entry.name)),
+        )
+        for entry in definition.classes
+    }
+    indexes = {
+        index.name: IndexInfo(
+            name=index.name,
+            class_name=index.class_name,
+            fields=[field.name for field in index.fields],
+            unique=to_lower_case(index.type).startswith("unique"),
+        )
+        for index in definition.indexes
+    }
+    record_count = sum(cluster.records for cluster in definition.clusters if not cluster.importing)
+    return DatabaseInfo(definition.name, record_count, classes, indexes)
+
+
 def build_class_change(
     name: str, extends: str | Sequence[str], *, abstract: bool, properties: Mapping[str, str]
 ) -> SchemaChange:
-    """Return the change for `AsyncClient.create_class`."""
+    """Return the change for `AsyncDatabase.create_class`."""
     parents = [extends] if isinstance(extends, str) else arguments.check_list("extends", extends, "names of classes")
     if not isinstance(properties, Mapping):
         raise arguments.build_argument_error(
@@ -45,7 +126,7 @@ def build_class_change(
 def build_property_change(
     class_name: str, name: str, type_: str, *, linked_class: str, mandatory: bool, not_null: bool
 ) -> SchemaChange:
-    """Return the change for `AsyncClient.create_property`."""
+    """Return the change for `AsyncDatabase.create_property`."""
     definition = _build_property_definition(name, type_)
     definition.MergeFrom(
         arguments.build_message(PropertyDefinition, linked_class=linked_class, mandatory=mandatory, not_null=not_null)
@@ -55,7 +136,7 @@ def build_property_change(
 
 
 def build_index_change(class_name: str, fields: Sequence[str], name: str, *, unique: bool) -> SchemaChange:
-    """Return the change for `AsyncClient.create_index`."""
+    """Return the change for `AsyncDatabase.create_index`."""
     fields = [
         arguments.check_text("fields", field_name, _FIELDS_HINT)
         for field_name in arguments.check_list("fields", fields, _FIELDS_HINT)

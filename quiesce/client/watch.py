@@ -119,7 +119,7 @@ async def stream_changes(calls: CallDispatcher, request: WatchRequest) -> AsyncG
 async def stream_events(
     calls: CallDispatcher, request: WatchRequest, *, progress: bool
 ) -> AsyncGenerator[WatchEvent, None]:
-    """Yield the events of a watch, as described in `AsyncClient.watch`."""
+    """Yield the events of a watch, as described in `AsyncDatabase.watch`."""
     time_ms = 0
     async with contextlib.aclosing(stream_changes(calls, request)) as responses:
         async for response in responses:

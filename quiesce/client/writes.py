@@ -144,7 +144,7 @@ class SessionWriter:
         undoes: Iterable[int] = (),
         statement_continues: bool = False,
     ) -> WriteResponse:
-        """Apply a transaction. AsyncClient.write describes arguments and errors."""
+        """Apply a transaction. AsyncDatabase.write describes arguments and errors."""
         call_attempts = self._calls.new_retry_state("the write", Idempotency.IDEMPOTENT, timeout_s)
         await self.wait_until_settled(call_attempts)
         request = arguments.build_message(

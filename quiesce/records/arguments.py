@@ -20,6 +20,8 @@ from quiesce.v1.record_pb2 import Operation
 
 # A number is a duration in seconds.
 Duration = float | timedelta
+# The values of `?` in order, or the values of `:name` by name.
+SqlParameters = Sequence[Any] | Mapping[str, Any]
 
 Item = TypeVar("Item")
 Fields = ParamSpec("Fields")

@@ -1,4 +1,4 @@
-"""What the engine needs of a database: views to read, and transactions. `quiesce.client.statements` implements it.
+"""What the engine needs of a database: views to read, and transactions. `quiesce.client.sql.statements` implements it.
 
 The format of index keys is described in docs/formats/index-key.md.
 """

@@ -116,7 +116,7 @@ async def _write_batch(client: AsyncClient, database: str, records: Sequence[Rec
     done, count = 0, len(records)
     while part := records[done : done + count]:
         try:
-            await client.write(database, list(_build_operations(part)), timeout_s=WRITE_TIMEOUT_S)
+            await client.database(database).write(list(_build_operations(part)), timeout=WRITE_TIMEOUT_S)
         except BatchTooLarge:
             if len(part) == 1:
                 raise

@@ -22,7 +22,7 @@ MAX_ATTEMPTS = 3
 
 
 class ExportClient(Protocol):
-    """The method of quiesce.client.AsyncClient that an export uses."""
+    """The method of `AsyncClient.raw` that an export uses."""
 
     def scan_packed(self, database: str) -> AsyncGenerator[bytes]: ...  # noqa: D102
 
@@ -39,7 +39,7 @@ class PointExportClient:
         self._log_index = log_index
 
     async def scan_packed(self, database: str) -> AsyncGenerator[bytes]:  # noqa: ARG002
-        """Yield the database as `AsyncClient.scan_packed` does. It blocks the event loop while it reads."""
+        """Yield the database as `AsyncRawClient.scan_packed` does. It blocks the event loop while it reads."""
         first_response = ScanResponse(index=self._log_index, database=self._database.definition)
         first_response.database.ClearField("allocation")
         yield first_response.SerializeToString()

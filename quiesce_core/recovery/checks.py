@@ -202,7 +202,9 @@ class DraftChecker:
         index = plan_index(live.id, live.indexes[index_name])
         while claims:
             keys = [decode_key(index.fields, key[len(index.prefix) :])[0] for key, _ in claims]
-            answers = list(zip(claims, await self._live.client.lookup(live.name, index_name, keys), strict=True))
+            answers = list(
+                zip(claims, await self._live.client.database(live.name).lookup(index_name, keys), strict=True)
+            )
             for (_, rid), holders in answers:
                 if holders:
                     self._refuse_claim(rid, index_name, holders[0].rid)

@@ -83,7 +83,7 @@ async def recover_database(
 
 async def _find_database(client: DaemonClient, name: str) -> Database | None:
     try:
-        return await client.database(name)
+        return await client.raw.get_definition(name)
     except UnknownDatabase:
         return None
 
@@ -114,12 +114,12 @@ class _DatabaseCopy:
     async def fill_hidden_database(self) -> None:
         """Create the hidden database with the schema, the records and the owners of keys."""
         self._attempt.report_progress("schema")
-        await self._client.create_database(self._hidden_name, importing=True, request_id=self._attempt.job_id)
+        await self._client.raw.create_database(self._hidden_name, importing=True, request_id=self._attempt.job_id)
         # A takeover that this check misses will find the database, and drop it.
         await self._attempt.check_ownership()
         hit_failpoint("recovery.hidden")
         for changes in filter(None, self._build_schema_changes()):
-            await self._client.alter_schema(self._hidden_name, changes, timeout_s=WRITE_TIMEOUT_S)
+            await self._client.raw.alter_schema(self._hidden_name, changes, timeout_s=WRITE_TIMEOUT_S)
         try:
             await self._load_records()
         except InvalidDocument:
@@ -176,10 +176,10 @@ class _DatabaseCopy:
         """Load again, and build the indexes in steps. Late indexes may give a record more keys than a write adds."""
         indexes = sorted(self._definition.indexes, key=lambda index: index.id)
         for index in indexes:
-            await self._client.alter_schema(self._hidden_name, [SchemaChange(drop_index=index.name)])
+            await self._client.raw.alter_schema(self._hidden_name, [SchemaChange(drop_index=index.name)])
         await self._load_records()
         for index in indexes:
-            await self._client.alter_schema(
+            await self._client.raw.alter_schema(
                 self._hidden_name, [SchemaChange(create_index=index)], timeout_s=WRITE_TIMEOUT_S
             )
             self._attempt.report_progress("keys")

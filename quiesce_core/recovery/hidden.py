@@ -42,7 +42,7 @@ async def list_hidden_names(client: AsyncClient) -> set[str]:
     """Return the names of the hidden databases of all recoveries."""
     return {
         database.name
-        for database in await client.list_databases(all=True)
+        for database in await client.raw.list_databases(all=True)
         if database.name.startswith(_HIDDEN_PREFIX) and database.state == DatabaseState.DATABASE_STATE_IMPORTING
     }
 
@@ -60,7 +60,7 @@ async def settle_attempts(
     """Fence the attempts of a job up to `last_number`. Return the report if one has published its database."""
     names = {format_hidden_name(job_id, number) for number in range(1, last_number + 1)}
     await drop_hidden_databases(client, names & await list_hidden_names(client))
-    databases = {database.name: database for database in await client.list_databases()}
+    databases = {database.name: database for database in await client.raw.list_databases()}
     target = get_target_database(request)
     published = databases.get(target)
     if published is None or published.request_id != job_id:

@@ -98,7 +98,9 @@ async def recover_part(
     lineage = Lineage.from_member_list(members)
     _refuse_other_database(request, part_schema.find_lineage_problem(manifest, lineage))
     try:
-        live = LiveDatabase(client, CompiledSchema(await client.database(name)), derive_recovery_id(attempt.job_id))
+        live = LiveDatabase(
+            client, CompiledSchema(await client.raw.get_definition(name)), derive_recovery_id(attempt.job_id)
+        )
     except UnknownDatabase:
         raise reasons.part_of_other_database(
             database=request.database, detail=f"the cluster has no database `{name}`"
@@ -271,7 +273,7 @@ class PartRecovery:
     async def _create_missing_schema(self) -> None:
         if self._schema_changes:
             await self._attempt.check_ownership()
-            await self._live.client.alter_schema(self._live.schema.name, self._schema_changes)
+            await self._live.client.raw.alter_schema(self._live.schema.name, self._schema_changes)
             self._has_changed_schema = True
             hit_failpoint("recovery.part.schema.after")
 

@@ -173,7 +173,7 @@ class PartSelector:
         for cluster in sorted(self._graph.edge_labels.keys() & live.clusters.keys()) if clusters else ():
             old_end = self._schema.clusters[cluster].next_position if cluster in self._schema.clusters else 0
             after = RID(cluster, old_end - 1) if old_end else None
-            scan = self._live.client.scan(live.name, cluster=cluster, after=after, resume=True)
+            scan = self._live.client.database(live.name).scan(cluster=cluster, after=after, resume=True)
             async with contextlib.aclosing(scan):
                 async for edge in scan:
                     self._attempt.report_progress("select")

@@ -64,7 +64,7 @@ async def undo_statement(
         raise await asyncio.to_thread(tracer.explain_schema_change)
     source = await asyncio.to_thread(_open_old_database, point, undo.database_id)
     try:
-        schema = CompiledSchema(await client.database(request.database))
+        schema = CompiledSchema(await client.raw.get_definition(request.database))
     except UnknownDatabase:
         schema = None
     if schema is None or schema.id != undo.database_id:

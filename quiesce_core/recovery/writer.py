@@ -74,8 +74,8 @@ class LiveDatabase:
         self._unrecorded_undoes = undoes
 
     async def write(self, operations: Sequence[record_pb2.Operation]) -> None:
-        """Apply one write of the statement. Raises the errors of `AsyncClient.write`."""
-        await self.client.write(
+        """Apply one write of the statement. Raises the errors of `AsyncDatabase.write`."""
+        await self.client.raw.write(
             self.schema.name,
             operations,
             database_id=self.schema.id,
@@ -87,7 +87,7 @@ class LiveDatabase:
 
     async def refresh_schema(self) -> None:
         """Read the definition again. Raises DatabaseReplaced if another database has the name now."""
-        schema = CompiledSchema(await self.client.database(self.schema.name))
+        schema = CompiledSchema(await self.client.raw.get_definition(self.schema.name))
         if schema.id != self.schema.id:
             raise reasons.database_replaced(database=schema.name)
         self.schema = schema
@@ -98,7 +98,7 @@ class LiveDatabase:
         while chunks:
             chunk = chunks.pop()
             try:
-                records = await self.client.get(self.schema.name, chunk)
+                records = await self.client.database(self.schema.name).get(chunk)
             except ReadTooLarge:
                 chunks += (chunk[: len(chunk) // 2], chunk[len(chunk) // 2 :])
             else:
@@ -117,10 +117,12 @@ class LiveDatabase:
     async def read_events(self, after_index: int) -> AsyncGenerator[WatchEvent]:
         """Yield the transactions from a log index up to now, as far as the change log has them."""
         with suppress_errors(reasons.change_log_off, ChangesTrimmed):
-            async with contextlib.aclosing(self.client.watch(self.schema.name, progress=True)) as events:
+            async with contextlib.aclosing(self.client.database(self.schema.name).watch(progress=True)) as events:
                 end = (await anext(events)).token
             after = end._replace(position=ChangePosition(after_index))
-            async with contextlib.aclosing(self.client.watch(self.schema.name, after=after, progress=True)) as events:
+            async with contextlib.aclosing(
+                self.client.database(self.schema.name).watch(after=after, progress=True)
+            ) as events:
                 async for event in events:
                     yield event
                     if event.token.position >= end.position:

@@ -202,7 +202,7 @@ class DaemonAdmin(AsyncAdmin):
         """Yield the changes of all databases, also hidden ones, and progress about each second.
 
         Answers have whole changes and no fragments, and a majority of the voters has confirmed each of them. Unlike
-        `AsyncClient.watch`, the stream ends if its node fails.
+        `AsyncDatabase.watch`, the stream ends if its node fails.
         Changes of users lack the hashes of passwords and tokens. Only the archiver needs them, and sets `with_secrets`.
         """
         start = (await self.get_change_log()).log_end if after is None else after.to_message()

@@ -21,7 +21,7 @@ _CONNECT_PAUSE_S = 0.5
 
 def connect_cluster(addresses: str, timeout_s: float = TIMEOUT_S) -> Client:
     """Return a new client of the nodes. It never moves, so all steps of a command reach the same cluster."""
-    client = Client(addresses, timeout_s=timeout_s, follow_primary=False, **find_credentials(addresses))
+    client = Client(addresses, timeout=timeout_s, follow_primary=False, **find_credentials(addresses))
     return click.get_current_context().with_resource(client)
 
 

@@ -45,7 +45,7 @@ async def complete_databases(ctx: click.Context) -> Iterable[object]:
     """Complete the name of a database."""
     addresses = resolve_addresses(ctx, "cluster")
     async with AsyncClient(addresses, **find_credentials(addresses, ctx)) as client:
-        return [database.name for database in await client.list_databases()]
+        return [database.name for database in await client.raw.list_databases()]
 
 
 @_make_completer

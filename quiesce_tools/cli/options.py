@@ -204,7 +204,7 @@ def fetch_cluster_id(addresses: str, credentials: Credentials) -> str:
     from quiesce.client import Client
     from quiesce.errors import QuiesceError
 
-    with Client(addresses, timeout_s=_CLUSTER_ID_TIMEOUT_S, **credentials) as client:
+    with Client(addresses, timeout=_CLUSTER_ID_TIMEOUT_S, **credentials) as client:
         try:
             return client.admin.members().cluster_id
         except QuiesceError:

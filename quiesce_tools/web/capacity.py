@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
 from quiesce import reasons
-from quiesce.client.statements import StatementThread
+from quiesce.client.sql.statements import StatementThread
 from quiesce.errors import InvalidRequest, QuiesceError, wrap_errors_after_change
 from quiesce.limits import (
     HTTP_CONNECTIONS,

@@ -23,7 +23,7 @@ import msgspec
 from starlette.responses import Response, StreamingResponse
 
 from quiesce.client import AsyncClient
-from quiesce.client.statements import StatementThread
+from quiesce.client.sql.statements import StatementThread
 from quiesce.errors import QuiesceError
 from quiesce.limits import HTTP_WAIT_S
 from quiesce.records.schema import Schema
@@ -42,19 +42,19 @@ ORIENTDB_VERSION = "3.2.27"
 
 async def list_databases(request: WebRequest) -> Response:
     """GET /listDatabases."""
-    names = [database.name for database in await request.session.client.list_databases()]
+    names = [database.name for database in await request.session.client.raw.list_databases()]
     return build_json_response({"@type": "d", "@version": 0, "databases": names})
 
 
 async def read_database(request: WebRequest) -> Response:
     """GET /database/DATABASE."""
-    database = await request.session.client.database(request.get_path_argument(0))
+    database = await request.session.client.raw.get_definition(request.get_path_argument(0))
     return build_json_response(describe_database(database, request.session.user))
 
 
 async def create_database(request: WebRequest) -> Response:
     """POST /database/DATABASE/STORAGE/TYPE. Storage and type have no effect: a cluster has one kind of database."""
-    database = await request.session.client.create_database(request.get_path_argument(0))
+    database = await request.session.client.raw.create_database(request.get_path_argument(0))
     return build_json_response(describe_database(database, request.session.user))
 
 
@@ -188,7 +188,7 @@ class ExportClientProxy:
 
     async def scan_packed(self, database: str) -> AsyncGenerator[bytes]:
         """Yield the messages of a scan. This blocks the thread, which has nothing else to do."""
-        batches = self._client.scan_packed(database)
+        batches = self._client.raw.scan_packed(database)
 
         async def read_next_batch() -> bytes | None:
             return await anext(batches, None)
@@ -203,9 +203,18 @@ class ExportClientProxy:
 class ImportClientProxy:
     """The client of the server's event loop, as an import in another thread uses it."""
 
-    def __init__(self, client: AsyncClient, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, client: Any, loop: asyncio.AbstractEventLoop) -> None:
         self._client = client
         self._loop = loop
+
+    @property
+    def raw(self) -> ImportClientProxy:
+        """The proxy of `AsyncClient.raw`."""
+        return ImportClientProxy(self._client.raw, self._loop)
+
+    def database(self, name: str) -> ImportClientProxy:
+        """Return the proxy of a database's handle."""
+        return ImportClientProxy(self._client.database(name), self._loop)
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
         """Return a method that runs in the server's event loop. Several may run at once."""

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 from starlette.responses import Response
 
-from quiesce.client.statements import ClientDatabase, StatementThread, execute_command
+from quiesce.client.sql.statements import ClientDatabase, StatementThread, execute_command
 from quiesce.errors import InvalidRequest, StaleVersion, StatementNotSupported, UnknownClass, UnknownRecord
 from quiesce.records import RID, Document
 from quiesce.records.schema import Schema
@@ -79,14 +79,14 @@ async def create_document(request: WebRequest) -> Response:
     def insert_record(thread: StatementThread) -> RecordRow:
         text = f"INSERT INTO `{submitted.class_name}` CONTENT :document"
         result = execute_command(
-            session.client, thread, session.database, text, named_values={"document": submitted.document}
+            session.client.raw, thread, session.database, text, named_values={"document": submitted.document}
         )
         return result.records[0]  # type: ignore[return-value]
 
     try:
         row = await request.run_in_thread(insert_record)
     except UnknownClass:
-        await session.client.create_class(session.database, submitted.class_name)
+        await session.client.database(session.database).create_class(submitted.class_name)
         row = await request.run_in_thread(insert_record)
     return _build_record_response(row, HTTPStatus.CREATED)
 
@@ -121,7 +121,7 @@ def _check_same_class(submitted: SubmittedDocument, stored: RecordRow) -> None:
 async def delete_document(request: WebRequest) -> Response:
     """DELETE /document/DATABASE/RID: delete a record. The edges of a vertex are deleted too."""
     rid, expected_version = _parse_path_rid(request), _get_expected_version(request, None)
-    schema = Schema(await request.session.client.database(request.session.database))
+    schema = Schema(await request.session.client.raw.get_definition(request.session.database))
     while True:
         stored = await _read_record(request, rid, expected_version)
         if await _run_if_unchanged(request, f"DELETE {_get_graph_kind(stored, schema) or 'FROM'} {rid}", stored):
@@ -136,7 +136,7 @@ async def _read_record(request: WebRequest, rid: RID, expected_version: int | No
         StaleVersion: it does not have the expected version.
     """
     session = request.session
-    record = (await session.client.get(session.database, [rid])).get(rid)
+    record = (await session.client.database(session.database).get([rid])).get(rid)
     if record is None:
         raise UnknownRecord(rid=rid, database=session.database)
     if expected_version is not None and record.version != expected_version:
@@ -150,7 +150,9 @@ async def _read_record(request: WebRequest, rid: RID, expected_version: int | No
 async def _fetch_time_zone(request: WebRequest, document: Document) -> tzinfo:
     """Return the time zone for a document: that of the database. A document without times saves this call."""
     session = request.session
-    return Schema(await session.client.database(session.database)).time_zone if contains_time(document) else UTC
+    return (
+        Schema(await session.client.raw.get_definition(session.database)).time_zone if contains_time(document) else UTC
+    )
 
 
 async def _run_if_unchanged(
@@ -162,7 +164,7 @@ async def _run_if_unchanged(
 
     def run_statement(thread: StatementThread) -> int:
         return execute_command(
-            session.client, thread, session.database, f"{statement} WHERE @version = :version", named_values=named
+            session.client.raw, thread, session.database, f"{statement} WHERE @version = :version", named_values=named
         ).count
 
     request.changed = await request.run_in_thread(run_statement) > 0
@@ -215,7 +217,7 @@ async def run_batch(request: WebRequest) -> Response:
         if not steps:
             raise InvalidRequest(detail="the batch has no operations")
         run = run_as_transaction if batch.transaction else run_script
-        result = run(ClientDatabase(session.client, thread, session.database), steps)
+        result = run(ClientDatabase(session.client.raw, thread, session.database), steps)
         request.changed = result.has_changed
         body = ResponseBuffer()
         body.write(b'{"result":[')

@@ -14,7 +14,7 @@ import grpc.aio
 
 from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.client.statements import StatementThread, execute_command, execute_query
+from quiesce.client.sql.statements import StatementThread, execute_command, execute_query
 from quiesce.errors import DeadlineExceeded, NotAuthenticated, wrap_errors_after_change
 from quiesce.limits import HTTP_REQUESTS, HTTP_STATEMENT_S
 from quiesce.records import Document, RecordKind, encode_columns, encode_document
@@ -102,7 +102,7 @@ class QueryService(query_pb2_grpc.QueryServicer):
 
         def compute_batches() -> Generator[query_pb2.SelectResponse]:
             values, named = _decode_parameters(request.parameters)
-            rows = execute_query(client, thread, request.database, request.statement, values, named)
+            rows = execute_query(client.raw, thread, request.database, request.statement, values, named)
             with contextlib.closing(rows):
                 yield from _batch_rows(rows, max_bytes)
 
@@ -160,7 +160,7 @@ def _run_command(
     client: AsyncClient, thread: StatementThread, request: query_pb2.CommandRequest
 ) -> query_pb2.CommandResponse:
     result = execute_command(
-        client, thread, request.database, request.statement, *_decode_parameters(request.parameters)
+        client.raw, thread, request.database, request.statement, *_decode_parameters(request.parameters)
     )
     created = [
         record_pb2.Record(cluster=row.rid.cluster, position=row.rid.position, version=row.version)

@@ -16,7 +16,7 @@ from starlette.responses import Response
 
 from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.client.statements import StatementThread
+from quiesce.client.sql.statements import StatementThread
 from quiesce.errors import (
     ConstraintViolated,
     DatabaseExists,

@@ -300,7 +300,7 @@ class WebServer:
                 return session, cookie
         session = await self._authenticate_basic(exchange, database)
         try:
-            await session.client.database(database)
+            await session.client.raw.get_definition(database)
         except UnknownDatabase:
             # As in OrientDB, the answer does not tell which databases exist.
             raise _build_unauthorized_error(request.headers, database) from None

@@ -15,7 +15,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from quiesce.client.coordinator.snapshot_records import AsyncServedDatabase, AsyncSnapshotRecords, ServedDatabase
-from quiesce.client.statements import ClientDatabase, StatementThread
+from quiesce.client.sql.statements import ClientDatabase, StatementThread
 from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, RepositoryMissing, UnknownDatabase
 from quiesce.limits import HTTP_STATEMENT_S, STATUS_DIFFERENCES, STATUS_REQUEST_S, STATUS_SNAPSHOTS
 from quiesce.records import RID, Record
@@ -145,7 +145,9 @@ async def compare_with_now(
         with contextlib.ExitStack() as stack:
             view = None
             with contextlib.suppress(UnknownDatabase):
-                view = stack.enter_context(ClientDatabase(request.session.client, thread, path.database).open_view())
+                view = stack.enter_context(
+                    ClientDatabase(request.session.client.raw, thread, path.database).open_view()
+                )
             served = ServedDatabase(database, thread)
             diff = DatabaseDiff(PointView(served), view, [class_name] if class_name else [])
             # Otherwise old ids may name other records, and `quiesce recover` refuses a part.

@@ -15,7 +15,7 @@ from typing import Any
 
 from starlette.responses import Response
 
-from quiesce.client.statements import StatementThread, execute_command, execute_query
+from quiesce.client.sql.statements import StatementThread, execute_command, execute_query
 from quiesce.errors import InvalidRequest, StatementNotSupported, UnknownClass
 from quiesce.records import RID, Record
 from quiesce.records.schema import Schema
@@ -194,7 +194,7 @@ class StatementExecution:
         return {record.rid: RecordRow.from_record(record, schema.time_zone) for record in records}
 
     def _get_records(self, rids: Sequence[RID]) -> Iterable[Record]:
-        return self._thread.run(self._session.client.get(self._session.database, rids)).values()
+        return self._thread.run(self._session.client.database(self._session.database).get(rids)).values()
 
     # --- the rows
 
@@ -221,7 +221,9 @@ class StatementExecution:
     def _run_change(
         self, statement: str | WriteStatement, values: Sequence[Any] = (), named: dict[str, Any] | None = None
     ) -> CommandResult:
-        result = execute_command(self._session.client, self._thread, self._session.database, statement, values, named)
+        result = execute_command(
+            self._session.client.raw, self._thread, self._session.database, statement, values, named
+        )
         self._request.changed |= result.has_changed
         self._batches = result.batches
         return result
@@ -231,7 +233,7 @@ class StatementExecution:
         selects_users = isinstance(select.target, ClassTarget) and to_lower_case(select.target.name) == "ouser"
         has_rows = False
         try:
-            for row in execute_query(client, self._thread, database, select):
+            for row in execute_query(client.raw, self._thread, database, select):
                 has_rows = True
                 yield row
         except UnknownClass:
@@ -242,10 +244,10 @@ class StatementExecution:
             # it would store new settings each time that it shows a graph.
             columns = {"name": self._session.user, "status": "ACTIVE"}
             user = Select(tuple(Projection(Literal(value), name) for name, value in columns.items()))
-            yield from execute_query(client, self._thread, database, replace(select, target=QueryTarget(user)))
+            yield from execute_query(client.raw, self._thread, database, replace(select, target=QueryTarget(user)))
 
     def _fetch_schema(self) -> Schema:
-        return Schema(self._thread.run(self._session.client.database(self._session.database)))
+        return Schema(self._thread.run(self._session.client.raw.get_definition(self._session.database)))
 
 
 def format_batch_count(batches: int) -> bytes:

@@ -243,7 +243,7 @@ class StatusPage:
         name, session = request.get_path_argument(1), request.session
         path = SnapshotPath.parse(name)
         if path is None:
-            return _database_to_json(await session.client.database(name), session.user)
+            return _database_to_json(await session.client.raw.get_definition(name), session.user)
         opened = await self._open_snapshot(request, path)
         return _database_to_json(opened.definition, session.user) | {"point": opened.point}
 
@@ -329,7 +329,7 @@ _EDGE_PREFIXES = ("out_", "in_")
 
 async def list_databases(request: WebRequest) -> dict[str, Any]:
     """Return the names of the databases."""
-    return {"databases": [database.name for database in await request.session.client.list_databases()]}
+    return {"databases": [database.name for database in await request.session.client.raw.list_databases()]}
 
 
 def _database_to_json(database: Database, user: str) -> dict[str, Any]:

@@ -159,7 +159,7 @@ class RunningCluster:
         return ",".join(self.members.values())
 
     def client(self, *, timeout_s: float = 30.0) -> Client:
-        return Client(self.addresses, timeout_s=timeout_s, **self.credentials)
+        return Client(self.addresses, timeout=timeout_s, **self.credentials)
 
     @contextlib.contextmanager
     def backups(self, *, timeout_s: float = 30.0) -> Iterator[Backups]:

@@ -37,7 +37,7 @@ def wait_for_indexes(standby: RunningCluster) -> None:
     with standby.client() as client:
 
         def has_built_indexes() -> bool:
-            return not any(index.HasField("build") for entry in client.list_databases() for index in entry.indexes)
+            return not any(index.HasField("build") for entry in client.raw.list_databases() for index in entry.indexes)
 
         until(has_built_indexes, 60, "the standby has built its indexes")
 
@@ -45,7 +45,7 @@ def wait_for_indexes(standby: RunningCluster) -> None:
 def read_newest_status(cluster: RunningCluster) -> NodeStatus:
     """Return the status of a node that has all confirmed writes."""
     with cluster.client() as client:
-        client.list_databases(all=True)
+        client.raw.list_databases(all=True)
         statuses = [status for _, status in client.admin.statuses() if isinstance(status, NodeStatus)]
     return max(statuses, key=lambda status: status.applied_index)
 

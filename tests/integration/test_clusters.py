@@ -31,39 +31,41 @@ def test_clusters_conform(kind: str, tmp_path: Path) -> None:
         check_lease(cluster, client)
         successor = cluster.followers()[0]
         assert client.admin.transfer_leadership(successor) == successor
-        assert client.command("shop", "DELETE FROM Item WHERE code = 'a'").count == 1
+        assert client.database("shop").command("DELETE FROM Item WHERE code = 'a'").count == 1
 
 
 def check_writes(client: Client) -> None:
     client.create_database("shop")
+    shop = client.database("shop")
     for statement in ("CREATE CLASS Item", "CREATE PROPERTY Item.code STRING", "CREATE INDEX Item.code UNIQUE"):
-        client.command("shop", statement)
-    [(rid, version)] = client.write("shop", [create({"code": "a"}, class_name="Item")])
+        shop.command(statement)
+    [(rid, version)] = shop.write([create({"code": "a"}, class_name="Item")])
     with pytest.raises(errors.DuplicateKey):
-        client.write("shop", [create({"code": code}, class_name="Item") for code in "ba"])
+        shop.write([create({"code": code}, class_name="Item") for code in "ba"])
     change = update(rid, {"@class": "Item", "code": "a", "price": 1}, expected_version=version)
-    with client.open_view("shop") as view:
-        client.write("shop", [change])
+    with client.raw.open_view("shop") as view:
+        shop.write([change])
         assert next(view.get([rid])).version == version
     with pytest.raises(errors.StaleVersion):
-        client.write("shop", [change])
-    assert [(record.rid, record["price"]) for record in client.scan("shop")] == [(rid, 1)]
+        shop.write([change])
+    assert [(record.rid, record["price"]) for record in shop.scan()] == [(rid, 1)]
     with pytest.raises(errors.UnknownDatabase):
-        list(client.scan("nowhere"))
+        list(client.database("nowhere").scan())
 
 
 def check_index_build(client: Client) -> None:
     """So many records need several steps of the build, and several messages of a scan."""
-    client.write("shop", [create({"number": number}, class_name="V") for number in range(5_000)])
+    shop = client.database("shop")
+    shop.write([create({"number": number}, class_name="V") for number in range(5_000)])
     for statement in ("CREATE PROPERTY V.number INTEGER", "CREATE INDEX V.number UNIQUE"):
-        client.command("shop", statement)
-    assert [len(matches) for matches in client.lookup("shop", "V.number", [[4_999], [5_000]])] == [1, 0]
-    assert len(list(client.scan("shop", class_name="V"))) == 5_000
+        shop.command(statement)
+    assert [len(matches) for matches in shop.lookup("V.number", [[4_999], [5_000]])] == [1, 0]
+    assert len(list(shop.scan(class_name="V"))) == 5_000
 
 
 def check_watch(client: Client) -> None:
     with raises_error(reasons.change_log_off):
-        next(client.watch("shop"))
+        next(client.database("shop").watch())
 
 
 def check_lease(cluster: AnyCluster, client: Client) -> None:
@@ -72,7 +74,7 @@ def check_lease(cluster: AnyCluster, client: Client) -> None:
     until(lambda: client.admin.status(node).serving == SERVING_STATE_DRAINED)
     with pytest.raises(errors.LeaseInUse):
         client.admin.acquire_lease(other, "owner", "reason", 600_000)
-    assert [row["code"] for row in client.query("shop", "SELECT FROM Item")] == ["a"]
+    assert [row["code"] for row in client.database("shop").query("SELECT FROM Item")] == ["a"]
     client.admin.release_lease(lease.epoch)
     until(lambda: client.admin.status(node).serving == SERVING_STATE_SERVING)
     with pytest.raises(errors.LeaseLost):

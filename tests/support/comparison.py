@@ -2,25 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Protocol
 
 import msgspec
 
+from quiesce.client import AsyncClient
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.record_pb2 import ScanResponse
 from quiesce_core.orientdb.compare import DatabaseContent, Differences, compare_databases, read_export_content
 from quiesce_core.orientdb.record_text import ExportedRecord
 
 
-class ScanClient(Protocol):
-    def scan_packed(self, database: str) -> AsyncIterator[bytes]: ...
-
-
-async def compare_with_database(path: Path, client: ScanClient, database: str) -> Differences:
+async def compare_with_database(path: Path, client: AsyncClient, database: str) -> Differences:
     """Return the differences between an export and one consistent scan of a database."""
-    answers = [ScanResponse.FromString(batch) async for batch in client.scan_packed(database)]
+    answers = [ScanResponse.FromString(batch) async for batch in client.raw.scan_packed(database)]
     definition = answers[0].database if answers else Database()
     flat = msgspec.json.decode(definition.preserved.get("flatRecords", b"[]"))
     records = (

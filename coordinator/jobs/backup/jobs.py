@@ -78,7 +78,7 @@ class BackupHandler(JobHandler):
             raise build_read_only_error(replication)
         for name in request.databases:
             # Check this before a replica is drained in vain.
-            await self._client.database(name)
+            await self._client.raw.get_definition(name)
 
     def admit(self, job: Job, jobs: Sequence[Job]) -> None:  # noqa: ARG002
         """Raise LeaseInUse if another backup runs."""

@@ -47,7 +47,7 @@ def _judge_rows(rows: Iterable[Row]) -> str:
 def check_assertion(client: Client, assertion: DrillAssertion) -> str:
     """Return why an assertion fails, or an empty string. The text has no values of records."""
     try:
-        with contextlib.closing(client.query(assertion.database, assertion.query)) as rows:  # type: ignore[type-var]
+        with contextlib.closing(client.database(assertion.database).query(assertion.query)) as rows:  # type: ignore[type-var]
             return _judge_rows(rows)
     except MemoryError:
         return f"it needs more than {format_size(ASSERTION_MEMORY_BYTES)} of memory"
@@ -58,6 +58,6 @@ def check_assertion(client: Client, assertion: DrillAssertion) -> str:
 
 def check_assertions(task: AssertionTask, parent: Parent[str]) -> None:
     """The function of the child. It reports the result of `check_assertion` for each assertion."""
-    with Client([task.address], timeout_s=ASSERTION_S, **get_daemon_credentials()) as client:
+    with Client([task.address], timeout=ASSERTION_S, **get_daemon_credentials()) as client:
         for assertion in task.assertions:
             parent.report(check_assertion(client, assertion))

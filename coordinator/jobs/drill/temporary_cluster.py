@@ -161,8 +161,8 @@ class TemporaryCluster:
 
         async def fetch_record_counts() -> dict[str, int]:
             # The node first restarts with the loaded data and elects itself. The step has its own deadline.
-            async with DaemonClient([self._address], timeout_s=self._idle_s) as client:
-                databases = await client.list_databases(all=True)
+            async with DaemonClient([self._address], timeout=self._idle_s) as client:
+                databases = await client.raw.list_databases(all=True)
             return {
                 database.name: sum(cluster.records for cluster in database.clusters)
                 for database in databases

@@ -84,7 +84,7 @@ class _SupervisedAttempt(RecoveryAttempt):
         if self._document is None:
             raise AssertionError("a dry run must change nothing")
         rid = RID(*self._document)
-        record = (await self._client.get(SYSTEM, [rid])).get(rid)
+        record = (await self._client.database(SYSTEM).get([rid])).get(rid)
         job = None if record is None else decode_job(record.document())
         if job is None or not is_running(job) or job.attempts != self.number:
             raise JobTakenOver(job_id=self.job_id)
@@ -127,7 +127,7 @@ def _validate_documents(point: RecoveryPoint, name: str, attempt: RecoveryAttemp
 
 async def _run_engine(task: RecoveryTask, job: Job, parent: Parent[JobProgress]) -> RecoveryReport:
     request = job.recovery.request
-    async with DaemonClient(task.cluster, name="recovery", timeout_s=_CALL_TIMEOUT_S) as client:
+    async with DaemonClient(task.cluster, name="recovery", timeout=_CALL_TIMEOUT_S) as client:
         attempt = _SupervisedAttempt(job, task, client, parent)
         attempt.report_progress("open")
         with report_bucket_waits(task.source.repository, attempt.report_repository_wait):

@@ -10,13 +10,14 @@ import contextlib
 from collections import deque
 from collections.abc import AsyncGenerator, Generator, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from quiesce.client.calls import fetch_pages
 from quiesce.client.coordinator.calls import ServiceClient
 from quiesce.errors import InvalidRequest, QuiesceError, ReadTooLarge
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, arguments
+from quiesce.records.arguments import SqlParameters
 from quiesce.records.point_database import PageSummary
 from quiesce.records.recovery_target import to_target
 from quiesce.rpc import methods_pb2 as rpc
@@ -26,7 +27,7 @@ from quiesce.v1 import snapshot_records_pb2 as messages
 from quiesce.v1.history_pb2 import GetHistoryResponse
 
 if TYPE_CHECKING:
-    from quiesce.client.statements import CoroutineRunner
+    from quiesce.client.sql.statements import CoroutineRunner
     from quiesce.sql.rows import Row
     from quiesce.sql.syntax import Select
     from quiesce.v1.database_pb2 import Database
@@ -152,20 +153,20 @@ class AsyncServedDatabase:
         self._client = client
         self._repository = repository
 
-    async def query(self, statement: str | Select, /, *values: Any, **parameters: Any) -> AsyncGenerator[Row, None]:
-        """Run a SELECT as `AsyncClient.query` does. A snapshot has no indexes, so a condition scans its class.
+    async def query(
+        self, statement: str | Select, parameters: SqlParameters | None = None
+    ) -> AsyncGenerator[Row, None]:
+        """Run a SELECT as `AsyncDatabase.query` does. A snapshot has no indexes, so a condition scans its class.
 
         Raises:
             SnapshotReadOnly, IndexNotInSnapshot: the statement changes something, or its target is an index.
         """
         # The SQL engine takes long to import.
-        from quiesce.client.statements import StatementThread
+        from quiesce.client.sql.statements import StatementThread
 
         thread = StatementThread()
         blocking = ServedDatabase(self, thread)
-        async with contextlib.aclosing(
-            thread.stream_rows(lambda: blocking.query(statement, *values, **parameters))
-        ) as rows:
+        async with contextlib.aclosing(thread.stream_rows(lambda: blocking.query(statement, parameters))) as rows:
             async for row in rows:
                 yield row
 
@@ -192,12 +193,12 @@ class ServedDatabase:
         self._loop = loop
         self._pages: list[PageSummary] | None = None
 
-    def query(self, statement: str | Select, /, *values: Any, **parameters: Any) -> Generator[Row]:
+    def query(self, statement: str | Select, parameters: SqlParameters | None = None) -> Generator[Row]:
         """Run a SELECT, and yield its rows. AsyncServedDatabase.query describes the errors."""
-        from quiesce.client.statements import parse_argument
+        from quiesce.client.sql.statements import parse_argument, split_parameters
         from quiesce.sql.point_queries import query_point_database
 
-        return query_point_database(self, parse_argument(statement, values, parameters))
+        return query_point_database(self, parse_argument(statement, *split_parameters(parameters)))
 
     def list_pages(self) -> Sequence[PageSummary]:
         """Return the pages that have records, in the order of their record ids."""

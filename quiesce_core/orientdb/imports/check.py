@@ -340,7 +340,9 @@ class ImportCheck:
         for index, index_lookups in by_index.items():
             pending = index_lookups
             while pending:
-                response = await self.client.lookup(self.merge.schema.name, index, [key for _, key in pending], limit=1)
+                response = await self.client.database(self.merge.schema.name).lookup(
+                    index, [key for _, key in pending], limit=1
+                )
                 retries = []
                 for (lookup, key), holders in zip(pending, response, strict=True):
                     if holders.truncated and not holders:

@@ -128,10 +128,10 @@ class _Importer:
         if self._client is None:
             return None
         if self.options.replace_empty:
-            existing = await self.client.database(self._database)
+            existing = await self.client.raw.get_definition(self._database)
             if any(cluster.records for cluster in existing.clusters):
                 raise reasons.database_not_empty(database=self._database)
-        for database in await self.client.list_databases(all=True):
+        for database in await self.client.raw.list_databases(all=True):
             if database.name == self._hidden_name:
                 if database.state != DatabaseState.DATABASE_STATE_IMPORTING:
                     raise DatabaseExists(database=self._hidden_name)
@@ -143,7 +143,7 @@ class _Importer:
         return None
 
     async def _prepare_merge_target(self) -> Database:
-        target = await self.client.database(self._database)
+        target = await self.client.raw.get_definition(self._database)
         if target.state == DatabaseState.DATABASE_STATE_IMPORTING:
             raise reasons.database_importing(database=self._database)
         if unfinished := [
@@ -152,7 +152,7 @@ class _Importer:
             if not self.options.discard_unfinished:
                 raise reasons.unfinished_import(database=self._database)
             if not self.options.dry_run:
-                target = await self.client.alter_schema(target.name, unfinished)
+                target = await self.client.raw.alter_schema(target.name, unfinished)
         return target
 
     async def _survey_file(self) -> None:
@@ -229,7 +229,7 @@ class _Importer:
             plan = await staged.create()
             converter = RecordConverter(plan)
             await self._load_records(staged.database, converter)
-            _check_record_counts(Schema(await self.client.database(staged.database)), plan)
+            _check_record_counts(Schema(await self.client.raw.get_definition(staged.database)), plan)
             reserved_ids = reserve_dangling_ids(plan, converter.link_checker.max_dangling_positions)
             await self._publish(staged.publish(plan, reserved_ids), staged.is_published)
         except BaseException as error:

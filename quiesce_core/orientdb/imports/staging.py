@@ -38,9 +38,9 @@ class StagedDatabase:
     async def create(self) -> ImportPlan:
         """Create the hidden database with its schema, and return the final plan."""
         plan = self.plan
-        self._database_id = (await self.client.create_database(self.database, importing=True)).id
+        self._database_id = (await self.client.raw.create_database(self.database, importing=True)).id
         for changes in plan.build_schema_changes():
-            await self.client.alter_schema(self.database, changes)
+            await self.client.raw.alter_schema(self.database, changes)
         if not plan.options.delete_rid_mapping and not plan.rid_map.is_identity:
             plan.mapping_cluster = max(plan.count_expected_records(), default=0) + 1
             changes = [
@@ -48,19 +48,19 @@ class StagedDatabase:
                 SchemaChange(create_class=build_rid_mapping_class(plan.mapping_cluster)),
                 SchemaChange(create_index=build_rid_mapping_index()),
             ]
-            await self.client.alter_schema(self.database, changes)
+            await self.client.raw.alter_schema(self.database, changes)
         return plan
 
     async def publish(self, plan: ImportPlan, reserved_ids: list[SchemaChange]) -> None:
         """Show the database to clients."""
         if reserved_ids:
-            await self.client.alter_schema(self.database, reserved_ids)
+            await self.client.raw.alter_schema(self.database, reserved_ids)
         replaces = self.final_name if plan.options.replace_empty else ""
-        await self.client.publish_database(self.database, replaces=replaces)
+        await self.client.raw.publish_database(self.database, replaces=replaces)
 
     async def is_published(self) -> bool:
         """Return whether clients can see the records."""
-        current = await self.client.database(self.final_name)
+        current = await self.client.raw.get_definition(self.final_name)
         return current.id == self._database_id and current.state == DATABASE_STATE_ONLINE
 
     async def drop(self) -> None:
@@ -71,7 +71,7 @@ class StagedDatabase:
         """
         if self._database_id is None:
             return
-        if any(database.id == self._database_id for database in await self.client.list_databases(all=True)):
+        if any(database.id == self._database_id for database in await self.client.raw.list_databases(all=True)):
             await self.client.drop_database(self.database)
 
 
@@ -89,10 +89,10 @@ class StagedMerge:
     async def create(self) -> ImportPlan:
         """Create the hidden record clusters. Return the plan with the ids that the database assigned."""
         try:
-            definition = await self.client.alter_schema(self.database, self.clusters.build_changes())
+            definition = await self.client.raw.alter_schema(self.database, self.clusters.build_changes())
         except QuiesceError:
             # Perhaps only the answer was lost.
-            definition = await self.client.database(self.database)
+            definition = await self.client.raw.get_definition(self.database)
             if len(self.clusters.find_hidden_ids(definition)) < len(self.clusters.definitions):
                 raise
         self._ids_by_name = self.clusters.find_hidden_ids(definition)
@@ -107,11 +107,11 @@ class StagedMerge:
             FailedAfterChange: the records are published, but a large new index could not be built.
         """
         changes = [*self.merge.build_publish_changes(self.clusters, plan), *reserved_ids]
-        await self.client.alter_schema(self.database, changes, timeout_s=PUBLISH_TIMEOUT_S)
+        await self.client.raw.alter_schema(self.database, changes, timeout_s=PUBLISH_TIMEOUT_S)
 
     async def is_published(self) -> bool:
         """Return whether clients can see the records."""
-        definition = await self.client.database(self.database)
+        definition = await self.client.raw.get_definition(self.database)
         if self.clusters.find_hidden_ids(definition):
             return False
         existing_ids = {cluster.id for cluster in definition.clusters}
@@ -119,7 +119,7 @@ class StagedMerge:
 
     async def drop(self) -> None:
         """Drop the record clusters that this merge created. Another id shows that a later merge has taken a name."""
-        hidden_ids = self.clusters.find_hidden_ids(await self.client.database(self.database))
+        hidden_ids = self.clusters.find_hidden_ids(await self.client.raw.get_definition(self.database))
         own_ids = self._ids_by_name or hidden_ids
         if names := [name for name, cluster_id in hidden_ids.items() if own_ids[name] == cluster_id]:
-            await self.client.alter_schema(self.database, [SchemaChange(discard_cluster=name) for name in names])
+            await self.client.raw.alter_schema(self.database, [SchemaChange(discard_cluster=name) for name in names])

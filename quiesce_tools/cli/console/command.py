@@ -77,7 +77,7 @@ def run_console(
 
     session: ConsoleSession
     if past is None:
-        client = Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster))
+        client = Client(cluster, timeout=LONG_TIMEOUT_S, **find_credentials(cluster))
         session = ConsoleSession(client, cluster, source.coordinator, passphrase_file=source.passphrase_file)
     else:
         session = SnapshotSession(past, database)
@@ -86,7 +86,7 @@ def run_console(
             output.print_message(f"Reading {session.opened}.", **session.opened.identify())
     with contextlib.closing(session):
         if database and past is None:
-            session.database = session.client.database(database).name
+            session.database = session.client.raw.get_definition(database).name
         if statements:
             run_script(";\n".join(statements), session, output)
         elif file or not sys.stdin.isatty():

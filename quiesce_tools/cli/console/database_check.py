@@ -53,7 +53,7 @@ def check_database(session: ConsoleSession, output: Output) -> None:
     schema = session.fetch_schema()
     state = _CheckState()
     output.print_message("Checking records...")
-    for record in session.client.scan(session.database_name):
+    for record in session.client.database(session.database_name).scan():
         state.records.add([record.rid])
         state.record_count += 1
     state.records.close()
@@ -83,7 +83,7 @@ def _check_links(session: ConsoleSession, schema: Schema, state: _CheckState) ->
     """Check the targets of links. Records can change during the scan, so each missing target is looked up once more."""
     suspect_links: list[tuple[RID, str, RID]] = []
     edges: list[tuple[RID, Document]] = []
-    for record in session.client.scan(session.database_name):
+    for record in session.client.database(session.database_name).scan():
         if record.kind is RecordKind.BLOB:
             continue
         try:
@@ -123,7 +123,7 @@ def _find_missing_records(session: ConsoleSession, rids: list[RID]) -> set[RID]:
 
 
 def _read_records(session: ConsoleSession, rids: list[RID]) -> Iterator[Record]:
-    return fetch_records(lambda batch: session.client.get(session.database_name, batch).values(), rids)
+    return fetch_records(lambda batch: session.client.database(session.database_name).get(batch).values(), rids)
 
 
 def _check_edges(session: ConsoleSession, edges: list[tuple[RID, Document]], state: _CheckState) -> None:
@@ -164,7 +164,7 @@ def _iter_links(value: Any, path: str) -> Iterator[tuple[str, RID]]:
 
 def _check_index(session: ConsoleSession, schema: Schema, index: IndexDefinition, state: _CheckState) -> None:
     clusters = set(schema.list_cluster_ids(index.class_name))
-    for response in session.client.scan_index(session.database_name, index.name):
+    for response in session.client.raw.scan_index(session.database_name, index.name):
         suspect_rids = []
         for rid in (RID.from_proto(entry.id) for entry in response.entries):
             if rid.cluster not in clusters:

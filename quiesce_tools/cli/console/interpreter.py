@@ -260,7 +260,7 @@ class Interpreter:
             case Connect(database):
                 self._warn_ignored_options(database)
                 database_name = self._call_on_database_cluster(
-                    database, lambda client: client.database(database.name).name if database.name else None
+                    database, lambda client: client.raw.get_definition(database.name).name if database.name else None
                 )
                 session.use_database(database_name)
                 self._print_current_database("")
@@ -293,12 +293,12 @@ class Interpreter:
         else:
             # The session stays at its cluster. Otherwise the next DROP DATABASE would affect the other cluster.
             cluster = database.cluster
-            with Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
+            with Client(cluster, timeout=LONG_TIMEOUT_S, **find_credentials(cluster)) as client:
                 if in_use:
                     # A client knows the id of its cluster after the first call. Compare the ids before the database is
                     # dropped.
-                    client.database(name)
-                    session.client.database(name)
+                    client.raw.get_definition(name)
+                    session.client.raw.get_definition(name)
                     in_use = client.cluster_id == session.client.cluster_id
                 client.drop_database(name)
         if in_use:
@@ -453,7 +453,7 @@ def run_schema_statement(statement: SchemaStatement, session: ConsoleSession, ou
     Raises:
         QuiesceError: the statement failed, and the schema was not changed.
     """
-    changed_database = session.client.command(session.database_name, statement).database
+    changed_database = session.client.database(session.database_name).command(statement).database
     if changed_database is None:
         output.print_result({"changed": False}, "Nothing to do.")
         return

@@ -72,7 +72,7 @@ class ConsoleSession:
         return self._script
 
     def _open_script_session(self) -> ScriptSession:
-        return self.client.open_script_session(self.database_name)
+        return self.client.raw.open_script_session(self.database_name)
 
     @property
     def in_transaction(self) -> bool:
@@ -106,7 +106,7 @@ class ConsoleSession:
 
     def list_database_names(self) -> list[str]:
         """Return the databases that the user may open."""
-        return [database.name for database in self.client.list_databases()]
+        return [database.name for database in self.client.raw.list_databases()]
 
     def use_database(self, database: str | None) -> None:
         """Open another database, or close the current one with None."""
@@ -117,7 +117,7 @@ class ConsoleSession:
 
         If `action` fails, the session does not change.
         """
-        client = Client(cluster, timeout_s=LONG_TIMEOUT_S, **find_credentials(cluster))
+        client = Client(cluster, timeout=LONG_TIMEOUT_S, **find_credentials(cluster))
         try:
             result = action(client)
         except BaseException:
@@ -136,7 +136,7 @@ class ConsoleSession:
 
     def fetch_schema(self) -> Schema:
         """Read the definition of the open database."""
-        return Schema(self.client.database(self.database_name))
+        return Schema(self.client.raw.get_definition(self.database_name))
 
 
 class SnapshotSession(ConsoleSession):

@@ -65,7 +65,7 @@ class RandomWriter:
             PropertyDefinition(name="tags", type="EMBEDDEDSET", linked_type="STRING"),
         ]
         key = [IndexField(name="serial", key_type="LONG")]
-        self._client.alter_schema(
+        self._client.raw.alter_schema(
             self._database,
             [
                 SchemaChange(create_class=ClassDefinition(name=CLASS, properties=declared)),
@@ -74,7 +74,7 @@ class RandomWriter:
                 ),
             ],
         )
-        database = self._client.database(self._database)
+        database = self._client.raw.get_definition(self._database)
         self._default = next(one.id for one in database.clusters if one.name == "default")
 
     def write(self, transactions: int) -> None:
@@ -82,7 +82,7 @@ class RandomWriter:
         for _ in range(transactions):
             gone: set[RID] = set()
             operations = [self._operation(gone) for _ in range(self._dice.randint(1, 8))]
-            answer = self._client.write(self._database, operations)
+            answer = self._client.database(self._database).write(operations)
             for one, written in zip(operations, answer, strict=True):
                 if one.WhichOneof("operation") == "create":
                     self._rids.append(written.rid)

@@ -127,7 +127,7 @@ class RoundTripRunner:
     def take_out(self, name: str) -> Path:
         """Export a database."""
         path = self._folder / f"{name}.json.gz"
-        self._run(lambda client: export_database(client, name, path, overwrite=True))
+        self._run(lambda client: export_database(client.raw, name, path, overwrite=True))
         return path
 
     def drop(self, name: str) -> None:
@@ -145,7 +145,7 @@ class RoundTripRunner:
     def _run(self, call: Callable[[AsyncClient], Awaitable[T]]) -> T:
         # In this process: the start of a command would take longer than the transfer of a small database.
         async def connect_and_call() -> T:
-            async with AsyncClient(self._cluster.addresses, timeout_s=60) as client:
+            async with AsyncClient(self._cluster.addresses, timeout=60) as client:
                 return await call(client)
 
         return asyncio.run(connect_and_call())

@@ -44,7 +44,7 @@ def load_databases(engine: OrientDbEngine, cluster: Cluster, directory: Path, na
     engine.export_file(name, export)
 
     async def import_copy() -> None:
-        async with AsyncClient(cluster.addresses, timeout_s=60) as client:
+        async with AsyncClient(cluster.addresses, timeout=60) as client:
             await import_database(client, export, name)
 
     asyncio.run(import_copy())

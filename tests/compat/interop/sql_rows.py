@@ -34,8 +34,8 @@ _NO_RID = "#-1:-1"
 def run_on_quiesce(statement: Statement, session: ConsoleSession) -> Outcome:
     """Carry out a statement; of queries return the rows, of changes the count, of a changed schema nothing."""
     if isinstance(statement, Select):
-        return [format_row(row) for row in session.client.query(session.database_name, statement)]
-    result = session.client.command(session.database_name, statement)  # type: ignore[arg-type]
+        return [format_row(row) for row in session.client.database(session.database_name).query(statement)]
+    result = session.client.database(session.database_name).command(statement)  # type: ignore[arg-type]
     return [] if isinstance(statement, get_args(SchemaStatement)) else result.count
 
 

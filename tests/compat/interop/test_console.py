@@ -26,7 +26,7 @@ _OF_NO_ORDER = re.compile(r"\b(out|in|both|outE|inE|bothE)\(|neighbours\.")
 async def test_statements_give_the_rows_of_the_real_engine(engine: OrientDbEngine, tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster", size=1) as cluster, engine.database("world") as world:
         engine.import_file(world, WORLD, "-preserveRids=true")
-        async with AsyncClient(cluster.addresses, timeout_s=30) as client:
+        async with AsyncClient(cluster.addresses, timeout=30) as client:
             await import_database(client, WORLD, "world")
         with cluster.client(timeout_s=30) as blocking:
             session = ConsoleSession(blocking, cluster.addresses, "", database="world")

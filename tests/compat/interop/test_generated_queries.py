@@ -83,11 +83,13 @@ def compare_queries(
         generator, clauses = IndexQueryGenerator(random, rids), ClauseQueryGenerator(random, rids)
         generators = (generator.index_query, generator.query, generator.query, clauses.clause_query)
         memory = SqlDatabase()
-        memory.load_records({record.rid: record for record in client.scan(name)}, client.database(name))
+        memory.load_records(
+            {record.rid: record for record in client.database(name).scan()}, client.raw.get_definition(name)
+        )
         for statement in INDEXES:
-            client.command(name, statement)
-        run_select, run_indexed = partial(run_query, memory), partial(client.query, name)
-        schema = Schema(client.database(name))
+            client.database(name).command(statement)
+        run_select, run_indexed = partial(run_query, memory), client.database(name).query
+        schema = Schema(client.raw.get_definition(name))
         for number in range(count):
             text = generators[number % len(generators)]()
             try:

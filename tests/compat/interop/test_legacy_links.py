@@ -70,7 +70,7 @@ async def test_legacy_links_resolve_as_in_orientdb(
 ) -> None:
     path = convert_to_1_6_export(tmp_path / AS_1_6) if file == AS_1_6 else file
     found: dict[str, list[Outcome]] = {}
-    async with AsyncClient(passages.addresses, timeout_s=30) as client:
+    async with AsyncClient(passages.addresses, timeout=30) as client:
         for number, (way, options) in enumerate(WAYS.items()):
             # If the test fails, the files that are left there disturb no other test.
             name = f"{file.name.partition('.')[0]}-{number}"
@@ -79,7 +79,7 @@ async def test_legacy_links_resolve_as_in_orientdb(
                     await occupy_ids(client)
                 await import_database(client, path, "old", options)
                 out = tmp_path / f"{way}.json.gz"
-                await export_database(client, "old", out, options=ExportOptions(security=True))
+                await export_database(client.raw, "old", out, options=ExportOptions(security=True))
                 with passages.client() as blocking, engine.database(name, storage="MEMORY"):
                     engine.import_file(name, out, "-preserveRids=true")
                     session = ConsoleSession(blocking, passages.addresses, "", database="old")
@@ -110,7 +110,7 @@ async def occupy_ids(client: AsyncClient) -> None:
     """Make a database in which other record clusters have the ids of the file."""
     await client.create_database("old")
     taken = [RecordCluster(id=number, name=f"taken_{number}") for number in range(6, 24)]
-    await client.alter_schema("old", [SchemaChange(create_cluster=one) for one in taken])
+    await client.raw.alter_schema("old", [SchemaChange(create_cluster=one) for one in taken])
 
 
 def convert_to_1_6_export(path: Path) -> Path:

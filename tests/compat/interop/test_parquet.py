@@ -103,12 +103,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 def create_every_type(client: Client) -> None:
     client.create_database("every")
-    client.command("every", "CREATE CLASS Every")
+    every = client.database("every")
+    every.command("CREATE CLASS Every")
     names = {property_type: f"p_{property_type.replace(' ', '_')}" for property_type in EVERY_TYPE}
     for property_type, name in names.items():
-        client.command("every", f"CREATE PROPERTY Every.{name} {property_type}")
+        every.command(f"CREATE PROPERTY Every.{name} {property_type}")
     documents = [dict(zip(names.values(), row, strict=True)) for row in zip(*EVERY_TYPE.values(), strict=True)]
-    client.write("every", [records.create(document, class_name="Every") for document in (*documents, {})])
+    every.write([records.create(document, class_name="Every") for document in (*documents, {})])
 
 
 def list_sums(schema: Schema, class_name: str, engine: Engine) -> Iterator[tuple[str, str, float]]:
@@ -140,7 +141,7 @@ def test_engine_gives_the_counts_and_sums_of_our_sql(cluster: Cluster, reader: E
     datasets = json.loads((export / "_manifest.json").read_text())["datasets"]
     assert [dataset for dataset in datasets if dataset["unfit_values"]] == []
     with cluster.client(timeout_s=120) as client:
-        schema = Schema(client.database(database))
+        schema = Schema(client.raw.get_definition(database))
         assert sum(dataset["records"] for dataset in datasets) == sum(c.records for c in schema.definition.clusters)
         for class_name in (dataset["class_name"] for dataset in datasets if dataset["records"]):
             if class_name is None:
@@ -153,7 +154,7 @@ def test_engine_gives_the_counts_and_sums_of_our_sql(cluster: Cluster, reader: E
             ]
             sums = list(list_sums(schema, class_name, reader))
             projections = ", ".join(f"{ours} AS c{number}" for number, (ours, _, _) in enumerate(sums))
-            [row] = client.query(database, f"SELECT {projections} FROM `{class_name}`")
+            [row] = client.database(database).query(f"SELECT {projections} FROM `{class_name}`")
             results = reader.query([theirs for _, theirs, _ in sums], folders)
             for number, ((ours, _, tolerance), result) in enumerate(zip(sums, results, strict=True)):
                 expected = pytest.approx(row[f"c{number}"], rel=tolerance) if tolerance else row[f"c{number}"]

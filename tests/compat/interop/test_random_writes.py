@@ -46,10 +46,11 @@ def test_the_export_of_orientdb_removes_dangling_links_at_the_start_of_a_list(
     passages.bring_in(EXAMPLES / "orient-3.2-template.json", "lists")
     try:
         with passages.client() as client:
-            client.command("lists", "CREATE CLASS Item")
-            dangling, link = (record.rid for record in client.write("lists", [create({}, class_name="Item")] * 2))
+            database = client.database("lists")
+            database.command("CREATE CLASS Item")
+            dangling, link = (record.rid for record in database.write([create({}, class_name="Item")] * 2))
             lists = {"twice": LinkList([link, link]), "mixed": LinkList([dangling, link, dangling])}
-            client.write("lists", [create(lists, class_name="Item"), delete(dangling)])
+            database.write([create(lists, class_name="Item"), delete(dangling)])
         ours, theirs = passages.take_out("lists"), tmp_path / "theirs.json.gz"
     finally:
         passages.drop("lists")

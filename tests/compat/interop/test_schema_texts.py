@@ -15,10 +15,10 @@ async def test_inserts_get_their_default_values(
     passages: RoundTripRunner, engine: OrientDbEngine, tmp_path: Path
 ) -> None:
     out = tmp_path / "texts.json.gz"
-    async with AsyncClient(passages.addresses, timeout_s=30) as client:
+    async with AsyncClient(passages.addresses, timeout=30) as client:
         await import_database(client, CASES / "default-with-quotes.json", "texts")
         try:
-            await export_database(client, "texts", out, options=ExportOptions(security=True))
+            await export_database(client.raw, "texts", out, options=ExportOptions(security=True))
         finally:
             await client.drop_database("texts")
     with engine.database("texts", storage="MEMORY") as name:

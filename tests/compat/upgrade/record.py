@@ -46,16 +46,16 @@ _QUERIES = (
 
 def read_content(client: Client) -> dict[str, object]:
     """Return all records of a cluster, and the answers to queries that use its indexes."""
-    names = sorted(database.name for database in client.list_databases() if database.name != "system")
+    names = sorted(database.name for database in client.raw.list_databases() if database.name != "system")
     records = {
         name: [
             [str(record.rid), record.version, record.body.hex()]
-            for cluster in client.database(name).clusters
-            for record in client.scan(name, cluster=cluster.id)
+            for cluster in client.raw.get_definition(name).clusters
+            for record in client.database(name).scan(cluster=cluster.id)
         ]
         for name in names
     }
-    answers = {query: [dict(row) for row in client.query("shop", query)] for query in _QUERIES}
+    answers = {query: [dict(row) for row in client.database("shop").query(query)] for query in _QUERIES}
     return {"records": records, "answers": answers}
 
 
@@ -84,9 +84,9 @@ def record_cluster(name: str, expected: Mapping[str, object]) -> Iterator[tuple[
             run_command("import", "examples/all-types-3.2.34.json.gz", "--database", "types")
             client.create_database("shop")
             for statement in _SCHEMA:
-                client.command("shop", statement)
+                client.database("shop").command(statement)
             people = [{"name": f"person {number}", "city": "Ulm"} for number in range(1_100)]
-            client.write("shop", [create(person, class_name="Person") for person in people])
+            client.database("shop").write([create(person, class_name="Person") for person in people])
             policy = ("nightly", "--cron", "30 2 29 2 *", "--coordinator", cluster.coordinator_address)
             run_command("policies", "create", *policy)
             yield cluster, client

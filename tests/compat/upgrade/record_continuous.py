@@ -33,18 +33,19 @@ def main() -> None:
         client.users.create("web", roles=[ROLE_READER])
         expected["token"] = client.users.create_token("web").token
         archiving.turn_on(cluster)
+        shop = client.database("shop")
         for statement in CHANGES:
-            client.command("shop", statement)
+            shop.command(statement)
         time.sleep(_PAUSE_S)
         record_point("time", f"--at={datetime.now(UTC).isoformat(timespec='milliseconds')}")
         time.sleep(_PAUSE_S)
-        client.command("shop", "UPDATE Person SET city = 'Bonn' WHERE name = 'person 5'")
+        shop.command("UPDATE Person SET city = 'Bonn' WHERE name = 'person 5'")
         record_point("snapshot", snapshot_id := back_up(cluster))
         assert open_repository(cluster.repository).read_manifest(snapshot_id).totals.delta_pages
-        client.command("shop", "INSERT INTO Person SET name = 'person 4', city = 'Bonn'")
+        shop.command("INSERT INTO Person SET name = 'person 4', city = 'Bonn'")
         client.create_database("later")
-        client.command("later", "CREATE CLASS Note")
-        client.command("later", "INSERT INTO Note SET text = 'after the last snapshot'")
+        client.database("later").command("CREATE CLASS Note")
+        client.database("later").command("INSERT INTO Note SET text = 'after the last snapshot'")
         archiving.wait_until_restorable(cluster)
         record_point("end", "--at=end")
 

@@ -30,9 +30,9 @@ def main(version: str) -> None:
         use_test_certificate(directory / "certificates")
         with Cluster(directory, size=1) as cluster, cluster.client() as client:
             client.create_database("shop")
-            client.command("shop", "CREATE CLASS Person")
+            client.database("shop").command("CREATE CLASS Person")
             for name in NAMES:
-                client.command("shop", f"INSERT INTO Person SET name = '{name}'")
+                client.database("shop").command(f"INSERT INTO Person SET name = '{name}'")
             backup = ["backup", "--coordinator", cluster.coordinator_address]
             subprocess.run([Path(sys.executable).with_name("quiesce"), *backup], check=True, timeout=120)
         data = next(directory.rglob("identity.json")).parent

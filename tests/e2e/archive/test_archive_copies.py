@@ -23,7 +23,7 @@ def test_the_second_site_has_all_changes_and_repairs_the_first(tmp_path: Path) -
 
         def write_note(text: str) -> None:
             with site.connect_application() as client:
-                client.command("orders", "INSERT INTO Note SET text = ?", text)
+                client.database("orders").command("INSERT INTO Note SET text = ?", [text])
             wait_for_site_archive(site)
 
         def read_notes(repository: str) -> str:

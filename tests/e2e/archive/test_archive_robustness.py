@@ -52,7 +52,7 @@ def run(cluster: Cluster, *arguments: str) -> Answer:
 
 def write_vertex(cluster: Cluster, database: str, statement_id: int = 0) -> None:
     with cluster.client() as client:
-        client.write(database, [create({}, class_name="V")], statement_id=statement_id)
+        client.raw.write(database, [create({}, class_name="V")], statement_id=statement_id)
 
 
 def wait_for_condition(cluster: Cluster, text: str) -> None:
@@ -64,12 +64,12 @@ def test_statement_id_of_another_database_does_not_move_the_point(cluster: Clust
     write_vertex(cluster, "mine", statement_id)
     write_vertex(cluster, "other")
     with cluster.client() as client:
-        expected = len(list(client.query("other", "SELECT FROM V")))
+        expected = len(list(client.database("other").query("SELECT FROM V")))
         write_vertex(cluster, "other", statement_id)
         wait_until_restorable(cluster)
         before = ("--before", format_statement_id(statement_id))
         run(cluster, "recover", *before, "--database", "other", "--as", "copy", "--yes")
-        assert len(list(client.query("copy", "SELECT FROM V"))) == expected
+        assert len(list(client.database("copy").query("SELECT FROM V"))) == expected
     direct = (*before, "--repository", str(cluster.repository))
     for source in (before, direct):
         assert f"{expected} item" in run(cluster, "console", *source, "--database=other", "-c", "SELECT FROM V").output
@@ -81,16 +81,17 @@ def test_write_is_archived_or_refused(cluster: Cluster) -> None:
     indexes = (IndexDefinition(name=f"i{n}", type="DICTIONARY", class_name="Tagged", fields=[field]) for n in range(40))
     tags = [f"{number}" + "\N{GRINNING FACE}" * 4_000 for number in range(250)]
     with cluster.client() as client:
-        client.command("mine", "CREATE CLASS Tagged")
-        client.alter_schema("mine", [SchemaChange(create_index=index) for index in indexes])
+        mine = client.database("mine")
+        mine.command("CREATE CLASS Tagged")
+        client.raw.alter_schema("mine", [SchemaChange(create_index=index) for index in indexes])
         with raises_error(reasons.change_too_large):
-            client.write("mine", [create({"tags": tags}, class_name="Tagged")])
-        client.write("mine", [create({"tags": tags[:100]}, class_name="Tagged")])
+            mine.write([create({"tags": tags}, class_name="Tagged")])
+        mine.write([create({"tags": tags[:100]}, class_name="Tagged")])
         wait_until_restorable(cluster)
         assert (
             "1 item" in run(cluster, "console", "--at=end", "--database=mine", "-c", "SELECT @rid FROM Tagged").output
         )
-        client.command("mine", "DROP CLASS Tagged")
+        mine.command("DROP CLASS Tagged")
 
 
 def test_status_has_the_cause_of_an_unexpected_failure(cluster: Cluster) -> None:
@@ -106,7 +107,7 @@ def test_repository_without_a_free_byte_is_pruned(cluster: Cluster) -> None:
     run(cluster, "policies", "run", CONTINUOUS_POLICY, "--wait")
     with cluster.client() as client:
         client.create_database("bulk")
-        client.write("bulk", [create({"noise": os.urandom(3 << 20)}, class_name="V")])
+        client.database("bulk").write([create({"noise": os.urandom(3 << 20)}, class_name="V")])
         run(cluster, "policies", "run", CONTINUOUS_POLICY, "--wait")
         client.drop_database("bulk")
     run(cluster, "policies", "run", CONTINUOUS_POLICY, "--wait")

@@ -80,7 +80,7 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Source]:
             users.create("created", roles=[ROLE_WRITER], databases=[DATABASE])
             tokens["created"] = users.create_token("created").token
             tokens["admin"] = users.create_token("ada").token
-            client.write(DATABASE, [create(person(10), class_name="Person")])
+            client.database(DATABASE).write([create(person(10), class_name="Person")])
             archiving.wait_until_restorable(cluster)
             [snapshot] = open_repository(cluster.repository).list_snapshots()
             yield Source(cluster, tokens, WatchToken(snapshot.cluster_id, ChangePosition(snapshot.log_position.index)))
@@ -101,7 +101,7 @@ def test_restore_at_end_has_the_last_users_passwords_and_revocations(source: Sou
         assert [(result["users"], result["tokens"], result["warnings"]) for result in results] == [(6, 5, [])] * 2
         with Client(restored.addresses, token=source.tokens["demoted"]) as client:
             with pytest.raises(NotAllowed):
-                client.write(DATABASE, [create(person(11), class_name="Person")])
+                client.database(DATABASE).write([create(person(11), class_name="Person")])
             client.users.log_in("ada", NEW_PASSWORD)
             with raises_error(reasons.log_in_failed):
                 client.users.log_in("ada", OLD_PASSWORD)
@@ -129,7 +129,7 @@ def test_plain_repository_has_no_hashes(tmp_path: Path, monkeypatch: pytest.Monk
 
 def test_watches_have_no_hashes(source: Source) -> None:
     with source.cluster.client() as client:
-        assert next(client.watch(DATABASE, after=source.after_snapshot)).records
+        assert next(client.database(DATABASE).watch(after=source.after_snapshot)).records
         response = next(
             response for response in connect_daemon_calls(client).watch_all(source.after_snapshot) if response.changes
         )
@@ -170,7 +170,7 @@ def test_drill_has_no_users(source: Source) -> None:
         try:
             [store] = (directory / "drills").rglob("store")
             with Client(to_client_address(require_identity(store.parent).members[1])) as client:
-                assert (len(list(client.scan(DATABASE, class_name="Person"))), client.users.list()) == (4, [])
+                assert (len(list(client.database(DATABASE).scan(class_name="Person"))), client.users.list()) == (4, [])
         finally:
             (directory / "drill-paused").unlink()
         assert not source.has_hashes(str(drill.result()).encode())

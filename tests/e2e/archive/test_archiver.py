@@ -49,7 +49,7 @@ def connect_policies(cluster: Cluster) -> Iterator[Policies]:
 
 
 def write_person(client: Client, filler: str = "") -> None:
-    client.write(DATABASE, [create(person(next(_NUMBERS), filler=filler), class_name="Person")])
+    client.database(DATABASE).write([create(person(next(_NUMBERS), filler=filler), class_name="Person")])
 
 
 def list_kinds(report: HealthReport) -> set[str]:
@@ -100,7 +100,7 @@ def test_policy_turns_the_archive_on_and_off(archived: Cluster) -> None:
         until(lambda: not is_change_log_on(client), 60, "the change log is off")
         assert not any(map(find_archiver, cluster.coordinators))
         with raises_error(reasons.change_log_off):
-            next(client.watch(DATABASE))
+            next(client.database(DATABASE).watch())
         write_person(client)
         policies.update(CONTINUOUS_POLICY, PolicySpec(continuous_ms=60_000), ["continuous_ms"])
         assert is_change_log_on(client)

@@ -36,13 +36,13 @@ def site(production: Production) -> Production:
 @pytest.mark.promise("P17")
 def test_commands_and_page_read_a_time_between_snapshots(site: Production, page: Page) -> None:  # noqa: F811
     with site.connect_application() as client:
-        client.command(DATABASE, "UPDATE Person SET name = 'Good' WHERE number < 5")
+        client.database(DATABASE).command("UPDATE Person SET name = 'Good' WHERE number < 5")
         good, good_time = contents(client), str(format_rfc3339(clock_ms()))
-        events = client.watch(DATABASE, progress=True)
+        events = client.database(DATABASE).watch(progress=True)
         next(events)
-        client.command(DATABASE, "UPDATE Person SET name = 'Wrong'")
+        client.database(DATABASE).command("UPDATE Person SET name = 'Wrong'")
         statement = format_statement_id(next(event for event in events if not event.is_progress).statement_id)
-        client.command("orders", "CREATE CLASS Later")
+        client.database("orders").command("CREATE CLASS Later")
     wait_for_site_archive(site)
 
     query = ("--database", DATABASE, "-c", "SELECT count(*) AS good FROM Person WHERE name = 'Good'")
@@ -73,7 +73,7 @@ def test_commands_and_page_read_a_time_between_snapshots(site: Production, page:
     with site.connect_application() as client:
         assert contents(client, "copy") == good
         first, second = site.run_json("snapshots", "show", "latest")["id"], site.back_up()
-        client.command(DATABASE, "DELETE FROM Person WHERE number = 0")
+        client.database(DATABASE).command("DELETE FROM Person WHERE number = 0")
     wait_for_site_archive(site)
     drill = site.run_json("drills", "run", second)["drill"]
     assert drill["proven_from_snapshot_id"] == first
@@ -91,7 +91,9 @@ class ConfirmedWrite(NamedTuple):
 def write_pairs(client: Client, first: int, confirmed: list[ConfirmedWrite], lost: threading.Event) -> None:
     for number in range(first, first + 1_000_000):
         try:
-            result = client.write(DATABASE, [create(person(n), class_name="Person") for n in (number, -number)])
+            result = client.database(DATABASE).write(
+                [create(person(n), class_name="Person") for n in (number, -number)]
+            )
         except QuiesceError:
             pass
         else:
@@ -121,8 +123,9 @@ def test_loss_of_all_machines_under_load_costs_only_seconds(site: Production) ->
     assert plan["records"] == result["records"]
     assert ChangePosition.parse(result["point"]["position"]) >= reported
     with site.connect_application(4, 5, 6) as client:
-        numbers = {row["number"] for row in client.query(DATABASE, "SELECT number FROM Person WHERE number > 20")}
-        halves = {-row["number"] for row in client.query(DATABASE, "SELECT number FROM Person WHERE number < 0")}
+        database = client.database(DATABASE)
+        numbers = {row["number"] for row in database.query("SELECT number FROM Person WHERE number > 20")}
+        halves = {-row["number"] for row in database.query("SELECT number FROM Person WHERE number < 0")}
         assert numbers == halves
         missing = [write for write in confirmed if write.number not in numbers]
         assert len(missing) < len(confirmed)
@@ -132,7 +135,7 @@ def test_loss_of_all_machines_under_load_costs_only_seconds(site: Production) ->
         # The new cluster continues the time line, and both of its parts can be read.
         site.run("policies", "update", POLICY, "--resume")
         wait_for_site_archive(site)
-        client.write(DATABASE, [create(person(999), class_name="Person")])
+        database.write([create(person(999), class_name="Person")])
     wait_for_site_archive(site)
     site.run("snapshots", "diff", "--at", "end", "--database", DATABASE)
     old_end = site.try_run("snapshots", "diff", "--at", result["point"]["position"], "--database", DATABASE)

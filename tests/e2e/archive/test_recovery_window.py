@@ -241,7 +241,7 @@ def test_disks_that_were_set_back_stop_backups_until_a_new_history_begins(
             # The new log passes the end of the archive, so a watch could continue there.
             with cluster.client() as client:
                 for number in range(end.archived.index):
-                    client.command("shop", f"UPDATE Row SET n = {number}")
+                    client.database("shop").command(f"UPDATE Row SET n = {number}")
             with contextlib.suppress(ProcessLookupError):
                 os.kill(archiver, signal.SIGCONT)
         else:

@@ -33,12 +33,12 @@ class Follower:
     """A copy of a database, from a scan and a watch. It checks that each version follows the one before."""
 
     def __init__(self, client: Client) -> None:
-        scan = client.scan(DATABASE)
+        scan = client.database(DATABASE).scan()
         self.records = {record.rid: (record.version, record.body) for record in scan}
         assert scan.watch_token is not None
         self.position = scan.watch_token.position
         self.transactions = 0
-        self._events = client.watch(DATABASE, after=scan.watch_token, progress=True)
+        self._events = client.database(DATABASE).watch(after=scan.watch_token, progress=True)
 
     def follow(self, stop: threading.Event) -> None:
         time_ms = 0
@@ -65,7 +65,7 @@ def write_until(client: Client, counter: RID, stop: threading.Event) -> None:
         if len(created) > 5:
             operations.append(delete(created.pop(0)))
         try:
-            created.append(client.write(DATABASE, operations)[0].rid)
+            created.append(client.database(DATABASE).write(operations)[0].rid)
         except OutcomeUnknown:
             continue
 
@@ -74,13 +74,14 @@ def test_scan_then_watch_loses_nothing_under_drains_and_kills(tmp_path: Path) ->
     stop_writing, stop_following = threading.Event(), threading.Event()
     with Cluster(tmp_path) as cluster, cluster.client(timeout_s=90) as client, ThreadPoolExecutor(2) as threads:
         counter = make_database(client, people=50)[0]
-        assert client.scan(DATABASE).watch_token is None
+        database = client.database(DATABASE)
+        assert database.scan().watch_token is None
         with raises_error(reasons.change_log_off):
-            next(client.watch(DATABASE))
+            next(database.watch())
         turn_on_change_log(client)
         try:
             writing = threads.submit(write_until, client, counter, stop_writing)
-            until(lambda: client.get(DATABASE, [counter])[counter].version > 3 or writing.done(), 60, "the load runs")
+            until(lambda: database.get([counter])[counter].version > 3 or writing.done(), 60, "the load runs")
             follower = Follower(client)
             following = threads.submit(follower.follow, stop_following)
 
@@ -99,7 +100,7 @@ def test_scan_then_watch_loses_nothing_under_drains_and_kills(tmp_path: Path) ->
                 cluster.wait_until_serving(120)
             stop_writing.set()
             writing.result()
-            end = ChangePosition(client.get(DATABASE, [counter]).log_index)
+            end = ChangePosition(database.get([counter]).log_index)
             until(lambda: follower.position > end or following.done(), 120, "an idle cluster reports progress")
         finally:
             stop_writing.set()
@@ -118,9 +119,10 @@ def test_change_log_stays_within_the_lowest_limit_without_a_coordinator(tmp_path
         follower.start()
         make_database(client)
         turn_on_change_log(client)
-        token = next(client.watch(DATABASE, progress=True)).token
+        database = client.database(DATABASE)
+        token = next(database.watch(progress=True)).token
         for number in range(30):
-            client.write(DATABASE, [create(person(number, text="x" * 100_000), class_name="Person")])
+            database.write([create(person(number, text="x" * 100_000), class_name="Person")])
 
         def is_trimmed_everywhere() -> bool:
             statuses = [status for _, status in client.admin.statuses()]
@@ -132,7 +134,7 @@ def test_change_log_stays_within_the_lowest_limit_without_a_coordinator(tmp_path
 
         until(is_trimmed_everywhere, 120, "all nodes have trimmed their change logs")
         with pytest.raises(ChangesTrimmed):
-            next(client.watch(DATABASE, after=token))
+            next(database.watch(after=token))
 
 
 @pytest.mark.long
@@ -144,12 +146,13 @@ def test_watch_names_users_and_statements_and_needs_the_right(tmp_path: Path) ->
         site.run("users", "create", "auditor", "--role", "reader", "--database", "orders", "--no-password")
         limited_token = site.run("users", "tokens", "create", "auditor").strip()
         with site.connect_application() as client:
-            events = client.watch(DATABASE, progress=True)
+            database = client.database(DATABASE)
+            events = database.watch(progress=True)
             start = next(events).token
-            client.write(DATABASE, [create(person(number), class_name="Person") for number in range(100, 700)])
-            (updated,) = client.command(DATABASE, "UPDATE Person SET seen = true").statement_ids
+            database.write([create(person(number), class_name="Person") for number in range(100, 700)])
+            (updated,) = database.command("UPDATE Person SET seen = true").statement_ids
             script = "BEGIN; DELETE FROM Person LIMIT 1; INSERT INTO Person SET name = 'Ada'; COMMIT"
-            (committed,) = client.command(DATABASE, script).statement_ids
+            (committed,) = database.command(script).statement_ids
             seen = list(itertools.islice((event for event in events if not event.is_progress), 4))
             assert [event.statement_id for event in seen[1:]] == [updated, updated, committed]
             assert {event.user for event in seen} == {"application"}
@@ -167,7 +170,7 @@ def test_watch_names_users_and_statements_and_needs_the_right(tmp_path: Path) ->
             assert (printed["token"], len(printed["records"])) == (str(seen[0].token), 600)
             refused(site.try_run(*after, str(start), QUIESCE_TOKEN=limited_token), NotAllowed, DATABASE)
 
-            events = client.watch(DATABASE, progress=True)
+            events = database.watch(progress=True)
             next(events)
             site.run("users", "delete", "application", "--yes")
             with pytest.raises(NotAuthenticated):

@@ -28,7 +28,7 @@ import pytest
 from quiesce import RID, Client
 from quiesce.addresses import split_address
 from quiesce.client import calls
-from quiesce.client.statements import ClientDatabase
+from quiesce.client.sql.statements import ClientDatabase
 from quiesce.errors import LeaseInUse, OutOfService
 from quiesce.records import create
 from quiesce.rpc import from_rpc_error
@@ -61,10 +61,10 @@ RETRY = {"methodConfig": [{"name": [{}], "retryPolicy": {**BACKOFF, "retryableSt
 
 def fill_class(client: Client, database: str, class_name: str, records: int, text_bytes: int) -> None:
     """Create a class with records whose text is random, so that compression does not shrink them."""
-    client.create_class(database, class_name)
+    client.database(database).create_class(class_name)
     for _ in range(records // 250):
         bodies = [{"n": 0, "text": secrets.token_hex(text_bytes // 2)} for _ in range(250)]
-        client.write(database, [create(body, class_name=class_name) for body in bodies])
+        client.database(database).write([create(body, class_name=class_name) for body in bodies])
 
 
 @pytest.fixture(scope="module")
@@ -76,7 +76,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             client.create_database(EMPTY)
             client.create_database(SHOP)
             fill_class(client, SHOP, "Item", ITEMS, 200)
-            client.create_class(SHOP, "Sale")
+            client.database(SHOP).create_class("Sale")
         yield running
 
 
@@ -216,7 +216,7 @@ def reads_of_one_node(stack: contextlib.ExitStack, address: str, client: Client)
     records, databases, audit = RecordsStub(channel), DatabasesStub(channel), AuditStub(channel)
 
     def read() -> None:
-        [(rid, _)] = client.write(SHOP, [create({}, class_name="Sale")])
+        [(rid, _)] = client.database(SHOP).write([create({}, class_name="Sale")])
         get = record_pb2.GetRequest(database=SHOP, ids=[rid.to_proto()])
         assert records.Get(get, timeout=30).records, "an acknowledged write is missing"
         [combined] = records.Combine(
@@ -243,7 +243,7 @@ def test_short_requests_succeed_during_a_backup(cluster: Cluster, web: Web, role
         client = stack.enter_context(cluster.client())
         all_nodes = f"ipv4:{cluster.addresses}"
         requests = {
-            "library get": lambda: client.get(SHOP, [RID(6, 0)]),
+            "library get": lambda: client.database(SHOP).get([RID(6, 0)]),
             "HTTP get": lambda: web.fetch(f"document/{SHOP}/6:0"),
             "HTTP insert": lambda: web.fetch(f"command/{SHOP}/sql", "INSERT INTO Sale SET n = 1"),
             "round robin": plain_reads(stack, all_nodes, ROUND_ROBIN),
@@ -306,11 +306,12 @@ def test_library_sends_no_new_call_to_the_drained_node(
     cluster: Cluster, web: Web, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def work(client: Client) -> None:
+        shop = client.database(SHOP)
         for _ in cluster.members:
-            client.get(SHOP, [RID(6, 0)])
+            shop.get([RID(6, 0)])
         for _ in cluster.members:
-            list(client.query(SHOP, "SELECT FROM Item LIMIT 1"))
-        client.write(SHOP, [create({}, class_name="Sale")])
+            list(shop.query("SELECT FROM Item LIMIT 1"))
+        shop.write([create({}, class_name="Sale")])
 
     node = cluster.followers()[0]
     with cluster.client() as active, cluster.client() as idle, cluster.client() as fresh:
@@ -350,7 +351,7 @@ def test_update_finishes_on_the_drained_node(cluster: Cluster, monkeypatch: pyte
 
     monkeypatch.setattr(ClientDatabase, "write_records", write_and_pause)
     with cluster.client() as client, ThreadPoolExecutor(1) as pool:
-        update = pool.submit(client.command, SHOP, "UPDATE Item SET n = n + 1")
+        update = pool.submit(client.database(SHOP).command, "UPDATE Item SET n = n + 1")
         try:
             node = wait_for_long_read(cluster, client)
             with cluster.backups() as backups:
@@ -375,8 +376,8 @@ def test_slow_readers_finish_on_the_drained_node(cluster: Cluster, web: Web) -> 
         command = [sys.executable, "-m", "quiesce_tools", "export", "large", "-", "--cluster", cluster.addresses]
         export = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
         readers: dict[str, Iterator[object]] = {
-            "scan": iter(client.scan("large", class_name="Page")),
-            "query": client.query("large", "SELECT FROM Page"),
+            "scan": iter(client.database("large").scan(class_name="Page")),
+            "query": client.database("large").query("SELECT FROM Page"),
             "Query/Select": (row for batch in batches for row in batch.rows),
             "quiesce export": exported_pages(export.stdout),
             "HTTP export": exported_pages(stack.enter_context(web.open("export/large"))),
@@ -409,9 +410,9 @@ def test_large_statements_finish_on_the_drained_node(cluster: Cluster, web: Web)
         client.create_database("many")
         fill_class(client, "many", "Row", records, 600)
         statements: list[Callable[[], int]] = [
-            lambda: client.command("many", "UPDATE Row SET n = n + 1").count,
+            lambda: client.database("many").command("UPDATE Row SET n = n + 1").count,
             lambda: web.fetch("command/many/sql", "UPDATE Row SET n = n + 1")["result"][0]["count"],
-            lambda: client.command("many", "DELETE FROM Row WHERE n = 2").count,
+            lambda: client.database("many").command("DELETE FROM Row WHERE n = 2").count,
         ]
         for statement in statements:
             count = pool.submit(statement)

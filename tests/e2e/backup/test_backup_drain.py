@@ -168,4 +168,4 @@ def test_invalid_requests_touch_no_node(cluster: Cluster, tmp_path: Path) -> Non
             snapshots.restore(latest, {})
     with cluster.client() as client:
         assert all(serving(cluster, node)() for node in cluster.members)
-        client.write(DATABASE, [create(person(77_777_777), class_name="Person")])
+        client.database(DATABASE).write([create(person(77_777_777), class_name="Person")])

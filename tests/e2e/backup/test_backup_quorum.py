@@ -33,7 +33,7 @@ def test_writes_continue_with_one_node_drained_and_another_dead(cluster: Cluster
         backups.create().wait()
     cluster.nodes[dead].kill()
     for number in range(20):
-        people.write(DATABASE, [create(person(number), class_name="Person")])
+        people.database(DATABASE).write([create(person(number), class_name="Person")])
     with cluster.backups() as backups, pytest.raises((LeaseInUse, ClusterDegraded)):
         backups.create().wait()
     people.admin.release_lease(lease.epoch)
@@ -52,7 +52,7 @@ def test_writes_continue_if_leader_dies_while_another_node_is_drained(cluster: C
     until(lambda: _serving(cluster, drained) == node_pb2.SERVING_STATE_DRAINED, 10, "the node drained")
     cluster.nodes[leader].kill()
     for number in range(20):
-        people.write(DATABASE, [create(person(number), class_name="Person")])
+        people.database(DATABASE).write([create(person(number), class_name="Person")])
     assert len(contents(people)) == 20
     until(lambda: cluster.leader() not in (leader, drained), 20, "the third node leads")
     people.admin.release_lease(lease.epoch)

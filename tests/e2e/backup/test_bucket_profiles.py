@@ -31,8 +31,8 @@ def test_profile_reaches_backups_drills_and_copies(tmp_path: Path, monkeypatch: 
             patch.setenv("QUIESCE_COORDINATOR", cluster.coordinator_address)
             with cluster.client() as client:
                 client.create_database("shop")
-                client.create_class("shop", "Note")
-                client.write("shop", [create({"text": "canary"}, class_name="Note")])
+                client.database("shop").create_class("Note")
+                client.database("shop").write([create({"text": "canary"}, class_name="Note")])
             assert run(["backup", "--repository", "broken"]) == RepositoryUnusable.exit_code
             assert run(["backup"]) == 0
             assert run(["backup", "--full"]) == 0

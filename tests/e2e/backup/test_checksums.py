@@ -47,7 +47,9 @@ def backup(cluster: Cluster) -> tuple[Answer, dict[str, Any]]:
 
 
 def add_people(client: Client, first: int, count: int) -> None:
-    client.write(DATABASE, [create(person(number), class_name="Person") for number in range(first, first + count)])
+    client.database(DATABASE).write(
+        [create(person(number), class_name="Person") for number in range(first, first + count)]
+    )
 
 
 @pytest.mark.parametrize("bug", [forget_stamps, reuse_changed_pages])
@@ -57,7 +59,9 @@ def test_backup_is_correct_despite_bug_in_stamps_or_base(tmp_path: Path, bug: Ca
         people = make_database(client, 2_100)
         answer, _ = backup(cluster)
         assert answer.code == 0, answer.error
-        client.write(DATABASE, [update(people[5], {"@class": "Person", **person(5, seen=1)}), delete(people[1_500])])
+        client.database(DATABASE).write(
+            [update(people[5], {"@class": "Person", **person(5, seen=1)}), delete(people[1_500])]
+        )
         add_people(client, 10_000, 1_000)
         answer, job = backup(cluster)
         assert answer.code == 0, answer.error

@@ -37,7 +37,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         text = "x" * RECORD_BYTES
         for first in range(0, RECORDS, 200):
             people = [create(person(n, text=text), class_name="Person") for n in range(first, first + 200)]
-            client.write(DATABASE, people)
+            client.database(DATABASE).write(people)
         yield running
 
 
@@ -120,6 +120,6 @@ def test_scan_of_many_messages_counts_as_one_read(cluster: Cluster) -> None:
             )
 
         wait_for_seconds(since)
-        assert len(list(client.scan(DATABASE))) >= RECORDS
+        assert len(list(client.database(DATABASE).scan())) >= RECORDS
         wait_for_seconds({node: daemon.get_client_latency(node).second + 1 for node in since})
         assert sum(sum(daemon.get_client_latency(node, since=since[node]).reads.calls) for node in since) == 1

@@ -35,7 +35,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         made = make_database(client, PEOPLE)
         # One link that leads to a record, and one to none.
         friends = [person(PEOPLE, friend=made[0]), person(PEOPLE + 1, friend=RID(900, 5))]
-        client.write(DATABASE, [create(one, class_name="Person") for one in friends])
+        client.database(DATABASE).write([create(one, class_name="Person") for one in friends])
         yield running
 
 

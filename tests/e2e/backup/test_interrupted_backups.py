@@ -67,7 +67,7 @@ class Site:
         with self.cluster.client() as client:
             for _ in range(4):
                 texts = (base64.b64encode(os.urandom(1_000)).decode() for _ in range(1_000))
-                client.write("shop", [create({"text": text}, class_name="Note") for text in texts])
+                client.database("shop").write([create({"text": text}, class_name="Note") for text in texts])
 
     def count_writer_notes(self) -> int:
         return len(list(self.repository.objects.list_objects(storage.WRITERS)))
@@ -86,7 +86,7 @@ def run_site(s3: S3Server, directory: Path, *, outage_s: float, min_bytes_per_s:
         with Cluster(directory, coordinators=2, node_options=STABLE_LEADER, coordinator_options=options) as cluster:
             with cluster.client() as client:
                 client.create_database("shop")
-                client.create_class("shop", "Note")
+                client.database("shop").create_class("Note")
             yield Site(cluster, proxy, open_repository(s3.address(prefix)))
 
 
@@ -117,7 +117,7 @@ def test_backup_keeps_its_packs_after_the_death_of_its_coordinator(site: Site, h
             else:
                 coordinator.kill()
         with site.cluster.client() as client:
-            client.write("shop", [create({"text": "later"}, class_name="Note")])
+            client.database("shop").write([create({"text": "later"}, class_name="Note")])
     # An operator runs a collector, and so does the next coordinator when it starts.
     collect_garbage(site.repository, clock_ms() + (2 * DAY_MS if has_lease_expired else 0))
     listed_packs = set(map(storage.parse_pack_name, read_newest_garbage_list(site.repository.objects).objects))
@@ -183,7 +183,7 @@ def test_changes_are_archived_while_a_backup_saturates_the_link(s3: S3Server, tm
         site.proxy.bytes_per_s = 20_000
         site.run_command("backup", "--full", "--detach")
         site.wait_for_job(lambda job: "writing packs/" in job.progress.repository_wait.operation, "a pack is uploaded")
-        client.write("shop", [create({"text": "during the backup"}, class_name="Note")])
+        client.database("shop").write([create({"text": "during the backup"}, class_name="Note")])
         wait_until_restorable(site.cluster)
         site.wait_for_job(lambda job: job.state == JOB_STATE_RUNNING, "the backup is still running")
         site.proxy.bytes_per_s = math.inf

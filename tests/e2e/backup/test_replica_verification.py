@@ -63,7 +63,7 @@ def refuses_reads(cluster: Cluster, node: int) -> bool:
 def touch(cluster: Cluster, rid: RID, seen: int) -> None:
     """Change another record of the same page, so that the next backup reads it."""
     with cluster.client() as client:
-        client.write(DATABASE, [update(rid, {"@class": "Person", **person(rid.position, seen=seen)})])
+        client.database(DATABASE).write([update(rid, {"@class": "Person", **person(rid.position, seen=seen)})])
 
 
 @pytest.mark.long
@@ -109,7 +109,7 @@ def back_up_diverged_replica(cluster: Cluster) -> tuple[int, list[RID]]:
     """Let a backup find a changed record on the replica that it reads. Return that node, and the ids of all people."""
     with cluster.client() as client:
         people = make_database(client, PEOPLE)
-        database_id = client.database(DATABASE).id
+        database_id = client.raw.get_definition(DATABASE).id
     wait_until_drainable(cluster)
     answer, first = backup(cluster)
     assert answer.code == 0, answer.error
@@ -158,7 +158,7 @@ def test_diverged_replica_stays_out_of_service_until_it_agrees(cluster: Cluster,
     cluster.nodes[chosen].start()
     until(lambda: refuses_reads(cluster, chosen), 30, "the diverged node is out of service after its restart")
     with cluster.client() as client:
-        right, database_id = contents(client), client.database(DATABASE).id
+        right, database_id = contents(client), client.raw.get_definition(DATABASE).id
     assert not any(b"Qerson" in body for _, body in right.values())
 
     # Each backup reports it again, and drains no further replica.

@@ -60,7 +60,7 @@ def write(cluster: Cluster, first: int, count: int) -> None:
     with cluster.client() as client:
         for start in range(first, first + count, 500):
             numbers = range(start, min(start + 500, first + count))
-            client.write(DATABASE, [create(person(n), class_name="Person") for n in numbers])
+            client.database(DATABASE).write([create(person(n), class_name="Person") for n in numbers])
 
 
 @pytest.mark.promise("P9")

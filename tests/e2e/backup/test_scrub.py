@@ -45,7 +45,7 @@ def test_damage_that_a_state_transfer_spreads_reaches_no_snapshot(tmp_path: Path
     with Cluster(tmp_path, size=2, spare=1, node_options=STABLE_LEADER) as cluster, cluster.client() as client:
         people = make_database(client, 2_100)
         assert backup(cluster)[0].code == 0
-        flip_silently(cluster, 1, client.database(DATABASE).id, people[7])
+        flip_silently(cluster, 1, client.raw.get_definition(DATABASE).id, people[7])
         lead(cluster, client, 1)
         cluster.grow(3, client)
         assert "checkpoint made" in cluster.nodes[1].log.read_text(), "node 3 has copied the store of node 1"
@@ -62,7 +62,7 @@ def test_damage_that_a_state_transfer_spreads_reaches_no_snapshot(tmp_path: Path
         assert not any(b"Qerson" in body for _, body in restored.values())
 
         # The write subtracts the hash of the wrong record from two checksums. They must not outvote the third.
-        client.write(DATABASE, [update(people[7], {"@class": "Person", **person(7, seen=1)})])
+        client.database(DATABASE).write([update(people[7], {"@class": "Person", **person(7, seen=1)})])
         wait_until_drainable(cluster)
         answer, job = backup(cluster, "--node", "2")
         assert (answer.failure, job["backup"]["diverged_nodes"]) == (reasons.nodes_diverged, [1, 3]), answer.error
@@ -82,7 +82,7 @@ def test_scrub_names_the_damaged_replica_and_no_other(tmp_path: Path) -> None:
             writer.join()
         check_all(writers, contents(client))
 
-        database_id = client.database(DATABASE).id
+        database_id = client.raw.get_definition(DATABASE).id
         flip_silently(cluster, 3, database_id, people[7])
         report = wait_for_report(cluster, list_damaged, "the scrub names a node")
         assert list_damaged(report) == [3]
@@ -96,7 +96,7 @@ def test_scrub_names_the_damaged_replica_and_no_other(tmp_path: Path) -> None:
         assert client.admin.status(2).diverged_nodes == [3]
 
         # Neither the archive nor the next snapshot, which needs the damaged page, gets the record.
-        client.write(DATABASE, [update(people[8], {"@class": "Person", **person(8, seen=1)})])
+        client.database(DATABASE).write([update(people[8], {"@class": "Person", **person(8, seen=1)})])
         reconnect_coordinator(cluster)
         wait_until_restorable(cluster)
         query = ("console", "--at", "end", "--repository", str(cluster.repository), "--database", DATABASE)

@@ -65,12 +65,14 @@ def test_the_next_snapshot_uploads_the_changed_pages_only(cluster: Cluster, peop
     backup(cluster)
     # One record in a hundred, all of them in the first, third and last page.
     changed = [*made[:40], *made[2 * PAGE_POSITIONS : 2 * PAGE_POSITIONS + 40], *made[-22:]]
-    people.write(DATABASE, [update(rid, {"@class": "Person", **person(rid.position, seen=1)}) for rid in changed])
+    people.database(DATABASE).write(
+        [update(rid, {"@class": "Person", **person(rid.position, seen=1)}) for rid in changed]
+    )
     second = backup(cluster)
     assert second.delta_pages >= second.pages_uploaded == 3
     assert 0 < second.bytes_downloaded < 4 * len(made)
     assert second.pages >= 10
-    people.write(DATABASE, [create(person(999_999), class_name="Person")])
+    people.database(DATABASE).write([create(person(999_999), class_name="Person")])
     third = backup(cluster)
     # A new page, and the database's own, which knows the next position.
     assert third.pages_uploaded == 2
@@ -86,7 +88,7 @@ def test_restore_matches_log_position_and_refuses_damaged_snapshot(
     people.create_database(f"spare{nodes}")
     repository = cluster.directory / f"for-{nodes}"
     summary = backup(cluster, repository=repository.name)
-    people.write(DATABASE, [create(person(999_999), class_name="Person")])
+    people.database(DATABASE).write([create(person(999_999), class_name="Person")])
     with Cluster(tmp_path / "new", size=nodes, await_restore=True) as restored:
         restored.coordinator.stop()
         restored.coordinator.arguments[-1] = str(repository)
@@ -103,8 +105,8 @@ def test_restore_matches_log_position_and_refuses_damaged_snapshot(
         restored.wait_until_serving()
         with restored.client() as client:
             assert contents(client) == at_log_position
-            assert f"spare{nodes}" not in [database.name for database in client.list_databases()]
-            written = client.write(DATABASE, [create(person(1_000_000), class_name="Person")])
+            assert f"spare{nodes}" not in [database.name for database in client.raw.list_databases()]
+            written = client.database(DATABASE).write([create(person(1_000_000), class_name="Person")])
             assert written.log_index > summary.log_position.index + 1_000_000_000
             assert client.cluster_id != summary.cluster_id
     if nodes == 1:

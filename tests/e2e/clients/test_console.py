@@ -85,7 +85,7 @@ def test_edges_can_be_created_concurrently(cluster: Cluster) -> None:
                 "CREATE EDGE Knows FROM (SELECT FROM Person WHERE name = 'hub')"
                 " TO (SELECT FROM Person WHERE name = :name)"
             )
-            return sum(client.command("rush", command, name=name).count for _ in range(3))
+            return sum(client.database("rush").command(command, {"name": name}).count for _ in range(3))
 
         # They change the same vertex, so each tries again until it succeeds.
         assert list(pool.map(edges, "abc")) == [3, 3, 3]
@@ -182,7 +182,7 @@ def test_invalid_statements_report_errors(cluster: Cluster, statement: str, erro
     assert words in answer.error
     # The first that fails ends the script.
     with cluster.client() as client:
-        assert "Never" not in [definition.name for definition in client.database("people").classes]
+        assert "Never" not in [definition.name for definition in client.raw.get_definition("people").classes]
 
 
 def test_unreadable_script_is_rejected(cluster: Cluster, tmp_path: Path) -> None:

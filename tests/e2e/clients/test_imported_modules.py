@@ -30,8 +30,8 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, 
     with without_test_certificate(), Cluster(tmp_path_factory.mktemp("cluster"), size=1) as cluster:
         with cluster.client() as client:
             client.create_database("shop")
-            client.create_class("shop", "City")
-            client.command("shop", "INSERT INTO City SET name = 'Rome'")
+            client.database("shop").create_class("City")
+            client.database("shop").command("INSERT INTO City SET name = 'Rome'")
         cluster.wait_for_coordinators()
         # Without a policy, `quiesce status` reports an error.
         policy = ["policies", "create", "daily", "--cron", "30 2 * * *", "--keep-daily", "7"]

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -28,7 +27,7 @@ def node(tmp_path: Path) -> Iterator[Cluster]:
         with cluster.client() as client:
             client.users.create("ada", password="correct horse", roles=[ROLE_DEVELOPER])  # noqa: S106
             client.create_database("shop")
-            create_graph(partial(client.command, "shop"), COUNT, 100_000)
+            create_graph(client.database("shop").command, COUNT, 100_000)
         yield cluster
 
 
@@ -54,7 +53,7 @@ def test_statements_in_transactions_and_over_http(node: Cluster, web: Web) -> No
 
 
 def check_queries(client: Client, web: Web) -> None:
-    with client.transaction("shop") as transaction:
+    with client.database("shop").transaction() as transaction:
         transaction.command("UPDATE #6:5 SET m = 1")
         assert sum(1 for _ in transaction.query("TRAVERSE members FROM Hub")) == COUNT + 1
     for text, count in QUERIES:
@@ -64,13 +63,14 @@ def check_queries(client: Client, web: Web) -> None:
 
 
 def check_changes(client: Client, web: Web) -> None:
+    shop = client.database("shop")
     with pytest.raises(BatchTooLarge):
-        client.command("shop", "CREATE EDGE Has FROM #7:0 TO (SELECT FROM P LIMIT 500)")
+        shop.command("CREATE EDGE Has FROM #7:0 TO (SELECT FROM P LIMIT 500)")
     for text, count in list_changes(COUNT):
-        with suppress(BatchTooLarge), client.transaction("shop") as transaction:
+        with suppress(BatchTooLarge), shop.transaction() as transaction:
             assert transaction.command(text).count == count, text[:200]
             transaction.rollback()
         rows = web.rows(text)
         assert rows[0].get("count", len(rows)) == count, text[:200]
     assert web.rows("SELECT FROM Has") == web.rows("SELECT FROM P") == []
-    client.command("shop", "DROP CLASS P UNSAFE")
+    shop.command("DROP CLASS P UNSAFE")

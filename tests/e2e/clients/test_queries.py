@@ -39,11 +39,14 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("queries"), node_options=options) as running:
         with running.client() as client:
             client.create_database("bank")
-            client.command("bank", "CREATE CLASS Person")
+            client.database("bank").command("CREATE CLASS Person")
             # In statements of 2 MB: on a busy machine, a write of 8 MB has taken longer than its deadline.
             for first in range(0, PEOPLE, 125):
                 people = [{"number": number, "text": TEXT} for number in range(first, first + 125)]
-                assert client.command("bank", "INSERT INTO Person CONTENT :people", people=people).count == 125
+                assert (
+                    client.database("bank").command("INSERT INTO Person CONTENT :people", {"people": people}).count
+                    == 125
+                )
         yield running
 
 
@@ -58,20 +61,21 @@ class Accounts(threading.Thread):
         self.ended = threading.Event()
         self.transferred = threading.Event()
         with cluster.client() as client:
+            bank = client.database("bank")
             for statement in (
                 "CREATE CLASS Account",
                 "CREATE PROPERTY Account.branch STRING",
                 "CREATE INDEX Account.branch NOTUNIQUE",
                 "CREATE CLASS Owner",
             ):
-                client.command("bank", statement)
+                bank.command(statement)
             self._rids = [
                 record.rid
-                for record in client.write(
-                    "bank", [create(self._account(place), class_name="Account") for place in range(ACCOUNTS)]
+                for record in bank.write(
+                    [create(self._account(place), class_name="Account") for place in range(ACCOUNTS)]
                 )
             ]
-            client.write("bank", [create({"account": rid}, class_name="Owner") for rid in self._rids])
+            bank.write([create({"account": rid}, class_name="Owner") for rid in self._rids])
 
     def _account(self, place: int) -> dict[str, object]:
         # The branch changes with the amount, so that the index changes too.
@@ -84,7 +88,9 @@ class Accounts(threading.Thread):
                 amount = self._random.randrange(1_000)
                 self._amounts[one] -= amount
                 self._amounts[other] += amount
-                client.write("bank", [update(self._rids[place], self._account(place)) for place in (one, other)])
+                client.database("bank").write(
+                    [update(self._rids[place], self._account(place)) for place in (one, other)]
+                )
                 self.transferred.set()
                 # Otherwise the writes would take most of the processor from the queries.
                 self.ended.wait(0.01)
@@ -106,7 +112,7 @@ def test_sum_is_constant_during_concurrent_transfers(cluster: Cluster) -> None:
                 ("SELECT (SELECT sum(amount) AS s FROM Account)[0].s AS total FROM Owner WHERE :b IS NOT NULL LIMIT 1"),
             ):
                 accounts.transferred.clear()
-                [row] = client.query("bank", statement, b=branches)
+                [row] = client.database("bank").query(statement, {"b": branches})
                 assert row["total"] == TOTAL, statement
                 assert accounts.transferred.wait(20)
     finally:
@@ -116,17 +122,18 @@ def test_sum_is_constant_during_concurrent_transfers(cluster: Cluster) -> None:
 
 async def test_abandoned_query_leaves_no_view_open(cluster: Cluster) -> None:
     async with AsyncClient(cluster.addresses) as client:
+        bank = client.database("bank")
         for _ in range(6):
             # Given up after a row, and cancelled before the first one.
-            rows = client.query("bank", "SELECT FROM Person")
+            rows = bank.query("SELECT FROM Person")
             assert (await anext(rows))["number"] == 0
             await rows.aclose()
-            sorting = asyncio.create_task(anext(client.query("bank", "SELECT FROM Person ORDER BY number DESC")))
+            sorting = asyncio.create_task(anext(bank.query("SELECT FROM Person ORDER BY number DESC")))
             await asyncio.sleep(0.1)
             sorting.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await sorting
-        found = [row["number"] async for row in client.query("bank", "SELECT FROM Person WHERE number > ?", PEOPLE - 3)]
+        found = [row["number"] async for row in bank.query("SELECT FROM Person WHERE number > ?", [PEOPLE - 3])]
     assert found == [PEOPLE - 2, PEOPLE - 1]
 
 
@@ -134,14 +141,14 @@ def test_a_query_survives_the_drain_of_its_node(cluster: Cluster) -> None:
     node = cluster.followers()[0]
     with cluster.client() as client:
         # Each node has one place, so each of them has one of these queries.
-        queries = [client.query("bank", "SELECT number FROM Person") for _ in cluster.members]
+        queries = [client.database("bank").query("SELECT number FROM Person") for _ in cluster.members]
         first = [next(rows)["number"] for rows in queries]
         lease = client.admin.acquire_lease(node, "test", "a query runs", 30_000)
         try:
             assert [number + sum(1 for _ in rows) for number, rows in zip(first, queries, strict=True)] == [
                 PEOPLE - 1
             ] * len(queries)
-            assert next(client.query("bank", "SELECT count(*) AS n FROM Person"))["n"] == PEOPLE
+            assert next(client.database("bank").query("SELECT count(*) AS n FROM Person"))["n"] == PEOPLE
         finally:
             client.admin.release_lease(lease.epoch)
     cluster.wait_until_serving()
@@ -159,7 +166,7 @@ def rest(rows: Iterator[Row]) -> int | QuiesceError:
 def test_a_drain_ends_a_query_that_takes_too_long(cluster: Cluster) -> None:
     node = cluster.followers()[0]
     with cluster.client() as client:
-        queries = [client.query("bank", "SELECT number FROM Person") for _ in cluster.members]
+        queries = [client.database("bank").query("SELECT number FROM Person") for _ in cluster.members]
         assert [next(rows)["number"] for rows in queries] == [0, 0, 0]
         lease = client.admin.acquire_lease(node, "test", "a query runs", 60_000)
         # After the grace period.
@@ -178,7 +185,7 @@ def test_a_drain_ends_a_query_that_takes_too_long(cluster: Cluster) -> None:
 def test_node_crash_fails_only_queries_that_returned_rows(cluster: Cluster) -> None:
     node = cluster.followers()[0]
     with cluster.client(timeout_s=30) as client:
-        queries = [client.query("bank", "SELECT number FROM Person") for _ in cluster.members]
+        queries = [client.database("bank").query("SELECT number FROM Person") for _ in cluster.members]
         assert [next(rows)["number"] for rows in queries] == [0, 0, 0]
         cluster.nodes[node].kill()
         ends = [rest(rows) for rows in queries]
@@ -196,7 +203,8 @@ def test_node_crash_fails_only_queries_that_returned_rows(cluster: Cluster) -> N
             found = set()
             while not ended.is_set():
                 found |= {
-                    row["number"] for row in client.query("bank", "SELECT FROM Person ORDER BY number DESC LIMIT 1")
+                    row["number"]
+                    for row in client.database("bank").query("SELECT FROM Person ORDER BY number DESC LIMIT 1")
                 }
             return found
 
@@ -216,24 +224,25 @@ def test_slow_query_continues_and_stalled_query_ends(tmp_path: Path) -> None:
     options = {"scan-stall": "4s", "max-scans": "1"}
     with Cluster(tmp_path, size=1, node_options=options) as small, small.client(timeout_s=60) as client:
         client.create_database("bank")
-        client.command("bank", "CREATE CLASS Person")
+        bank = client.database("bank")
+        bank.command("CREATE CLASS Person")
         for _ in range(PEOPLE // 125):
-            client.write("bank", [create({"text": TEXT}, class_name="Person") for _ in range(125)])
+            bank.write([create({"text": TEXT}, class_name="Person") for _ in range(125)])
         count = 0
-        for count, _ in enumerate(client.query("bank", "SELECT FROM Person"), 1):
+        for count, _ in enumerate(bank.query("SELECT FROM Person"), 1):
             if count % 250 == 0:
                 time.sleep(0.5)
         assert count == PEOPLE
-        rows = client.query("bank", "SELECT FROM Person")
+        rows = bank.query("SELECT FROM Person")
         next(rows)
         # This query waits for the only place for a scan, until the node has ended the other one.
-        assert next(client.query("bank", "SELECT count(*) AS n FROM Person"))["n"] == PEOPLE
+        assert next(bank.query("SELECT count(*) AS n FROM Person"))["n"] == PEOPLE
         assert is_error(rest(rows), reasons.scan_stalled)
 
 
 def test_wrong_queries_get_typed_errors(cluster: Cluster) -> None:
     with cluster.client() as client:
         with raises_error(reasons.wrong_parameters, match="`:name` has no value"):
-            client.query("bank", "SELECT FROM Person WHERE name = :name", nmae="Ada")
+            client.database("bank").query("SELECT FROM Person WHERE name = :name", {"nmae": "Ada"})
         with pytest.raises(UnknownClass):
-            next(client.query("bank", "SELECT FROM Nobody"))
+            next(client.database("bank").query("SELECT FROM Nobody"))

@@ -74,7 +74,7 @@ def shop(cluster: Cluster) -> Cluster:
             "INSERT INTO Person (name, born) VALUES ('Ada', 1815), ('Bob', 1900)",
             "CREATE EDGE Knows FROM (SELECT FROM Person WHERE name = 'Ada') TO (SELECT FROM Person WHERE name = 'Bob')",
         ):
-            client.command("shop", statement)
+            client.database("shop").command(statement)
     return cluster
 
 
@@ -158,9 +158,9 @@ def test_each_status_page_view_responds_during_backup(status: Page, address: str
         first = backups.create().wait()
         job = backups.create(rate_limit=10)
         until(lambda: backups.get(job.id).step == "snapshot", 30, "the backup reads a drained replica")
-        client.command("shop", "CREATE CLASS Visit")
+        client.database("shop").command("CREATE CLASS Visit")
         for number in range(5):
-            client.command("shop", f"INSERT INTO Visit SET number = {number}")
+            client.database("shop").command(f"INSERT INTO Visit SET number = {number}")
         status.reload()
         status.get_by_text("Yes, to today").wait_for()
         assert first.snapshot_id in status.locator(".next code").inner_text()
@@ -216,13 +216,18 @@ def test_a_query_leads_to_a_record_that_can_be_changed(page: Page, cluster: Clus
 
     def saved() -> list[object]:
         with cluster.client() as client:
-            return [dict(row) for row in client.query("shop", "SELECT name, born FROM Person WHERE name LIKE 'Ada L%'")]
+            return [
+                dict(row)
+                for row in client.database("shop").query("SELECT name, born FROM Person WHERE name LIKE 'Ada L%'")
+            ]
 
     until(saved, 30, "the record is saved")
     # The other field is unchanged, and the vertex still has its edge.
     assert saved() == [{"name": "Ada Lovelace", "born": 1815}]
     with cluster.client() as client:
-        assert [row["n"] for row in client.query("shop", "SELECT out().size() AS n FROM Person ORDER BY n")] == [0, 1]
+        assert [
+            row["n"] for row in client.database("shop").query("SELECT out().size() AS n FROM Person ORDER BY n")
+        ] == [0, 1]
 
 
 def test_the_schema_is_shown(page: Page, studio_address: str) -> None:
@@ -266,4 +271,4 @@ def test_cross_site_command_is_refused(browser: Browser, address: str, cluster: 
         page.close()
         site.shutdown()
     with cluster.client() as client:
-        assert "Person" in {one.name for one in client.database("shop").classes}
+        assert "Person" in {one.name for one in client.raw.get_definition("shop").classes}

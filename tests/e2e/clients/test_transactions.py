@@ -12,6 +12,7 @@ import pytest
 
 from quiesce import AsyncClient, Client, reasons
 from quiesce.client import WriteResult
+from quiesce.client.raw import AsyncRawClient
 from quiesce.errors import QuiesceError, StaleVersion, TransactionAborted
 from quiesce.records import RID
 from quiesce.sql.parsing.parser import parse_statement
@@ -32,28 +33,29 @@ def client(cluster: Cluster) -> Iterator[Client]:
 
 
 def count_records(client: Client, class_name: str) -> int:
-    return int(next(client.query("graph", f"SELECT count(*) AS n FROM {class_name}"))["n"])
+    return int(next(client.database("graph").query(f"SELECT count(*) AS n FROM {class_name}"))["n"])
 
 
 def test_a_block_commits_at_its_end_and_rolls_back_after_an_error(client: Client) -> None:
+    graph = client.database("graph")
     for statement in ("CREATE PROPERTY V.name STRING", "CREATE INDEX V.name UNIQUE"):
-        client.command("graph", statement)
-    with client.transaction("graph") as tx:
+        graph.command(statement)
+    with graph.transaction() as tx:
         ada, bob = tx.command("INSERT INTO V (name) VALUES ('Ada'), ('Bob')").records
         temporary_id = ada.rid
-        tx.command("CREATE EDGE FROM :ada TO (SELECT FROM V WHERE name = 'Bob')", ada=ada)
+        tx.command("CREATE EDGE FROM :ada TO (SELECT FROM V WHERE name = 'Bob')", {"ada": ada})
         assert [row["name"] for row in tx.query("SELECT expand(out()) FROM V")] == ["Bob"]
         assert count_records(client, "V") == 0
     assert temporary_id is not None
     assert tx.get_final_id(temporary_id) == ada.rid != temporary_id
-    assert [row.rid for row in client.query("graph", "SELECT expand(out()) FROM :ada", ada=ada)] == [bob.rid]
+    assert [row.rid for row in graph.query("SELECT expand(out()) FROM :ada", {"ada": ada})] == [bob.rid]
     with raises_error(reasons.invalid_transaction):
         tx.command("DELETE VERTEX V")
 
     def delete_all(interference: str) -> None:
-        with client.transaction("graph") as tx:
+        with graph.transaction() as tx:
             assert tx.command("DELETE VERTEX V").count == 2
-            client.command("graph", interference)
+            graph.command(interference)
 
     with pytest.raises(StaleVersion):
         delete_all("UPDATE E SET seen = true")
@@ -63,18 +65,20 @@ def test_a_block_commits_at_its_end_and_rolls_back_after_an_error(client: Client
 
 
 def test_a_transaction_does_not_commit_to_another_database_of_its_name(client: Client) -> None:
+    graph = client.database("graph")
+
     def overwrite_after_replacement() -> None:
-        with client.transaction("graph") as tx:
+        with graph.transaction() as tx:
             tx.command("UPDATE V SET name = 'overwritten'")
             client.drop_database("graph")
             client.create_database("graph")
             # It has the id and the version of the record that the transaction has read.
-            client.command("graph", "CREATE VERTEX SET name = 'new'")
+            graph.command("CREATE VERTEX SET name = 'new'")
 
-    client.command("graph", "CREATE VERTEX SET name = 'old'")
+    graph.command("CREATE VERTEX SET name = 'old'")
     with raises_error(reasons.database_replaced):
         overwrite_after_replacement()
-    assert [row["name"] for row in client.query("graph", "SELECT FROM V")] == ["new"]
+    assert [row["name"] for row in graph.query("SELECT FROM V")] == ["new"]
 
 
 def test_the_console_follows_the_name_unless_it_has_variables(cluster: Cluster, client: Client) -> None:
@@ -97,14 +101,14 @@ async def test_an_asynchronous_block_commits_unless_it_is_cancelled(cluster: Clu
     inserted = asyncio.Event()
 
     async def insert(async_client: AsyncClient, *, hangs: bool) -> None:
-        async with async_client.transaction("graph") as tx:
-            await tx.command("CREATE VERTEX SET n = ?", 1)
+        async with async_client.database("graph").transaction() as tx:
+            await tx.command("CREATE VERTEX SET n = ?", [1])
             assert [row["n"] async for row in tx.query("SELECT n FROM V")] == [1]
             inserted.set()
             if hangs:
                 await asyncio.Event().wait()
 
-    async with AsyncClient(cluster.addresses, timeout_s=30) as async_client:
+    async with AsyncClient(cluster.addresses, timeout=30) as async_client:
         hanging = asyncio.create_task(insert(async_client, hangs=True))
         await asyncio.wait_for(inserted.wait(), 60)
         hanging.cancel()
@@ -116,39 +120,42 @@ async def test_an_asynchronous_block_commits_unless_it_is_cancelled(cluster: Clu
 def test_writers_of_unrelated_edges_never_conflict(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch, edges: int
 ) -> None:
-    vertices = client.command("graph", f"INSERT INTO V (n) VALUES {', '.join(['(1)'] * 2 * CLIENTS)}").records
-    write, sent_writes = AsyncClient.write, []
+    vertices = client.database("graph").command(f"INSERT INTO V (n) VALUES {', '.join(['(1)'] * 2 * CLIENTS)}").records
+    write, sent_writes = AsyncRawClient.write, []
 
     async def count_write(
-        self: AsyncClient, database: str, operations: Sequence[Operation], **options: Any
+        self: AsyncRawClient, database: str, operations: Sequence[Operation], **options: Any
     ) -> WriteResult:
         sent_writes.append(operations)
         return await write(self, database, operations, **options)
 
-    monkeypatch.setattr(AsyncClient, "write", count_write)
+    monkeypatch.setattr(AsyncRawClient, "write", count_write)
 
     def create_edges(number: int) -> list[RID | None]:
         ends = vertices[2 * number : 2 * number + 2]
         with cluster.client() as own_client:
-            results = [own_client.command("graph", "CREATE EDGE FROM ? TO ?", *ends) for _ in range(edges // CLIENTS)]
+            results = [
+                own_client.database("graph").command("CREATE EDGE FROM ? TO ?", ends) for _ in range(edges // CLIENTS)
+            ]
         return [result.records[0].rid for result in results]
 
     with ThreadPoolExecutor(CLIENTS) as pool:
         created = list(pool.map(create_edges, range(CLIENTS)))
     assert len(sent_writes) == count_records(client, "E") == edges
-    stored = [row.get("out_") or row["in_"] for row in client.query("graph", "SELECT FROM V")]
+    stored = [row.get("out_") or row["in_"] for row in client.database("graph").query("SELECT FROM V")]
     assert stored[::2] == stored[1::2] == created
 
 
 @pytest.mark.long
 def test_a_vertex_with_more_edges_than_one_write_holds_is_deleted(client: Client) -> None:
-    [hub] = client.command("graph", "CREATE VERTEX").records
+    graph = client.database("graph")
+    [hub] = graph.command("CREATE VERTEX").records
     for _ in range(12):
-        leaves = client.command("graph", "INSERT INTO V CONTENT :leaves", leaves=[{}] * 500).records
-        client.command("graph", "CREATE EDGE FROM :hub TO :leaves", hub=hub, leaves=list(leaves))
-    result = client.command("graph", "DELETE VERTEX :hub", hub=hub)
+        leaves = graph.command("INSERT INTO V CONTENT :leaves", {"leaves": [{}] * 500}).records
+        graph.command("CREATE EDGE FROM :hub TO :leaves", {"hub": hub, "leaves": list(leaves)})
+    result = graph.command("DELETE VERTEX :hub", {"hub": hub})
     assert (result.count, result.batches, count_records(client, "E")) == (1, 2, 0)
-    assert not list(client.query("graph", "SELECT FROM V WHERE in_.size() > 0"))
+    assert not list(graph.query("SELECT FROM V WHERE in_.size() > 0"))
 
 
 @pytest.mark.long
@@ -157,7 +164,7 @@ def test_a_transaction_does_not_outlive_its_view(tmp_path: Path) -> None:
         client.create_database("graph")
 
         def insert_during_restart() -> None:
-            with client.transaction("graph") as tx:
+            with client.database("graph").transaction() as tx:
                 tx.command("CREATE VERTEX")
                 cluster.kill()
                 cluster.start()
@@ -175,7 +182,7 @@ def test_a_transaction_whose_view_has_expired_writes_nothing(tmp_path: Path, nex
         client.create_database("graph")
 
         def insert_and_wait() -> None:
-            with client.transaction("graph") as tx:
+            with client.database("graph").transaction() as tx:
                 tx.command("CREATE VERTEX SET n = 1")
                 # The node admits this query after the view of the transaction has ended.
                 count_records(client, "V")

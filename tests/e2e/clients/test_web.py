@@ -243,7 +243,7 @@ def test_an_export_has_all_records(web: Web, cluster: Cluster, tmp_path: Path) -
 
     async def export() -> None:
         async with AsyncClient(cluster.addresses) as client:
-            await export_database(client, "shop", exported)
+            await export_database(client.raw, "shop", exported)
 
     asyncio.run(export())
     assert served.read_bytes() == exported.read_bytes()
@@ -266,10 +266,10 @@ def test_an_import_fills_an_empty_database(web: Web) -> None:
 def test_exports_of_disconnected_clients_release_their_slots(web: Web, cluster: Cluster) -> None:
     with cluster.client() as client:
         client.create_database("large")
-        client.command("large", "CREATE CLASS Blob")
+        client.database("large").command("CREATE CLASS Blob")
         # The content cannot be compressed, and is too large for the buffers between server and client.
         for _ in range(8):
-            client.command("large", "INSERT INTO Blob SET data = :data", data=os.urandom(4 << 20))
+            client.database("large").command("INSERT INTO Blob SET data = :data", {"data": os.urandom(4 << 20)})
     for _ in range(HTTP_IMPORTS_EXPORTS + 1):
         connection = http.client.HTTPConnection("127.0.0.1", web.port, timeout=60)
         connection.request("GET", "/export/large", headers=HEADERS)

@@ -26,7 +26,7 @@ def test_new_leader_serves_soon_after_leader_crash(cluster: Cluster, people: Cli
     leader = cluster.leader()
     cluster.nodes[leader].kill()
     with cluster.client() as fresh:
-        fresh.write(DATABASE, [create(person(1), class_name="Person")], timeout_s=5 * PATIENCE)
+        fresh.database(DATABASE).write([create(person(1), class_name="Person")], timeout=5 * PATIENCE)
     assert cluster.leader() != leader
     advanced(writers)
     for writer in writers:

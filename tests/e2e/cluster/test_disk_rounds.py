@@ -99,7 +99,7 @@ def test_cluster_recovers_from_writing_until_refusal(tmp_path: Path, number: int
             daemon.start()
         until(lambda: all(cluster.status(node, client) for node in cluster.nodes), 60, "every node starts")
         for database, hashes in acknowledged.items():
-            stored = {record.rid: hash(record.body) for record in client.scan(database)}
+            stored = {record.rid: hash(record.body) for record in client.database(database).scan()}
             assert hashes.items() <= stored.items()
         back_up(cluster, "--database", "shop")
         junk_bytes = len(acknowledged["junk"]) * BLOB_BYTES
@@ -123,7 +123,7 @@ def test_drop_of_a_record_cluster_brings_writes_back(tmp_path: Path) -> None:
         for database in ("shop", "junk"):
             create_blob_database(client, database)
         write_blobs(client, "junk", 60 * MEBIBYTE)
-        client.alter_schema("junk", [SchemaChange(drop_cluster="blobs")], timeout_s=60)
+        client.raw.alter_schema("junk", [SchemaChange(drop_cluster="blobs")], timeout_s=60)
         until(lambda: write_blobs(client, "shop", 10 * MEBIBYTE), 120, "writes are accepted again")
 
 

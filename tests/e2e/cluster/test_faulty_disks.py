@@ -93,9 +93,9 @@ def test_disk_error_stops_node_without_data_loss(
     rules.write_text(rule)
     if flushes:
         # More than the memtables hold, and more than is applied between two syncs of the store.
-        people.create_class(DATABASE, "Large")
+        people.database(DATABASE).create_class("Large")
         for _ in range(12):
-            people.write(DATABASE, [create({"text": "x" * 2_000_000}, class_name="Large")])
+            people.database(DATABASE).write([create({"text": "x" * 2_000_000}, class_name="Large")])
     until(lambda: daemon.exit_code is not None, 60, "the node ends")
     assert daemon.failure is DiskFailed, daemon.tail()
     assert named in daemon.tail(3)

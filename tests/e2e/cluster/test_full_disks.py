@@ -112,7 +112,7 @@ def test_writes_resume_after_disks_fill_singly_and_together(cluster: Cluster, pe
             # A client of its own each time: after a lost answer, a client settles that write before it sends another.
             try:
                 with cluster.client(timeout_s=2) as other:
-                    other.write(DATABASE, [create(person(1), class_name="Person")])
+                    other.database(DATABASE).write([create(person(1), class_name="Person")])
             except QuiesceError as error:
                 return str(error) if is_error(error, reasons.disk_full) else ""
             return ""

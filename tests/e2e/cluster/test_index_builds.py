@@ -25,10 +25,10 @@ def test_an_index_is_built_while_clients_write_and_the_leader_dies(tmp_path: Pat
         def build() -> bool:
             """Create the index, and kill the leader meanwhile. Return False if the build ended first."""
             leader = cluster.leader()
-            made = threads.submit(client.create_index, DATABASE, "Person", ["name"], unique=True)
+            made = threads.submit(client.database(DATABASE).create_index, "Person", ["name"], unique=True)
 
             def begun() -> bool:
-                return made.done() or any(index.build.entries for index in client.database(DATABASE).indexes)
+                return made.done() or any(index.build.entries for index in client.raw.get_definition(DATABASE).indexes)
 
             until(begun, 30, "the first step")
             cluster.nodes[leader].kill()
@@ -39,22 +39,23 @@ def test_an_index_is_built_while_clients_write_and_the_leader_dies(tmp_path: Pat
             assert made.result(60) == "Person.name"
             return interrupted
 
+        database = client.database(DATABASE)
         for _ in range(5):
             if build():
                 break
-            client.drop_index(DATABASE, "Person.name")
+            database.drop_index("Person.name")
         else:
             pytest.fail("the leader always died after the build")
         for writer in writers:
             writer.end()
         check_all(writers, contents(client))
-        [[found]] = client.lookup(DATABASE, "Person.name", [["Person 7"]])
+        [[found]] = database.lookup("Person.name", [["Person 7"]])
         assert found["number"] == 7
 
         # Half of the writers' records have this value.
         with pytest.raises(DuplicateKey, match=r"Key true of the unique index `Person\.seen`"):
-            client.command(DATABASE, "CREATE INDEX Person.seen UNIQUE METADATA {ignoreNullValues: true}")
-        assert {index.name for index in client.database(DATABASE).indexes} == {"Person.number", "Person.name"}
+            database.command("CREATE INDEX Person.seen UNIQUE METADATA {ignoreNullValues: true}")
+        assert {index.name for index in client.raw.get_definition(DATABASE).indexes} == {"Person.number", "Person.name"}
 
         cluster.wait_until_serving()
         cluster.stop()

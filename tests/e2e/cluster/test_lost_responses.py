@@ -29,13 +29,13 @@ ROUNDS = 3
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     with Cluster(tmp_path, node_options=STABLE_LEADER) as running, running.client() as client:
         client.create_database(SHOP)
-        client.alter_schema(SHOP, [SchemaChange(create_class=ClassDefinition(name="Order"))])
+        client.raw.alter_schema(SHOP, [SchemaChange(create_class=ClassDefinition(name="Order"))])
         yield running
 
 
 def stored(client: Client, number: int) -> int:
     """Return how many orders have a number."""
-    return sum(order["n"] == number for order in client.scan(SHOP, class_name="Order"))
+    return sum(order["n"] == number for order in client.database(SHOP).scan(class_name="Order"))
 
 
 def arrive_late(cluster: Cluster, request: record_pb2.WriteRequest) -> None:
@@ -58,19 +58,19 @@ def test_read_after_lost_response_shows_final_outcome(cluster: Cluster, monkeypa
         return sequence
 
     monkeypatch.setattr(ClientSession, "allocate_sequence", record_sequence)
-    with Client(cluster.addresses, timeout_s=30) as client, ThreadPoolExecutor(1) as other:
-        client.write(SHOP, [create({"n": 0}, class_name="Order")])
+    with Client(cluster.addresses, timeout=30) as client, ThreadPoolExecutor(1) as other:
+        client.database(SHOP).write([create({"n": 0}, class_name="Order")])
         unknown = 0
         for number in range(1, ROUNDS + 1):
             leader = cluster.nodes[cluster.leader()]
             sent.clear()
             leader.pause()
             # An older write stays open, so that the cluster has to keep what it knows of the numbers after it.
-            older = other.submit(client.write, SHOP, [create({"n": -number}, class_name="Order")], timeout_s=30)
+            older = other.submit(client.database(SHOP).write, [create({"n": -number}, class_name="Order")], timeout=30)
             until(lambda: sent, 10, "the older write has its number", 0.001)
             operations = [create({"n": number}, class_name="Order")]
             try:
-                client.write(SHOP, operations, timeout_s=0.5)
+                client.database(SHOP).write(operations, timeout=0.5)
             except (OutcomeUnknown, Unavailable) as error:
                 unknown += isinstance(error, OutcomeUnknown)
             finally:
@@ -93,13 +93,13 @@ def test_a_write_whose_token_expires_is_not_denied(cluster: Cluster) -> None:
     with cluster.client() as admin, ThreadPoolExecutor(1) as other:
         admin.users.create("writer", roles=[ROLE_WRITER])
         token = admin.users.create_token("writer", ttl_ms=8_000)
-        with Client(cluster.addresses, token=token.token, timeout_s=60) as client:
-            client.write(SHOP, [create({"n": 0}, class_name="Order")])
+        with Client(cluster.addresses, token=token.token, timeout=60) as client:
+            client.database(SHOP).write([create({"n": 0}, class_name="Order")])
             until(lambda: clock_ms() > token.info.expires_ms - 1_000, 30, "the token expires soon")
             for follower in followers:
                 follower.pause()
             try:
-                write = other.submit(client.write, SHOP, [create({"n": 1}, class_name="Order")])
+                write = other.submit(client.database(SHOP).write, [create({"n": 1}, class_name="Order")])
                 until(lambda: clock_ms() > token.info.expires_ms + 2_000, 30, "the first attempt has ended")
             finally:
                 for follower in followers:

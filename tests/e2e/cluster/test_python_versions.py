@@ -42,15 +42,15 @@ def create_users(client: Client) -> None:
         "ALTER PROPERTY U.name COLLATE ci",
         "CREATE INDEX U.name UNIQUE",
     ):
-        client.command("d", statement)
+        client.database("d").command(statement)
 
 
 def insert(client: Client, name: str) -> None:
-    client.command("d", "INSERT INTO U SET name = ?", name)
+    client.database("d").command("INSERT INTO U SET name = ?", [name])
 
 
 def count(client: Client, name: str) -> int:
-    return len(list(client.query("d", "SELECT FROM U WHERE name = ?", name)))
+    return len(list(client.database("d").query("SELECT FROM U WHERE name = ?", [name])))
 
 
 @pytest.mark.long
@@ -65,10 +65,11 @@ def test_nodes_on_python_3_11_and_3_14_agree_and_restore_on_both(tmp_path: Path)
             Path(python).resolve() for python in (older, newer)
         ]
         create_users(client)
-        client.command("d", "CREATE PROPERTY U.friend LINK")
+        database = client.database("d")
+        database.command("CREATE PROPERTY U.friend LINK")
         field = IndexField(name="photo", key_type="BINARY")
         photos = IndexDefinition(name="photos", type="NOTUNIQUE", class_name="U", fields=[field])
-        client.alter_schema("d", [SchemaChange(create_index=photos)])
+        client.raw.alter_schema("d", [SchemaChange(create_index=photos)])
         for leader in (1, 3):
             if cluster.leader() != leader:
                 client.admin.transfer_leadership(leader)
@@ -77,13 +78,13 @@ def test_nodes_on_python_3_11_and_3_14_agree_and_restore_on_both(tmp_path: Path)
             with pytest.raises(DuplicateKey):
                 insert(client, f"ALICE{leader}")
             with pytest.raises(InvalidSchemaChange):
-                client.create_class("d", f"A{EMOJI}")
-            client.create_class("d", f"Later{leader}")
+                database.create_class(f"A{EMOJI}")
+            database.create_class(f"Later{leader}")
             with pytest.raises(ConstraintViolated):
-                client.write("d", [entries.create("U", name="link", friend=f"#{DIGIT}:1")])
+                database.write([entries.create("U", name="link", friend=f"#{DIGIT}:1")])
             with pytest.raises(InvalidDocument):
-                client.write("d", [entries.create("U", name="photo", photo="AAA")])
-            client.write("d", [entries.create("U", name=f"photo{leader}", photo="AAAA=")])
+                database.write([entries.create("U", name="photo", photo="AAA")])
+            database.write([entries.create("U", name=f"photo{leader}", photo="AAAA=")])
         assert count(client, f"{CAPITAL}3") == count(client, f"{SMALL}3") == 1
 
         # Each version makes one snapshot, which all replicas confirm.

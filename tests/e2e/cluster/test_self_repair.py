@@ -78,7 +78,7 @@ def delete_tables(cluster: Cluster, node: int) -> None:
 def test_tie_repairs_nothing_until_the_third_replica_decides(cluster: Cluster, client: Client) -> None:
     expected = contents(client)
     cluster.nodes[3].stop()
-    alter_store(cluster.data(3), change_record_with_checksum(client.database(DATABASE).id, _FIRST_PERSON))
+    alter_store(cluster.data(3), change_record_with_checksum(client.raw.get_definition(DATABASE).id, _FIRST_PERSON))
     cluster.nodes[2].stop()
     cluster.nodes[3].start()
     wait_for_report(cluster, lambda report: list_subjects(report, ConditionKind.NODE_DIVERGED) == ["1", "3"], "a tie")
@@ -128,7 +128,7 @@ def test_last_healthy_store_is_still_archived_and_backed_up(cluster: Cluster, cl
     for node in (2, 3):
         cluster.nodes[node].start()
         wait_for_step(cluster, client, node, "healthy store (1 of 3)")
-    client.write(DATABASE, [create(person(_PEOPLE), class_name="Person")])
+    client.database(DATABASE).write([create(person(_PEOPLE), class_name="Person")])
     wait_until_restorable(cluster)
     answer, job = backup(cluster)
     assert answer.code == 0, answer.error
@@ -136,7 +136,7 @@ def test_last_healthy_store_is_still_archived_and_backed_up(cluster: Cluster, cl
 
 
 def test_hidden_damage_of_a_peer_is_not_copied(cluster: Cluster, client: Client) -> None:
-    flip_silently(cluster, 1, client.database(DATABASE).id, _FIRST_PERSON)
+    flip_silently(cluster, 1, client.raw.get_definition(DATABASE).id, _FIRST_PERSON)
     cluster.wait_until_serving()
     client.admin.transfer_leadership(1)
     delete_tables(cluster, 3)
@@ -153,13 +153,13 @@ def test_leader_that_finds_damage_in_the_apply_repairs_itself(cluster: Cluster, 
     cluster.nodes[1].start()
     cluster.wait_until_serving()
     client.admin.transfer_leadership(1)
-    [(_, version)] = client.write(DATABASE, [update(_FIRST_PERSON, {"@class": "Person", **person(0, seen=1)})])
+    [(_, version)] = client.database(DATABASE).write([update(_FIRST_PERSON, {"@class": "Person", **person(0, seen=1)})])
     wait_for_repair(cluster, client, 1)
     assert version == contents(client)[_FIRST_PERSON][0] == 2
 
 
 def test_damage_in_applied_log_entries_of_all_nodes_costs_nothing(cluster: Cluster, client: Client) -> None:
-    client.write(DATABASE, [create(person(_PEOPLE), class_name="Person")])
+    client.database(DATABASE).write([create(person(_PEOPLE), class_name="Person")])
     wait_until_applied(cluster, client)
     [segment_1], [segment_2], [segment_3] = (cluster.data(node).glob("raft/*.log") for node in (1, 2, 3))
     # A running node still has its log in memory.
@@ -185,7 +185,7 @@ def test_cut_log_does_not_elect_a_leader_that_lacks_an_acknowledged_write(cluste
     cluster.wait_until_serving()
     client.admin.transfer_leadership(1)
     cluster.nodes[3].kill()
-    [(rid, _)] = client.write(DATABASE, [create(person(_PEOPLE, note="acknowledged"), class_name="Person")])
+    [(rid, _)] = client.database(DATABASE).write([create(person(_PEOPLE, note="acknowledged"), class_name="Person")])
     cluster.nodes[1].kill()
     cluster.nodes[2].kill()
     # As after a power cut, the store lacks the write too.
@@ -217,7 +217,7 @@ def test_diverged_learner_refuses_reads_without_a_repair(tmp_path: Path) -> None
         learner.start()
         cluster.wait_until_serving()
         learner.stop()
-        alter_store(cluster.data(2), change_record_with_checksum(client.database(DATABASE).id, _FIRST_PERSON))
+        alter_store(cluster.data(2), change_record_with_checksum(client.raw.get_definition(DATABASE).id, _FIRST_PERSON))
         learner.start()
         until(
             lambda: (status := cluster.status(2, client)) and status.repair.obstacle, 60, "the learner knows its fault"
@@ -243,7 +243,7 @@ def test_repair_keeps_the_archive_exact_behind_a_slow_link(tmp_path: Path) -> No
             writers[0].end()
             client.admin.transfer_leadership(3)
             check_all(writers, contents(client))
-            expected = {client.database(name).id: contents(client, name) for name in DATABASES}
+            expected = {client.raw.get_definition(name).id: contents(client, name) for name in DATABASES}
         wait_for_site_archive(site)
         key_file = next(next(iter(site.hosts.values())).config.glob("*.key"))
         target = ("--data", str(tmp_path / "restored"), "--nodes", "1")

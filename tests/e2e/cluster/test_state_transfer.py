@@ -29,7 +29,7 @@ def fill(client: Client, megabytes: int) -> None:
     client.create_database("ballast")
     for _ in range(megabytes):
         bodies = [base64.b85encode(os.urandom(8_000)).decode() for _ in range(100)]
-        client.write("ballast", [create({"text": body}, class_name="V") for body in bodies], timeout_s=30)
+        client.database("ballast").write([create({"text": body}, class_name="V") for body in bodies], timeout=30)
 
 
 def logged(cluster: Cluster, event: str) -> list[dict[str, Any]]:
@@ -91,7 +91,7 @@ def create_items(client: Client, count: int) -> list[RID]:
     """Create records of about 100 bytes that hardly compress."""
     client.create_database("items")
     batches = ([create(make_item(), class_name="V") for _ in range(5_000)] for _ in range(count // 5_000))
-    return [written.rid for batch in batches for written in client.write("items", batch)]
+    return [written.rid for batch in batches for written in client.database("items").write(batch)]
 
 
 def make_item() -> bytes:
@@ -118,7 +118,7 @@ def test_node_is_replaced_although_writes_are_faster_than_the_transfer(tmp_path:
         def write_until_ended() -> None:
             while not ended.is_set():
                 batch = {rid: make_item() for rid in random.sample(rids[1:], 200)}
-                client.write("items", [padding, *(update(rid, body) for rid, body in batch.items())])
+                client.database("items").write([padding, *(update(rid, body) for rid, body in batch.items())])
                 bodies.update(batch)
 
         def count_rounds() -> int:
@@ -155,6 +155,6 @@ def test_node_is_replaced_although_writes_are_faster_than_the_transfer(tmp_path:
         cluster.nodes[first_leader].kill()
         client.admin.transfer_leadership(4)
         sample = random.sample(list(bodies), 1_000)
-        assert {rid: record.body for rid, record in client.get("items", sample).items()} == {
+        assert {rid: record.body for rid, record in client.database("items").get(sample).items()} == {
             rid: bodies[rid] for rid in sample
         }

@@ -76,8 +76,8 @@ def test_data_directory_of_0_4_0_is_opened_with_its_records_and_jobs(tmp_path: P
     cluster = Cluster(tmp_path, size=1, node_options={"cluster-name": cluster_name})
     (tmp_path / "node").rename(cluster.data(1))
     with cluster, cluster.client() as client:
-        assert sorted(row["name"] for row in client.query("shop", "SELECT name FROM Person")) == NAMES
-        client.command("shop", "INSERT INTO Person SET name = 'Edsger'")
+        assert sorted(row["name"] for row in client.database("shop").query("SELECT name FROM Person")) == NAMES
+        client.database("shop").command("INSERT INTO Person SET name = 'Edsger'")
         coordinator = f"--coordinator={cluster.coordinator_address}"
         # The coordinator stores its jobs in the cluster, so the directory has the job of the recorded backup.
         answer = quiesce("jobs", coordinator)
@@ -118,7 +118,7 @@ def test_older_data_directory_is_refused_unchanged_and_moves_by_snapshot(tmp_pat
     node_arguments = ["node", "--node-id=1", f"--data={new}/node-1", f"--listen={address}"]
     cluster.nodes[1] = Daemon(node_arguments, tmp_path / "new.log")
     with cluster, cluster.client() as client:
-        assert sorted(row["name"] for row in client.query("shop", "SELECT name FROM Person")) == NAMES
+        assert sorted(row["name"] for row in client.database("shop").query("SELECT name FROM Person")) == NAMES
 
 
 def test_up_refuses_the_directory_of_an_older_version(tmp_path: Path) -> None:

@@ -308,7 +308,7 @@ def remove_page_stamp(site: Production) -> Case:
     host, stamps = get_host(site, 2), dict[bytes, bytes | None]()
     # Not in `system`: the next write of a coordinator would stamp the page again.
     with site.connect_application() as client:
-        key_range = keys.get_database_range(client.database("people").id)
+        key_range = keys.get_database_range(client.raw.get_definition("people").id)
 
     def remove_stamp(engine: Engine) -> None:
         stamps.update([next(engine.scan(PAGES, *key_range))])
@@ -345,7 +345,10 @@ def empty_store_manifest(site: Production) -> Case:
 def change_record_in_store(site: Production) -> Case:
     host = get_host(site, 3)
     with site.connect_application() as client:
-        database_id, record = client.database("people").id, next(iter(client.scan("people", class_name="Person")))
+        database_id, record = (
+            client.raw.get_definition("people").id,
+            next(iter(client.database("people").scan(class_name="Person"))),
+        )
     restart_node(site, host, "--no-self-repair")
 
     def change_record(engine: Engine) -> None:
@@ -723,7 +726,7 @@ def overflow_change_log(site: Production) -> Case:
     with site.connect_application() as client:
         until(lambda: not any(map(find_archiver, list_daemons(site, "coordinator"))), 30, "the archiver ends")
         create_blob_database(client, "junk")
-        index = client.database("junk").changed_at
+        index = client.raw.get_definition("junk").changed_at
         write_blobs(client, "junk", 2 << 20)
         client.drop_database("junk")
         address = f"{site.subnet}.1:7101"
@@ -888,7 +891,7 @@ def damage_base_of_delta(site: Production) -> Case:
         pack = max(repository.glob("packs/*/*"), key=lambda path: path.stat().st_mtime_ns)
         # The length stays. So only a backup that needs a signature from the pack notices it.
         pack.write_bytes(pack.read_bytes()[:100].ljust(pack.stat().st_size, b"x"))
-        client.write("deltas", [delete(first_rid)])
+        client.database("deltas").write([delete(first_rid)])
         snapshot_id = site.run_json("backup", "--repository", LOCAL)["snapshot"]["id"]
         site.run("snapshots", "verify", snapshot_id, "--repository", LOCAL)
         condition = yield

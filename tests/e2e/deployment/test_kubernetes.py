@@ -100,7 +100,7 @@ class Pods:
         return self.start(NODE_SET, f"quiesce-{node - 1}", self.nodes[node])
 
     def client(self) -> Client:
-        return Client(",".join(self.nodes[node] for node in FIRST), timeout_s=30)
+        return Client(",".join(self.nodes[node] for node in FIRST), timeout=30)
 
     def wait_until_ready(self, *nodes: int) -> None:
         for node in nodes:
@@ -218,7 +218,7 @@ def test_new_pods_become_voters_and_keep_their_pods(pods: Pods) -> None:
 @pytest.mark.long
 def test_survivor_of_a_lost_majority_is_salvaged(pods: Pods) -> None:
     with pods.client() as client:
-        [database] = client.list_databases()
+        [database] = client.raw.list_databases()
         expected = contents(client, database.name)
         # Only the leader certainly has all writes.
         survivor = client.admin.members().leader_id

@@ -69,7 +69,7 @@ def test_cluster_starts_and_stops_with_up_command(tmp_path: Path, up: Daemon) ->
     second = subprocess.run([sys.executable, "-m", "quiesce_tools", *up.arguments], capture_output=True, check=False)
     assert second.returncode == reasons.directory_in_use.exit_code
 
-    with Client(members, timeout_s=20) as client:
+    with Client(members, timeout=20) as client:
         client.create_database("kept")
         os.kill(first["pids"]["node-2"], signal.SIGKILL)
         until(lambda: "node-2 was killed by SIGKILL; it restarts" in up.tail())
@@ -85,8 +85,8 @@ def test_cluster_starts_and_stops_with_up_command(tmp_path: Path, up: Daemon) ->
     up.start()
     again = up.wait_for_result()
     assert again["cluster_id"] == first["cluster_id"]
-    with Client(members, timeout_s=20) as client:
-        assert [database.name for database in client.list_databases()] == ["kept"]
+    with Client(members, timeout=20) as client:
+        assert [database.name for database in client.raw.list_databases()] == ["kept"]
     up.kill()
     until(lambda: all_gone(again["pids"]), 10, "its children are gone")
 

@@ -27,9 +27,9 @@ from quiesce import Client
 from quiesce.errors import NotApplied
 
 with Client("127.0.0.1:7101") as client:
-    assert len(list(client.query("shop", "SELECT FROM Person WHERE name LIKE 'a?%'"))) == 1
+    assert len(list(client.database("shop").query("SELECT FROM Person WHERE name LIKE 'a?%'"))) == 1
     try:
-        list(client.query("shop", "SELECT FROM Person WHERE name MATCHES 'A.*'"))
+        list(client.database("shop").query("SELECT FROM Person WHERE name MATCHES 'A.*'"))
     except NotApplied as error:
         print(error)
 """

@@ -63,7 +63,9 @@ class Writer(threading.Thread):
 
     def _create(self, number: int) -> None:
         values = [number + n for n in range(BATCH)]
-        made = self.client.write("load", [create({"v": value, "w": -value}, class_name="Thing") for value in values])
+        made = self.client.database("load").write(
+            [create({"v": value, "w": -value}, class_name="Thing") for value in values]
+        )
         for value, record in zip(values, made, strict=True):
             self._note(record.rid, made.log_index, value)
         self._alive += [record.rid for record in made]
@@ -73,7 +75,7 @@ class Writer(threading.Thread):
         changed, gone = self._alive[:BATCH], self._alive[BATCH : BATCH + 5]
         values = [-number - n for n in range(len(changed))]
         fields = [{"@class": "Thing", "v": value, "w": -value} for value in values]
-        answer = self.client.write("load", [*map(update, changed, fields), *map(delete, gone)])
+        answer = self.client.database("load").write([*map(update, changed, fields), *map(delete, gone)])
         for rid, value in zip(changed, values, strict=True):
             self._note(rid, answer.log_index, value)
         for rid in gone:
@@ -104,7 +106,7 @@ def rest(client: Client) -> dict[RID, int]:
     found: dict[RID, int] = {}
     for first in range(0, RESTING, 1000):
         numbers = range(first, first + 1000)
-        answer = client.write("load", [create({"v": n, "w": -n}, class_name="Thing") for n in numbers])
+        answer = client.database("load").write([create({"v": n, "w": -n}, class_name="Thing") for n in numbers])
         found |= {record.rid: n for n, record in zip(numbers, answer, strict=True)}
     return found
 
@@ -128,7 +130,7 @@ def exported(cluster: Cluster, path: Path) -> tuple[int, dict[RID, int]]:
 def test_export_under_load_matches_store_at_its_log_index(cluster: Cluster, tmp_path: Path) -> None:
     with cluster.client() as client:
         client.create_database("load")
-        client.alter_schema("load", [SchemaChange(create_class=ClassDefinition(name="Thing"))])
+        client.raw.alter_schema("load", [SchemaChange(create_class=ClassDefinition(name="Thing"))])
         resting = rest(client)
         writers = [Writer(cluster.client(), seed) for seed in range(1, WRITERS + 1)]
         for writer in writers:

@@ -39,8 +39,8 @@ def test_graph_merges_into_database_with_conflicting_ids(cluster: Cluster, graph
         client.create_database(DATABASE)
         # Ids of the file that the database has, too.
         others = [SchemaChange(create_class=ClassDefinition(name=f"Other{number}")) for number in range(40)]
-        client.alter_schema(DATABASE, others)
-        client.write(DATABASE, [create({"n": number}, class_name=f"Other{number}") for number in range(40)])
+        client.raw.alter_schema(DATABASE, others)
+        client.database(DATABASE).write([create({"n": number}, class_name=f"Other{number}") for number in range(40)])
         before = contents(client)
         answer = merged(cluster, path)
         assert answer.code == 0, answer.error
@@ -67,7 +67,7 @@ def test_graph_merges_into_database_with_conflicting_ids(cluster: Cluster, graph
         assert len(ours) == 10_000
         assert ours == theirs
         # The new classes have the indexes of the file, and clients can write.
-        [[role]] = client.lookup(DATABASE, "ORole.name", [["admin"]])
+        [[role]] = client.database(DATABASE).lookup("ORole.name", [["admin"]])
         assert role.document()["name"] == "admin"
 
         # Once more, and all keys are taken: every record has one in a unique index.
@@ -87,18 +87,18 @@ def test_a_merge_that_is_killed_is_undone_by_one_command(cluster: Cluster, tmp_p
     with cluster.client() as client:
         make_database(client, 50)
         before = contents(client)
-        definition = client.database(DATABASE)
+        definition = client.raw.get_definition(DATABASE)
         cities = (str(WORLD), "--include-class=City", "--database", DATABASE, "--merge")
         running = Daemon(["import", *cities, "--cluster", cluster.addresses], tmp_path / "import.log")
         running.start()
-        until(lambda: any(part.records for part in client.database(DATABASE).clusters if part.importing), 30)
+        until(lambda: any(part.records for part in client.raw.get_definition(DATABASE).clusters if part.importing), 30)
         running.kill()
         # The unfinished records are hidden, and another merge is refused.
         assert contents(client) == before
         assert merged(cluster, WORLD, "--include-class=Country").failure is reasons.unfinished_import
         left = ("databases", "discard-import", DATABASE, "--yes", "--cluster", cluster.addresses)
         assert quiesce(*left).code == 0
-        after = client.database(DATABASE)
+        after = client.raw.get_definition(DATABASE)
         assert (list(after.clusters), list(after.classes)) == (list(definition.clusters), list(definition.classes))
         assert contents(client) == before
         assert quiesce(*left).failure is reasons.database_not_importing
@@ -108,14 +108,15 @@ def test_a_merge_that_is_killed_is_undone_by_one_command(cluster: Cluster, tmp_p
 def test_records_without_a_schema_enter_their_class_and_its_indexes(
     cluster: Cluster, people: Client, tmp_path: Path
 ) -> None:
-    people.write(DATABASE, [create({"number": 1}, class_name="Person")])
+    database = people.database(DATABASE)
+    database.write([create({"number": 1}, class_name="Person")])
     path = tmp_path / "records.json"
     records = [{"@type": "d", "@rid": f"#11:{number}", "@class": "Person", "number": number} for number in (1, 2)]
     path.write_text(json.dumps({"records": records}))
     assert merged(cluster, path).failure is reasons.duplicate_key_in_export
     assert merged(cluster, path, "--on-error=skip", "--skipped", str(tmp_path / "skipped.jsonl")).code == 0
-    assert sorted(row["number"] for row in people.query(DATABASE, "SELECT FROM Person")) == [1, 2]
+    assert sorted(row["number"] for row in database.query("SELECT FROM Person")) == [1, 2]
     with pytest.raises(DuplicateKey):
-        people.write(DATABASE, [create({"number": 2}, class_name="Person")])
+        database.write([create({"number": 2}, class_name="Person")])
     with pytest.raises(InvalidDocument, match="@rid is not allowed"):
-        people.write(DATABASE, [create(b'{"@class":"Person","@rid":"#6:0"}', class_name="Person")])
+        database.write([create(b'{"@class":"Person","@rid":"#6:0"}', class_name="Person")])

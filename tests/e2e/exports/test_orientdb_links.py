@@ -32,7 +32,7 @@ def of_file(path: Path) -> Records:
 
 def of_database(cluster: Cluster, name: str) -> Records:
     with cluster.client() as client:
-        documents = {str(one.rid): json.loads(one.body) for one in client.scan(name)}
+        documents = {str(one.rid): json.loads(one.body) for one in client.database(name).scan()}
     return {rid: one for rid, one in documents.items() if "@class" in one}
 
 

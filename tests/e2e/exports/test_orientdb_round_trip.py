@@ -45,7 +45,7 @@ def last(lines: str) -> dict[str, Any]:
 
 def names(cluster: Cluster) -> list[str]:
     with cluster.client() as client:
-        return sorted(one.name for one in client.list_databases(all=True) if one.name != "system")
+        return sorted(one.name for one in client.raw.list_databases(all=True) if one.name != "system")
 
 
 def drop(cluster: Cluster, name: str) -> None:
@@ -93,7 +93,7 @@ def test_an_existing_database_is_not_touched(cluster: Cluster) -> None:
 def begun(client: Client) -> bool:
     """Say whether there are records of the import."""
     try:
-        return any(one.records for one in client.database("half").clusters)
+        return any(one.records for one in client.raw.get_definition("half").clusters)
     except UnknownDatabase:
         return False
 

@@ -36,16 +36,17 @@ def create_accounts(client: Client) -> dict[str, RID]:
     client.create_database(DATABASE)
     first_rids = {}
     for name in CLASSES:
-        client.command(DATABASE, f"CREATE CLASS {name}")
-        client.command(DATABASE, f"CREATE PROPERTY {name}.amount INTEGER")
+        database = client.database(DATABASE)
+        database.command(f"CREATE CLASS {name}")
+        database.command(f"CREATE PROPERTY {name}.amount INTEGER")
         operations = [create({"amount": 0, "note": "x" * 2_000}, class_name=name)] * RECORD_COUNT
-        first_rids[name] = client.write(DATABASE, operations)[0].rid
+        first_rids[name] = database.write(operations)[0].rid
     return first_rids
 
 
 def set_amounts(client: Client, rids: dict[str, RID], amount: int) -> None:
     """Change both classes in one transaction."""
-    client.write(DATABASE, [update(rid, {"@class": name, "amount": amount}) for name, rid in rids.items()])
+    client.database(DATABASE).write([update(rid, {"@class": name, "amount": amount}) for name, rid in rids.items()])
 
 
 def export_amount(directory: Path, *source: str) -> int:

@@ -54,13 +54,13 @@ def reason(answer: Answer) -> str:
 
 def names(cluster: Cluster) -> list[str]:
     with cluster.client() as client:
-        return [one.name for one in client.list_databases(all=True)]
+        return [one.name for one in client.raw.list_databases(all=True)]
 
 
 def records(cluster: Cluster, database: str) -> int:
     with cluster.client() as client:
         try:
-            return sum(one.records for one in client.database(database).clusters)
+            return sum(one.records for one in client.raw.get_definition(database).clusters)
         except UnknownDatabase:
             return 0
 
@@ -88,7 +88,7 @@ def test_import_and_export_without_shared_file_system(cluster: Cluster, tmp_path
     assert report["records"] == survey_export(out).records
     # The cluster answers from an index that the file names.
     with cluster.client() as client:
-        [[airport]] = client.lookup("world", "Airport.icao", [["EDDF"]])
+        [[airport]] = client.database("world").lookup("Airport.icao", [["EDDF"]])
     assert airport.document()["iata"] == "FRA"
     until(lambda: not spooled(cluster), 60, "the spool is empty")
     with pytest.raises(UnknownDatabase):
@@ -211,7 +211,7 @@ def test_next_import_discards_leftovers_of_killed_coordinator(cluster: Cluster, 
     cluster.coordinator.start()
     # The process of the import died with it. Its unfinished database is hidden.
     with cluster.client() as client:
-        assert "half" not in [one.name for one in client.list_databases()]
+        assert "half" not in [one.name for one in client.raw.list_databases()]
     deadline = time.monotonic() + 60
     answer = imported(cluster, WORLD, "half", "--include-class=Country")
     while reason(answer) == Unavailable.reason and time.monotonic() < deadline:

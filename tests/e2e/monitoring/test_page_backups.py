@@ -49,8 +49,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     ):
         make_database(client, people=5)
         names = [f"Class{number}" for number in range(CLASSES)]
-        client.alter_schema(DATABASE, [SchemaChange(create_class=ClassDefinition(name=name)) for name in names])
-        client.write(DATABASE, [create({"text": "x" * RECORD_BYTES}, class_name=name) for name in names])
+        client.raw.alter_schema(DATABASE, [SchemaChange(create_class=ClassDefinition(name=name)) for name in names])
+        client.database(DATABASE).write([create({"text": "x" * RECORD_BYTES}, class_name=name) for name in names])
         client.users.create("ada", password=PASSWORD, roles=[ROLE_BACKUP])
         client.users.create("monitor", password=PASSWORD, roles=[ROLE_MONITOR])
         client.users.create("limited", password=PASSWORD, roles=[ROLE_OPERATOR], databases=[DATABASE])

@@ -44,7 +44,7 @@ def test_page_shows_the_history_and_cuts_nothing_off(tmp_path: Path) -> None:
         until(lambda: "status page" in web.tail(), 60, "the web server starts")
         with shop.cluster.client() as client:
             for statement in _STATEMENTS:
-                client.command("shop", statement)
+                client.database("shop").command(statement)
             client.create_database("added_later")
         playwright = stack.enter_context(sync_playwright())
         page = playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"]).new_page(locale="en-US")

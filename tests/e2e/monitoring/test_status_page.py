@@ -45,7 +45,7 @@ def site(tmp_path: Path) -> Iterator[Production]:
                 ("people", "INSERT INTO Friend (name) VALUES ('Ada'), ('Bob')"),
                 ("people", "CREATE EDGE Knows FROM (SELECT FROM V WHERE name = 'Ada') TO (SELECT FROM V SKIP 1)"),
             ):
-                client.command(database, statement)
+                client.database(database).command(statement)
         create_user(site, "ada", "--role", "admin")
         site.run("policies", "create", SECOND_POLICY, "--every", "7d", "--repository", "offsite")
         # As the page says.
@@ -108,7 +108,7 @@ def test_time_line_shows_gaps_and_a_click_opens_its_time(site: Production, page:
     with site.connect_application() as client:
         until(lambda: not client.admin.status(f"{site.subnet}.1:7101").change_log.enabled, 60, "the log is off")
         turn_on_in_production(site)
-        client.command("orders", "DELETE FROM Person WHERE number < 5")
+        client.database("orders").command("DELETE FROM Person WHERE number < 5")
     wait_for_site_archive(site)
     log_in(page)
     expect(get_headline(page)).to_contain_text("Yes, to any second from")
@@ -153,7 +153,7 @@ def test_snapshot_shows_what_differs_and_its_commands_recover_it(site: Productio
             "CREATE PROPERTY Person.age INTEGER",
             "DELETE VERTEX Friend WHERE name = 'Bob'",
         ):
-            client.command("people", statement)
+            client.database("people").command(statement)
         client.drop_database("orders")
     create_user(site, "bob", "--role", "reader", "--database", "people")
     changes, databases = page.get_by_role("region", name="Changes"), page.get_by_label("Database")

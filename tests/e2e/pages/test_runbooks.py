@@ -132,7 +132,7 @@ def ransomware(reader: ProductionReader) -> None:
         time.sleep(1)
         reader.placeholders["TIME"] = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
         time.sleep(1)
-        client.command("orders", "UPDATE Person SET name = 'pay'")
+        client.database("orders").command("UPDATE Person SET name = 'pay'")
         site.run("history", "--database", "orders")
     site.lose_site()
     for server in (site.s3, site.offsite_s3):
@@ -241,10 +241,10 @@ def test_production_guide_then_runbook_keeps_writes_users_and_alarms(tmp_path: P
         site.application_token = site.run("users", "tokens", "create", "joiner").strip()
         site.run("users", "delete", "leaver", "--yes")
         with site.connect_application() as client:
-            client.write("orders", [create({"must_survive": True}, class_name="Sale")])
+            client.database("orders").write([create({"must_survive": True}, class_name="Sale")])
             loss_s = time.monotonic() + _RPO_S
             while time.monotonic() < loss_s:
-                client.write("orders", [create({"must_survive": False}, class_name="Sale")])
+                client.database("orders").write([create({"must_survive": False}, class_name="Sale")])
                 time.sleep(0.1)
         site.lose_site()
         receiver.heartbeats.clear()
@@ -253,7 +253,7 @@ def test_production_guide_then_runbook_keeps_writes_users_and_alarms(tmp_path: P
         with reader.open("docs/runbooks/site-lost.md") as follow_up_to:
             follow_up_to("--resume")
             with site.connect_application(4, 5, 6) as client:
-                assert list(client.query("orders", "SELECT FROM Sale WHERE must_survive = true"))
+                assert list(client.database("orders").query("SELECT FROM Sale WHERE must_survive = true"))
             refused(site.try_run("databases", QUIESCE_TOKEN=deleted_token), NotAuthenticated)
             until(
                 lambda: "error    Policy nightly is paused" in site.try_run("status").output,

@@ -37,7 +37,7 @@ def back_up(site: Production, **options: Any) -> tuple[Job, SnapshotSummary]:
 
 def add_people(application: Client, database: str, numbers: range) -> None:
     people = (person(number, noise=secrets.token_hex(20)) for number in numbers)
-    application.write(database, [create(fields, class_name="Person") for fields in people])
+    application.database(database).write([create(fields, class_name="Person") for fields in people])
 
 
 @pytest.mark.promise("P1", "P2")
@@ -48,9 +48,11 @@ def test_snapshot_under_load_is_a_prefix_of_the_log_and_no_request_fails(
 
     def write_pair() -> None:
         number = 100 + len(log_index_by_number)
-        result = application.write(database, [create(person(n), class_name="Person") for n in (number, -number)])
+        result = application.database(database).write(
+            [create(person(n), class_name="Person") for n in (number, -number)]
+        )
         log_index_by_number[number] = result.log_index
-        assert all(application.get(database, [record.rid for record in result]))
+        assert all(application.database(database).get([record.rid for record in result]))
 
     write_pair()
     backup = Backup(site, drain=DRAIN_ALWAYS)
@@ -65,7 +67,7 @@ def test_snapshot_under_load_is_a_prefix_of_the_log_and_no_request_fails(
     earlier = {number for number, log_index in log_index_by_number.items() if log_index <= position}
     assert 0 < len(earlier) < len(log_index_by_number)
     site.run("recover", backup.job.snapshot_id, "--database", database, "--as", "prefix", "--yes")
-    numbers = {record["number"] for record in application.scan("prefix", class_name="Person")}
+    numbers = {record["number"] for record in application.database("prefix").scan(class_name="Person")}
     assert numbers == {*range(20), *earlier, *(-number for number in earlier)}
 
 
@@ -120,7 +122,7 @@ def test_next_snapshot_uploads_the_change_and_a_drill_proves_it(
 ) -> None:
     add_people(application, database, range(20, 5_000))
     _, first = back_up(site)
-    application.command(database, "UPDATE Person SET name = 'changed' WHERE number = 2000")
+    application.database(database).command("UPDATE Person SET name = 'changed' WHERE number = 2000")
     _, second = back_up(site)
     assert second.pages_uploaded == 1
     assert 10 * second.bytes_uploaded < first.bytes_uploaded

@@ -22,13 +22,13 @@ def continuous_backup(site: Production) -> None:
 
 
 def read_field(application: Client, database: str, field: str) -> list[object]:
-    return [record.get(field) for record in application.scan(database, class_name="Person")]
+    return [record.get(field) for record in application.database(database).scan(class_name="Person")]
 
 
 @pytest.mark.promise("P16")
 def test_one_record_is_read_from_a_snapshot_and_recovered(site: Production, application: Client) -> None:
-    wanted, other, *_ = application.scan("orders", class_name="Person")
-    application.command("orders", f"DELETE FROM [{wanted.rid}, {other.rid}]")
+    wanted, other, *_ = application.database("orders").scan(class_name="Person")
+    application.database("orders").command(f"DELETE FROM [{wanted.rid}, {other.rid}]")
     query = ("--database", "orders", "-c", f"SELECT name FROM {wanted.rid}")
     assert str(wanted["name"]) in site.run("console", "--snapshot", "latest", *query)
 
@@ -40,10 +40,10 @@ def test_one_record_is_read_from_a_snapshot_and_recovered(site: Production, appl
 
 @pytest.mark.promise("P17")
 def test_time_between_two_writes_restores_exactly(site: Production, application: Client, database: str) -> None:
-    application.command(database, "UPDATE Person SET name = 'good' WHERE number < 5")
+    application.database(database).command("UPDATE Person SET name = 'good' WHERE number < 5")
     good_time, good_records = format_exact_time(clock_ms()), contents(application, database)
     wait_for_site_archive(site)
-    application.command(database, "DELETE FROM Person WHERE number > 2")
+    application.database(database).command("DELETE FROM Person WHERE number > 2")
 
     site.run("recover", "--at", good_time, "--database", database, "--as", "past", "--yes")
     assert contents(application, "past") == good_records
@@ -55,9 +55,10 @@ def test_time_between_two_writes_restores_exactly(site: Production, application:
 @pytest.mark.promise("P20")
 def test_undo_keeps_later_writes_and_names_conflicts(site: Production, application: Client, database: str) -> None:
     names = read_field(application, database, "name")
-    [mistake] = application.command(database, "UPDATE Person SET name = 'wrong'").statement_ids
-    application.command(database, "UPDATE Person SET name = 'corrected' WHERE number = 0")
-    application.command(database, "UPDATE Person SET visits = 0")
+    handle = application.database(database)
+    [mistake] = handle.command("UPDATE Person SET name = 'wrong'").statement_ids
+    handle.command("UPDATE Person SET name = 'corrected' WHERE number = 0")
+    handle.command("UPDATE Person SET visits = 0")
     undo = ("undo", format_statement_id(mistake), "--yes")
     refused(site.try_run(*undo), reasons.undo_conflict, "`name`")
 
@@ -66,7 +67,7 @@ def test_undo_keeps_later_writes_and_names_conflicts(site: Production, applicati
         undoing = threads.submit(site.run, *undo, "--on-conflict", "skip", "--allow-steps")
         while not wait([undoing], 0.05).done:
             number = sum(visits) % len(visits)
-            application.command(database, "UPDATE Person SET visits += 1 WHERE number = ?", number)
+            handle.command("UPDATE Person SET visits += 1 WHERE number = ?", [number])
             visits[number] += 1
         undoing.result()
     assert read_field(application, database, "name") == ["corrected", *names[1:]]

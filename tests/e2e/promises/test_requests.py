@@ -34,7 +34,7 @@ def test_export_of_orientdb_comes_back_without_loss(site: Production, version: s
 def test_bad_input_is_named_and_leaves_nothing_behind(site: Production, application: Client, database: str) -> None:
     before = contents(application, database)
     with pytest.raises(errors.DuplicateKey, match=r"Person\.number"):
-        application.write(database, [create(person(number), class_name="Person") for number in (500, 5)])
+        application.database(database).write([create(person(number), class_name="Person") for number in (500, 5)])
     assert contents(application, database) == before
 
     (site.operator / "cut.json.gz").write_bytes((EXAMPLES / "all-types-3.2.34.json.gz").read_bytes()[:-200])
@@ -59,7 +59,7 @@ def test_huge_requests_are_refused_and_the_nodes_serve(site: Production, applica
     assert until(lambda: send_to_leader(MESSAGE_BYTES)) == grpc.StatusCode.RESOURCE_EXHAUSTED
     assert until(lambda: send_to_leader(4_000_000)) == grpc.StatusCode.INVALID_ARGUMENT
     assert all(daemon.running for daemon in site.daemons)
-    application.write(database, [create(person(20), class_name="Person")])
+    application.database(database).write([create(person(20), class_name="Person")])
 
 
 @pytest.mark.promise("P14", fault="calls without a token, and without the right")
@@ -77,13 +77,12 @@ def test_nothing_is_read_changed_or_deleted_without_the_right(site: Production, 
 @pytest.mark.promise("P18")
 def test_statement_has_the_meaning_of_orientdb_or_is_refused(application: Client, database: str) -> None:
     """tests/compat/interop asks the real OrientDB."""
-    application.command(database, "UPDATE Person REMOVE name WHERE number BETWEEN 3 AND 4")
-    rows = application.query(
-        database, "SELECT number FROM Person WHERE name IS NULL OR number > 18 ORDER BY number DESC"
-    )
+    handle = application.database(database)
+    handle.command("UPDATE Person REMOVE name WHERE number BETWEEN 3 AND 4")
+    rows = handle.query("SELECT number FROM Person WHERE name IS NULL OR number > 18 ORDER BY number DESC")
     assert [row["number"] for row in rows] == [19, 4, 3]
     with pytest.raises(errors.StatementNotSupported, match="MATCH"):
-        list(application.query(database, "MATCH {class: Person, as: p} RETURN p"))
+        list(handle.query("MATCH {class: Person, as: p} RETURN p"))
 
 
 @pytest.mark.promise("P22", fault="a reader opens views on every node until it is refused")
@@ -103,6 +102,6 @@ def test_greedy_reader_leaves_views_for_the_application(site: Production, applic
             with pytest.raises(grpc.RpcError) as refusal:
                 open_views(channels.enter_context(open_blocking_channel(address, ca=site.application_ca)))
             assert refusal.value.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
-        with application.transaction(database) as transaction:
+        with application.database(database).transaction() as transaction:
             assert transaction.command("UPDATE Person SET seen = true").count == 20
         assert not views[0].done(), "the application had to wait until the reader's views expired"

@@ -106,7 +106,7 @@ def test_salvage_recovers_from_loss_of_majority_under_load(tmp_path: Path, daemo
         assert len(acknowledged - here) < len(acknowledged), "the test shows nothing"
 
         node(daemons, new, survivor, address)
-        with Client(address, timeout_s=30) as after:
+        with Client(address, timeout=30) as after:
             assert people_of(after) == here, "all that the log held is there, and nothing else"
             # Clients of the old cluster are refused, and so is its other node.
             with pytest.raises(WrongCluster):
@@ -126,7 +126,7 @@ def test_salvage_recovers_from_loss_of_majority_under_load(tmp_path: Path, daemo
                 assert added.code == 0, added.error
         # It survives the loss of its first node.
         daemons[0].kill()
-        with Client(further, timeout_s=30) as after:
+        with Client(further, timeout=30) as after:
             assert people_of(after) == here
 
 
@@ -155,7 +155,7 @@ def test_salvage_survives_kill_and_rejects_live_cluster(tmp_path: Path, daemons:
     again = quiesce(*command[3:])
     assert again.failure is reasons.directory_not_empty, again
     node(daemons, new, away, cluster.members[away])
-    with Client(cluster.members[away], timeout_s=30) as client:
+    with Client(cluster.members[away], timeout=30) as client:
         assert people_of(client) == set(range(200))
 
 

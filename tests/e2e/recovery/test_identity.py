@@ -30,7 +30,7 @@ def run(cluster: Cluster, *arguments: str) -> str:
 def write(cluster: Cluster, database: str) -> None:
     with cluster.client() as client:
         client.create_database(database)
-        client.write(database, [create({}, class_name="V")])
+        client.database(database).write([create({}, class_name="V")])
 
 
 def back_up(cluster: Cluster) -> str:
@@ -79,12 +79,12 @@ def test_an_empty_cluster_with_the_same_name_backs_up_only_after_a_confirmation(
     with Cluster(tmp_path, size=1) as cluster, cluster.client() as old_client:
         write(cluster, "lost")
         old = back_up(cluster)
-        old_client.list_databases()
+        old_client.raw.list_databases()
         cluster.coordinator.kill()
         wipe(cluster)
         cluster.start()
         with pytest.raises(WrongCluster):
-            old_client.list_databases()
+            old_client.raw.list_databases()
         with raises_error(reasons.lineage_conflict, match=old) as refusal:
             back_up(cluster)
         [remedy] = re.findall(r"`quiesce (snapshots accept-loss .*?)`", refusal.value.message())

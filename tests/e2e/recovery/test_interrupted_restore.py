@@ -235,7 +235,7 @@ def wait_until_waiting(cluster: Cluster, node: int) -> None:
 
 
 def count_records(client: Client) -> int:
-    [database] = client.list_databases()
+    [database] = client.raw.list_databases()
     return sum(record_cluster.records for record_cluster in database.clusters)
 
 
@@ -256,7 +256,7 @@ def test_killed_node_finishes_later_and_keeps_the_writes_of_the_others(source: S
             assert "Nodes 1, 3 have finished. That is a quorum, so the new cluster serves" in command.tail()
         restored_count = source.record_count
         with cluster.client() as client:
-            client.write("people", [create_document({"text": "new"}, class_name="A")])
+            client.database("people").write([create_document({"text": "new"}, class_name="A")])
 
         # The node also waits if it starts after the others have formed the cluster.
         cluster.nodes[2].kill()
@@ -282,7 +282,7 @@ def test_killed_node_finishes_later_and_keeps_the_writes_of_the_others(source: S
         cluster.wait_until_serving()
         cluster.nodes[1].kill()
         with cluster.client() as client:
-            client.write("people", [create_document({"text": "newer"}, class_name="A")])
+            client.database("people").write([create_document({"text": "newer"}, class_name="A")])
             assert count_records(client) == restored_count + 2
         assert not list(cluster.directory.glob("node-*/restore"))
 

@@ -29,15 +29,16 @@ ITEMS = 10_500
 
 def fill_database(client: Client) -> tuple[RID, list[RID]]:
     """Create a vertex with edges to many others, and a large class. Return the vertex and the others."""
-    client.create_class(DATABASE, "City", extends="V")
-    client.create_class(DATABASE, "Road", extends="E")
-    client.create_class(DATABASE, "Item", properties={"number": "INTEGER"})
-    client.create_index(DATABASE, "Item", ["number"], unique=True)
-    hub, *cities = (rid for rid, _ in client.write(DATABASE, [create({}, class_name="City")] * (EDGES + 1)))
+    database = client.database(DATABASE)
+    database.create_class("City", extends="V")
+    database.create_class("Road", extends="E")
+    database.create_class("Item", properties={"number": "INTEGER"})
+    database.create_index("Item", ["number"], unique=True)
+    hub, *cities = (rid for rid, _ in database.write([create({}, class_name="City")] * (EDGES + 1)))
     for half in (cities[::2], cities[1::2]):
-        client.command(DATABASE, f"CREATE EDGE Road FROM {hub} TO [{', '.join(map(str, half))}]")
+        database.command(f"CREATE EDGE Road FROM {hub} TO [{', '.join(map(str, half))}]")
     for numbers in (range(0, ITEMS, 2), range(1, ITEMS, 2)):
-        client.write(DATABASE, [create({"number": number}, class_name="Item") for number in numbers])
+        database.write([create({"number": number}, class_name="Item") for number in numbers])
     return hub, cities
 
 
@@ -50,7 +51,7 @@ def keep_adding_edges(client: Client, source: RID, target: RID) -> Iterator[list
     def add_edges() -> None:
         while not ended.wait(1):
             try:
-                results.extend(client.command(DATABASE, f"CREATE EDGE Road FROM {source} TO {target}").records)
+                results.extend(client.database(DATABASE).command(f"CREATE EDGE Road FROM {source} TO {target}").records)
             except QuiesceError as error:
                 results.append(error)
 
@@ -90,24 +91,26 @@ def test_parts_come_back_while_others_serve(production: Production) -> None:
 
 
 def check_deleted_vertex(site: Production, client: Client, hub: RID, cities: list[RID]) -> None:
-    old_hub, old_roads = client.get(DATABASE, [hub])[hub], read_documents(client, "Road")
-    client.command(DATABASE, f"DELETE VERTEX {hub}")
+    database = client.database(DATABASE)
+    old_hub, old_roads = database.get([hub])[hub], read_documents(client, "Road")
+    database.command(f"DELETE VERTEX {hub}")
     refused(site.try_run(*RECOVER, "--record", str(hub)), reasons.confirmation_required, "2,001 records")
     assert site.run(*RECOVER, "--record", str(hub), "--dry-run").count("\nrelink ") == EDGES
     with keep_adding_edges(client, cities[0], cities[1]) as newer_edges:
         result = site.run_json(*RECOVER, "--record", str(hub).removeprefix("#"), "--yes")
     part = result["recovery"]["report"]["part"]
     assert (part["put_back"], part["relinked"], part["atomic"]) == (EDGES + 1, EDGES, True)
-    assert client.get(DATABASE, [hub])[hub].body == old_hub.body
+    assert database.get([hub])[hub].body == old_hub.body
     newer_ids = [edge.rid for edge in newer_edges]
     assert read_documents(client, "Road").keys() == {*old_roads, *newer_ids}
-    assert client.get(DATABASE, cities[:1])[cities[0]].get("out_Road", []) == newer_ids
+    assert database.get(cities[:1])[cities[0]].get("out_Road", []) == newer_ids
     assert "Nothing to recover" in site.run(*RECOVER, "--record", str(hub))
 
 
 def check_wrong_update(site: Production, client: Client) -> None:
     operator, old = create_token(site, "olga", "operator"), read_documents(client, "Person")
-    client.command(DATABASE, "UPDATE Person SET name = 'secret'")
+    database = client.database(DATABASE)
+    database.command("UPDATE Person SET name = 'secret'")
     part, overwrite = ("--class", "Person"), ("--on-conflict", "overwrite", "--yes")
     refused(site.try_run(*RECOVER, *part, "--yes"), reasons.records_conflict, "20 records")
     assert 'name: "secret" -> "Person 3"' in site.try_run(*RECOVER, *part, "--dry-run").output
@@ -116,18 +119,18 @@ def check_wrong_update(site: Production, client: Client) -> None:
 
     # An operator can recover records, but learns nothing about their values.
     refused(site.try_run(*RECOVER, *part, "--where", "number < 5", *overwrite, **operator), NotAllowed, "read")
-    client.command(DATABASE, "DELETE FROM Person WHERE number = 17")
-    [(rival, _)] = client.write(DATABASE, [create(person(17), class_name="Person")])
+    database.command("DELETE FROM Person WHERE number = 17")
+    [(rival, _)] = database.write([create(person(17), class_name="Person")])
     answer = site.try_run(*RECOVER, *part, *overwrite, **operator)
     assert (answer.code, f"{rival} has its key" in answer.output) == (0, True)
-    client.command(DATABASE, f"DELETE FROM {rival}")
+    database.command(f"DELETE FROM {rival}")
     answers = [answer, *(site.try_run(*RECOVER, *part, *overwrite, *more, **operator) for more in (["--dry-run"], []))]
     assert not any("secret" in answer.output + answer.error or "Person 1" in answer.error for answer in answers)
     assert read_documents(client, "Person") == old
 
     put = Put(cluster=rival.cluster, position=rival.position, kind=RECORD_KIND_DOCUMENT, body=b'{"@class":"Person"}')
     with pytest.raises(NotAllowed, match="restore"):
-        client.write(DATABASE, [Operation(put=put)])
+        database.write([Operation(put=put)])
 
     def list_audited_puts() -> set[str]:
         entries = json.loads(site.run("users", "audit", "--output", "json"))["entries"]
@@ -142,7 +145,7 @@ def check_dropped_class_with_takeover(site: Production, client: Client) -> None:
     old, paused = read_documents(client, "Item"), site.operator / "paused"
     first_host, second_host = (host for host in site.hosts.values() if "coordinator" in host.daemons)
     first, second = first_host.daemons["coordinator"], second_host.daemons["coordinator"]
-    client.drop_class(DATABASE, "Item")
+    client.database(DATABASE).drop_class("Item")
     first.kill()
     second.kill()
     first_host.environment[failpoints.ENVIRONMENT] = f"recovery.part.write.after@{paused}"
@@ -161,7 +164,7 @@ def check_dropped_class_with_takeover(site: Production, client: Client) -> None:
     # Each loss of the coordinator's lease adds an attempt, also if its cause is an election of the nodes.
     assert job["attempts"] >= 2
     assert read_documents(client, "Item") == old
-    assert len(client.lookup(DATABASE, "Item.number", [[ITEMS - 1]])[0]) == 1
+    assert len(client.database(DATABASE).lookup("Item.number", [[ITEMS - 1]])[0]) == 1
 
 
 @pytest.mark.long
@@ -176,7 +179,7 @@ def test_drills_check_the_assertions_of_their_policy(production: Production) -> 
     assert "assert" in [part["step"] for part in site.run_json("drills", "run", "--policy", POLICY)["drill"]["parts"]]
 
     with site.connect_application() as client:
-        client.command(DATABASE, "DELETE FROM Person")
+        client.database(DATABASE).command("DELETE FROM Person")
     site.restart()
     snapshot_id = site.back_up()
     refused(site.try_run("drills", "run", "--policy", POLICY, **operator), reasons.drill_failed, "it is false")

@@ -40,8 +40,8 @@ def test_copy_at_another_provider_restores_to_the_end(first: str, second: str, t
         # Only the archive has these writes.
         with site.connect_application() as client:
             write_person(client, 100)
-            client.command("orders", "CREATE CLASS Note")
-            client.command("orders", "INSERT INTO Note SET text = 'the last write'")
+            client.database("orders").command("CREATE CLASS Note")
+            client.database("orders").command("INSERT INTO Note SET text = 'the last write'")
             expected = read_databases(client)
         source = ("--at", "end", "--repository", site.offsite)
         key = {"QUIESCE_KEY_FILE": str(site.kit)}

@@ -54,7 +54,8 @@ def test_whole_database_comes_back_while_others_serve(production: Production) ->
         original, snapshot_id = contents(client, "orders"), site.back_up()
         writers = hammer(client, 1)
 
-        [(newest, _)] = client.write("orders", [create(person(100), class_name="Person")])
+        orders = client.database("orders")
+        [(newest, _)] = orders.write([create(person(100), class_name="Person")])
         client.drop_database("orders")
         refused(site.try_run("recover", "latest", "--database", "orders"), reasons.confirmation_required, snapshot_id)
         refused(
@@ -63,12 +64,12 @@ def test_whole_database_comes_back_while_others_serve(production: Production) ->
             snapshot_id,
         )
         assert "20 records" in site.run("recover", "latest", "--database", "orders", "--dry-run")
-        assert [database.name for database in client.list_databases()] == ["people"]
+        assert [database.name for database in client.raw.list_databases()] == ["people"]
         first = site.run_json("recover", "latest", "--database", "orders", "--yes")
         assert (first["state"], first["recovery"]["report"]["records"]) == ("succeeded", 20)
         assert first["recovery"]["request"]["snapshot_id"] == snapshot_id
         assert contents(client, "orders") == original
-        [(following, _)] = client.write("orders", [create(person(100), class_name="Person")])
+        [(following, _)] = orders.write([create(person(100), class_name="Person")])
         assert following.position == newest.position + 1
         refused(
             site.try_run("recover", "latest", "--database", "orders", "--yes"),
@@ -81,7 +82,7 @@ def test_whole_database_comes_back_while_others_serve(production: Production) ->
         assert len(contents(client, replaced)) == 21
         assert read_bodies(client, "orders") == {rid: body for rid, (_, body) in original.items()}
         with pytest.raises(StaleVersion):
-            client.write("orders", [update(min(original), {"@class": "Person"}, expected_version=1)])
+            orders.write([update(min(original), {"@class": "Person"}, expected_version=1)])
 
         check_rights(site, client, first["id"])
         advanced(writers)
@@ -141,11 +142,12 @@ def read_table_commands(table_index: int) -> dict[str, list[str]]:
 
 def create_hub(client: Client) -> RID:
     """Create a vertex with 1,000 edges, and return its id."""
-    client.create_class("orders", "Customer", extends="V")
-    hub, *others = (rid for rid, _ in client.write("orders", [create({}, class_name="Customer")] * 1_001))
+    orders = client.database("orders")
+    orders.create_class("Customer", extends="V")
+    hub, *others = (rid for rid, _ in orders.write([create({}, class_name="Customer")] * 1_001))
     # One statement creates 500 edges at most.
     for half in (others[:500], others[500:]):
-        client.command("orders", f"CREATE EDGE E FROM {hub} TO [{', '.join(map(str, half))}]")
+        orders.command(f"CREATE EDGE E FROM {hub} TO [{', '.join(map(str, half))}]")
     return hub
 
 
@@ -175,7 +177,7 @@ def test_each_disaster_in_the_guide_takes_one_command(production: Production) ->
         site.run("init", "staging", "--from-kit", str(site.kit), *staging)
         site.deploy("staging")
         site.run("restore", "latest", "--repository", "source")
-        client.write("orders", [create({"number": 20, "name": "Newer than staging"}, class_name="Person")])
+        client.database("orders").write([create({"number": 20, "name": "Newer than staging"}, class_name="Person")])
         site.run("--context", NAME, "backup")
         site.wait_for_coordinator()
         site.run("recover", "latest", "--repository", "source", "--database", "orders", "--replace", "--yes")
@@ -205,7 +207,7 @@ def test_each_disaster_in_the_guide_loses_no_write_with_continuous_backup(produc
             ("everything since 10:00", "UPDATE Customer SET name = 'nonsense'"),
             ("dropped database", "DROP DATABASE"),
         ):
-            client.write("orders", [create({"name": mistake}, class_name="Customer")])
+            client.database("orders").write([create({"name": mistake}, class_name="Customer")])
             expected = read_documents(client)
             # The clocks of the nodes are this clock, but log time has a resolution of its own.
             time.sleep(1)
@@ -221,7 +223,7 @@ def test_each_disaster_in_the_guide_loses_no_write_with_continuous_backup(produc
 
 
 def read_documents(client: Client) -> dict[RID, Any]:
-    return {record.rid: record.document() for record in client.scan("orders")}
+    return {record.rid: record.document() for record in client.database("orders").scan()}
 
 
 @pytest.mark.long
@@ -229,7 +231,7 @@ def read_documents(client: Client) -> dict[RID, Any]:
 def test_console_saves_a_file_and_restores_it(cluster: Cluster, people: Client, tmp_path: Path) -> None:
     # More than one window of the upload, also after the compression.
     for number in range(9):
-        people.write(DATABASE, [create(person(number, noise=os.urandom(1 << 19).hex()), class_name="Person")])
+        people.database(DATABASE).write([create(person(number, noise=os.urandom(1 << 19).hex()), class_name="Person")])
     original, file, passphrase = read_bodies(people, DATABASE), tmp_path / "people.snapshot", tmp_path / "passphrase"
     passphrase.write_text("a passphrase for this test")
     addresses = ("--cluster", cluster.addresses, "--coordinator", cluster.coordinator_address)
@@ -244,7 +246,7 @@ def test_console_saves_a_file_and_restores_it(cluster: Cluster, people: Client, 
     assert read_bodies(people, DATABASE) == original
 
     # The coordinator makes the checks of the command again.
-    cut, names = tmp_path / "cut.snapshot", [database.name for database in people.list_databases(all=True)]
+    cut, names = tmp_path / "cut.snapshot", [database.name for database in people.raw.list_databases(all=True)]
     cut.write_bytes(file.read_bytes()[:100_000])
     with Coordinator(cluster.coordinator_address) as coordinator:
         for path, error in ((file, reasons.snapshot_file_locked), (cut, reasons.damaged_snapshot_file)):
@@ -257,4 +259,4 @@ def test_console_saves_a_file_and_restores_it(cluster: Cluster, people: Client, 
             assert list(responses) == []
             with raises_error(reasons.upload_gone):
                 coordinator.recoveries.run("", DATABASE, upload_id=upload_id, dry_run=True).wait()
-    assert [database.name for database in people.list_databases(all=True)] == names
+    assert [database.name for database in people.raw.list_databases(all=True)] == names

@@ -47,7 +47,7 @@ def test_kit_stays_current_and_restores_nodes_without_key_objects(
     run_ok(f"repository init {old.repository} --key-file cluster.key --recovery-key-file recovery.key")
     with old, old.client() as client:
         client.create_database("shop")
-        client.create_class("shop", "Note")
+        client.database("shop").create_class("Note")
         assert "is in no recovery kit" in read_diagnosis()
         run_ok(f"repository kit write {kit} --repository {old.repository}")
         assert "does not have the certificate authority" in read_diagnosis()
@@ -57,7 +57,7 @@ def test_kit_stays_current_and_restores_nodes_without_key_objects(
         run_ok(f"repository keys add {old.repository} new.key --label cluster")
         Path("new.key").replace("cluster.key")
         run_ok(f"repository keys rotate {old.repository} {kit} --yes")
-        client.write("shop", [create({"text": "after the rotation"}, class_name="Note")])
+        client.database("shop").write([create({"text": "after the rotation"}, class_name="Note")])
         run_ok("backup")
         assert "have changed since the recovery kit" in read_diagnosis()
         run_ok(f"repository kit write {kit}")
@@ -72,7 +72,7 @@ def test_kit_stays_current_and_restores_nodes_without_key_objects(
         run_ok(f"restore latest --member 1={new.addresses}")
         new.wait_until_serving()
         with new.client() as client:
-            assert len(list(client.scan("shop"))) == 1
+            assert len(list(client.database("shop").scan())) == 1
         assert run(["backup"]) != 0
         run_ok(f"repository repair {new.repository}")
         run_ok("backup")

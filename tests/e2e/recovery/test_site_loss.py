@@ -143,7 +143,7 @@ def test_staging_shares_data_but_no_credentials(production: Production) -> None:
             with Client(target["cluster"], ca=target["ca"], token=token) as client, pytest.raises(NotAuthenticated):
                 read_databases(client)
         with (
-            Client(target["cluster"], ca=other["ca"], token=target["token"], timeout_s=2) as client,
+            Client(target["cluster"], ca=other["ca"], token=target["token"], timeout=2) as client,
             pytest.raises(QuiesceError, match="not from the trusted authority"),
         ):
             read_databases(client)

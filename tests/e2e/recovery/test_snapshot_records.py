@@ -40,9 +40,9 @@ def fill_generated_database(client: Client, seed: int) -> list[RID]:
     client.create_database(name)
     for statement in ("CREATE CLASS V IF NOT EXISTS", "CREATE CLASS E IF NOT EXISTS", *SCHEMA, *INDEXES):
         # Only OrientDB takes the number of record clusters.
-        client.command(name, statement.partition(" CLUSTERS ")[0])
+        client.database(name).command(statement.partition(" CLUSTERS ")[0])
     return create_engine_records(
-        lambda text: [{"rid": str(record.rid)} for record in client.command(name, text).records], Random(seed)
+        lambda text: [{"rid": str(record.rid)} for record in client.database(name).command(text).records], Random(seed)
     )
 
 
@@ -60,7 +60,7 @@ def test_generated_queries_give_the_rows_of_a_restored_cluster(tmp_path: Path) -
             rids = {seed: fill_generated_database(client, seed) for seed in SEEDS}
             backups.create().wait()
             for seed in SEEDS:
-                client.command(f"generated{seed}", "UPDATE T SET i = 77")
+                client.database(f"generated{seed}").command("UPDATE T SET i = 77")
         options = {"repository": str(old.repository)}
         with Cluster(tmp_path / "new", size=1, await_restore=True, coordinator_options=options) as new:
             new.wait_until_awaiting_restore()
@@ -95,10 +95,10 @@ def test_generated_queries_give_the_rows_of_a_restored_cluster(tmp_path: Path) -
 def test_users_read_only_their_databases_and_are_audited(production: Production) -> None:
     site, addresses = production, [f"{production.subnet}.{number}:7100" for number in (1, 2)]
     with site.connect_application() as application:
-        application.command("orders", "DELETE FROM Person")
+        application.database("orders").command("DELETE FROM Person")
         write_people(application, 20_000, database="orders")
         first_id = site.back_up()
-        application.command("orders", "UPDATE Person SET name = 'Oops' WHERE number IN [5, 15000]")
+        application.database("orders").command("UPDATE Person SET name = 'Oops' WHERE number IN [5, 15000]")
     tokens = {}
     for name, *options in (
         ("analyst", "--role", "reader", "--database", "orders"),

@@ -36,7 +36,7 @@ def test_statements_are_found_and_undone_while_others_serve(production: Producti
     turn_on_in_production(site)
     with site.connect_application() as client:
         writers = hammer(client, 1)
-        client.write(DATABASE, [create(person(number), class_name="Person") for number in range(20, PEOPLE)])
+        client.database(DATABASE).write([create(person(number), class_name="Person") for number in range(20, PEOPLE)])
         check_wrong_update(site, client)
         check_script(site, client)
         check_repeated_undo_by_time(site, client)
@@ -60,9 +60,10 @@ def check_wrong_update(site: Production, client: Client) -> None:
     stranger = {"QUIESCE_TOKEN": site.run("users", "tokens", "create", "pat").strip()}
     expected = read_documents(client, "Person")
     first, second, *_ = expected
-    client.command(DATABASE, "UPDATE Person SET name = 'secret'")
-    client.command(DATABASE, f"UPDATE {first} SET later = 1")
-    client.command(DATABASE, f"UPDATE {second} SET name = 'corrected'")
+    database = client.database(DATABASE)
+    database.command("UPDATE Person SET name = 'secret'")
+    database.command(f"UPDATE {first} SET later = 1")
+    database.command(f"UPDATE {second} SET name = 'corrected'")
     expected[first]["later"], expected[second]["name"] = 1, "corrected"
 
     # The archive cannot have all of these writes yet.
@@ -101,9 +102,9 @@ def check_wrong_update(site: Production, client: Client) -> None:
 def check_script(site: Production, client: Client) -> None:
     """The application also writes to another database meanwhile."""
     old = read_documents(client, "Person")
-    client.command(DATABASE, "UPDATE Person SET name = 'wrong' WHERE number < 5")
+    client.database(DATABASE).command("UPDATE Person SET name = 'wrong' WHERE number < 5")
     undo = ("undo", "--user", "application", "--since", f"@{find_last_statement(site)['first_ms'] / 1000:.3f}", "--yes")
-    client.command(DATABASE, "DELETE FROM Person WHERE number < 3")
+    client.database(DATABASE).command("DELETE FROM Person WHERE number < 3")
     refused(site.try_run(*undo), InvalidRequest, "--database")
     assert len(site.run_json(*undo, "--database", DATABASE)["recovery"]["request"]["undo"]["resolved"]["ids"]) == 2
     assert read_documents(client, "Person") == old
@@ -119,7 +120,7 @@ def check_repeated_undo_by_time(site: Production, client: Client) -> None:
     refused(site.try_run(*undo, f"@{(wrong['last_ms'] + 10) / 1000:.3f}"), reasons.undo_in_selection, wrong["id"])
     # An application must not be able to hide its writes from such a selection.
     with pytest.raises(NotAllowed, match="restore"):
-        client.write(DATABASE, [create(person(-1), class_name="Person")], undoes=[1])
+        client.raw.write(DATABASE, [create(person(-1), class_name="Person")], undoes=[1])
     assert read_documents(client, "Person") == old
 
 
@@ -130,7 +131,7 @@ def check_takeover(site: Production, client: Client) -> None:
     first, second = first_host.daemons["coordinator"], second_host.daemons["coordinator"]
     first.kill()
     second.kill()
-    client.command(DATABASE, "DELETE FROM Person")
+    client.database(DATABASE).command("DELETE FROM Person")
     first_host.environment[failpoints.ENVIRONMENT] = f"recovery.part.write.after@{paused}"
     first.start()
     del first_host.environment[failpoints.ENVIRONMENT]
@@ -154,7 +155,7 @@ def check_takeover(site: Production, client: Client) -> None:
 
 def check_dropped_class(site: Production, client: Client) -> None:
     old = read_documents(client, "Person")
-    client.drop_class(DATABASE, "Person")
+    client.database(DATABASE).drop_class("Person")
     answer = site.try_run("undo", find_last_statement(site, "--class", "Person")["id"], "--yes")
     refused(answer, reasons.schema_change_not_undone)
     [command] = re.findall(r"`quiesce (recover [^`]*)`", answer.error)

@@ -69,10 +69,11 @@ def flooder(bystanders: Bystanders) -> Iterator[Client]:
     """A writer who is limited to the database `mine`."""
     token = bystanders.create_user("flooder", [ROLE_WRITER], database="mine")
     with bystanders.cluster.client() as owner:
-        owner.create_class("mine", "Large")
-        owner.create_class("mine", "Tagged")
-        owner.command("mine", "CREATE PROPERTY Tagged.tags EMBEDDEDLIST STRING")
-        owner.command("mine", "CREATE INDEX Tagged.tags NOTUNIQUE")
+        mine = owner.database("mine")
+        mine.create_class("Large")
+        mine.create_class("Tagged")
+        mine.command("CREATE PROPERTY Tagged.tags EMBEDDEDLIST STRING")
+        mine.command("CREATE INDEX Tagged.tags NOTUNIQUE")
     with bystanders.connect(token, timeout_s=120) as client:
         yield client
 
@@ -80,9 +81,9 @@ def flooder(bystanders: Bystanders) -> Iterator[Client]:
 @pytest.mark.long
 @pytest.mark.promise("P13", fault="costly writes")
 def test_expectations_on_a_large_record_harm_no_other_user(bystanders: Bystanders, flooder: Client) -> None:
-    [(large, _)] = flooder.write("mine", [create({"text": "x" * 8_000_000}, class_name="Large")])
+    [(large, _)] = flooder.database("mine").write([create({"text": "x" * 8_000_000}, class_name="Large")])
     with pytest.raises(BatchTooLarge, match="units of work"):
-        flooder.write("mine", [expect(large)] * BATCH_OPERATIONS)
+        flooder.database("mine").write([expect(large)] * BATCH_OPERATIONS)
     # These are small enough to share a call, and a log entry.
     send = partial(flooder.write, "mine", [expect(large)] * 100, timeout_s=15)
     with flood(send, callers=64) as results, bystanders.unharmed():
@@ -92,7 +93,7 @@ def test_expectations_on_a_large_record_harm_no_other_user(bystanders: Bystander
 @pytest.mark.promise("P22", fault="a flood of costly writes")
 def test_flood_of_costly_writes_harms_no_other_user(bystanders: Bystanders, flooder: Client) -> None:
     document = {"@class": "Tagged", "tags": [str(number) for number in range(100_000)]}
-    [(tagged, _)] = flooder.write("mine", [create(document)])
+    [(tagged, _)] = flooder.database("mine").write([create(document)])
     send = partial(flooder.write, "mine", [update(tagged, document)], timeout_s=15)
     with flood(send, callers=16) as results, bystanders.unharmed():
         until(lambda: results["ok"] >= 3, 120, "the flood has begun")

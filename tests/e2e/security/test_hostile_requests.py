@@ -144,11 +144,11 @@ class Others:
         await async_until(lambda: all(self._calls[client] >= calls for client, calls in enough.items()), 60)
 
     async def _records(self) -> None:
-        async with AsyncClient(self._cluster.addresses, timeout_s=DEADLINE_S) as client:
+        async with AsyncClient(self._cluster.addresses, timeout=DEADLINE_S) as client:
             while not self._stopped:
                 async with self._counted("records"):
-                    await client.write("d", [create(b'{"a":1}', cluster=3)])
-                    assert await client.list_databases()
+                    await client.database("d").write([create(b'{"a":1}', cluster=3)])
+                    assert await client.raw.list_databases()
 
     async def _jobs(self) -> None:
         async with AsyncCoordinator(self._cluster.coordinator_address, timeout_s=DEADLINE_S) as coordinator:
@@ -310,4 +310,4 @@ def test_the_cluster_serves_after_a_restart(cluster: Cluster) -> None:
     cluster.stop()
     cluster.start()
     with cluster.client() as client:
-        client.write("d", [create(b"{}", cluster=3)])
+        client.database("d").write([create(b"{}", cluster=3)])

@@ -42,7 +42,7 @@ def declare(client: Client, class_name: str, regexps: list[str]) -> None:
     changes = [
         SchemaChange(create_property=CreateProperty(class_name=class_name, property=item)) for item in properties
     ]
-    client.alter_schema("attacked", changes)
+    client.raw.alter_schema("attacked", changes)
 
 
 @pytest.mark.promise("P13", fault="costly patterns and requests")
@@ -64,7 +64,7 @@ def test_costly_patterns_and_uncountable_requests_harm_no_other_user(cluster: Cl
             try:
                 with bystanders.unharmed():
                     declare(attacker, "V", [_WIDE_RANGES + str(number) for number in range(10)])
-                    attacker.write("attacked", [create({"p0": "x0"}, class_name="V")])
+                    attacker.database("attacked").write([create({"p0": "x0"}, class_name="V")])
             finally:
                 stop.set()
             attacking.result()
@@ -73,7 +73,7 @@ def test_costly_patterns_and_uncountable_requests_harm_no_other_user(cluster: Cl
         node.start()
     cluster.wait_until_serving()
     with bystanders.connect(token) as attacker:
-        attacker.write("attacked", [create({"p0": "x0"}, class_name="V")])
+        attacker.database("attacked").write([create({"p0": "x0"}, class_name="V")])
 
 
 @pytest.mark.long
@@ -144,7 +144,7 @@ def test_user_cannot_close_the_session_that_another_is_opening(cluster: Cluster,
                 for _ in range(30):
                     with bystanders.connect(victim_token) as victim:
                         for _ in range(2):
-                            victim.write("wanted", [create({}, class_name="V")])
+                            victim.database("wanted").write([create({}, class_name="V")])
             finally:
                 stop.set()
             for attack in attacks:

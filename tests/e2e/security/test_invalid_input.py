@@ -45,7 +45,7 @@ def client(cluster: Cluster) -> Iterator[Client]:
 
 def test_an_unknown_database(cluster: Cluster, client: Client, tmp_path: Path) -> None:
     with pytest.raises(errors.UnknownDatabase, match="atlantis"):
-        client.database("atlantis")
+        client.raw.get_definition("atlantis")
     target = tmp_path / "out.json.gz"
     answer = quiesce("export", "atlantis", str(target), "--cluster", cluster.addresses)
     refused(answer, errors.UnknownDatabase, "atlantis")
@@ -54,9 +54,9 @@ def test_an_unknown_database(cluster: Cluster, client: Client, tmp_path: Path) -
 
 def test_an_unknown_class(client: Client) -> None:
     with pytest.raises(errors.UnknownClass, match="Ghost"):
-        client.write(DATABASE, [create({"a": 1}, class_name="Ghost")])
+        client.database(DATABASE).write([create({"a": 1}, class_name="Ghost")])
     with pytest.raises(errors.UnknownClass, match="Ghost"):
-        list(client.scan(DATABASE, class_name="Ghost"))
+        list(client.database(DATABASE).scan(class_name="Ghost"))
 
 
 def test_an_unknown_node(cluster: Cluster) -> None:
@@ -73,7 +73,7 @@ def test_a_stale_version_changes_nothing(client: Client) -> None:
     before = contents(client)
     rid = max(before)
     with pytest.raises(errors.StaleVersion, match=str(rid)):
-        client.write(DATABASE, [update(rid, {"@class": "Person", **person(5)}, expected_version=77)])
+        client.database(DATABASE).write([update(rid, {"@class": "Person", **person(5)}, expected_version=77)])
     assert contents(client) == before
 
 
@@ -81,7 +81,7 @@ def test_a_duplicate_key_refuses_the_whole_batch(client: Client) -> None:
     before = contents(client)
     batch = [create(person(number), class_name="Person") for number in (500, 501, 5)]
     with pytest.raises(errors.DuplicateKey, match=r"Person\.number") as refusal:
-        client.write(DATABASE, batch)
+        client.database(DATABASE).write(batch)
     assert refusal.value.fields["key"].strip("[]") == "5"
     assert contents(client) == before
 
@@ -90,7 +90,7 @@ def test_a_record_of_100_mebibytes(cluster: Cluster, client: Client) -> None:
     before = contents(client)
     large = b'{"@class":"Person","number":900,"text":"' + b"x" * (100 << 20) + b'"}'
     with raises_error(reasons.record_too_large, match=str(RECORD_BYTES)):
-        client.write(DATABASE, [create(large, class_name="Person")])
+        client.database(DATABASE).write([create(large, class_name="Person")])
     # One that does not use the client library is stopped at the door.
     request = record_pb2.WriteRequest(database=DATABASE, operations=[create(large, class_name="Person")])
     with blocking_channel(cluster.members[cluster.leader()]) as channel, pytest.raises(grpc.RpcError) as refusal:
@@ -124,7 +124,7 @@ def test_a_damaged_export_leaves_nothing_behind(cluster: Cluster, client: Client
         expected = errors.FileUnusable
     answer = quiesce("import", str(file), "--database", "broken", "--cluster", cluster.addresses)
     refused(answer, expected, "world.json.gz")
-    assert "broken" not in [database.name for database in client.list_databases(all=True)]
+    assert "broken" not in [database.name for database in client.raw.list_databases(all=True)]
 
 
 def test_a_repository_that_cannot_be_written(cluster: Cluster) -> None:
@@ -140,7 +140,7 @@ def test_a_repository_that_cannot_be_written(cluster: Cluster) -> None:
 def test_a_repository_that_is_full(cluster: Cluster, client: Client) -> None:
     client.create_database("bulk")
     noise = [create({"noise": os.urandom(48_000)}, class_name="V") for _ in range(100)]
-    client.write("bulk", noise)
+    client.database("bulk").write(noise)
     small = cluster.directory / "small"
     small.mkdir()
     mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=2m", "tmpfs", str(small)], check=False)

@@ -52,8 +52,8 @@ def test_a_cluster_keeps_its_encryption_through_attack_loss_and_restart(
     with cluster:
         with cluster.client() as client:
             client.create_database("shop")
-            client.create_class("shop", "Note")
-            client.write("shop", [create({"text": "canary"}, class_name="Note")])
+            client.database("shop").create_class("Note")
+            client.database("shop").write([create({"text": "canary"}, class_name="Note")])
         assert run(["backup", "--output", "json"]) == 0
         assert json.loads(capsys.readouterr().out.splitlines()[-1])["snapshot"]["protection"]["encrypted"]
         assert find_snapshot(open_repository(cluster.repository), "latest").repositories

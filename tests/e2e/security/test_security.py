@@ -96,7 +96,7 @@ def test_a_user_keeps_its_limits_through_a_restart(cluster: Cluster) -> None:
 
     with cluster.client() as client:
         client.create_database("shop")
-        client.create_class("shop", "Person")
+        client.database("shop").create_class("Person")
         client.users.create("web", roles=[ROLE_READER], databases=["shop"])
         token = client.users.create_token("web", description="a test").token
         # A node sends its entries to the log in the background.
@@ -119,7 +119,7 @@ def test_a_user_keeps_its_limits_through_a_restart(cluster: Cluster) -> None:
 def test_password_guessing_is_throttled(cluster: Cluster) -> None:
     # On a busy machine the hash of a password takes seconds.
     with (
-        Client(cluster.addresses, timeout_s=60, attempt_timeout_s=30, **get_daemon_credentials()) as client,
+        Client(cluster.addresses, timeout=60, attempt_timeout=30, **get_daemon_credentials()) as client,
         cluster.client(timeout_s=3) as guesser,
     ):
         client.users.create("mallory", password=PASSWORD)
@@ -151,9 +151,9 @@ def test_a_support_bundle_has_no_secrets_and_no_data(
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "canary-of-the-bucket")
     with cluster.client() as client:
         make_database(client, database="secret")
-        client.write("secret", [create({"number": 1, "name": "canary-in-a-record"}, class_name="Person")])
+        client.database("secret").write([create({"number": 1, "name": "canary-in-a-record"}, class_name="Person")])
         with pytest.raises(DuplicateKey):
-            client.write("secret", [create({"number": 1, "name": "canary-again"}, class_name="Person")])
+            client.database("secret").write([create({"number": 1, "name": "canary-again"}, class_name="Person")])
         client.users.create("eve", password="canary-password", roles=[ROLE_WRITER])  # noqa: S106
         token = client.users.log_in("eve", "canary-password").token
     with cluster.backups() as backups:

@@ -48,14 +48,14 @@ def cluster(certificates: Path, tmp_path_factory: pytest.TempPathFactory) -> Ite
         with cluster:
             with cluster.client() as client:
                 client.create_database("shop")
-                client.create_class("shop", "Person")
+                client.database("shop").create_class("Person")
             yield cluster
 
 
 @pytest.mark.long
 def test_records_are_written_backed_up_and_restored_in_a_drill(cluster: Cluster) -> None:
     with cluster.client() as client:
-        client.write("shop", [create({"name": "Ada"}, class_name="Person")])
+        client.database("shop").write([create({"name": "Ada"}, class_name="Person")])
     with cluster.backups(timeout_s=60) as backups:
         backups.create().wait()
     with cluster.snapshots() as snapshots:
@@ -65,7 +65,7 @@ def test_records_are_written_backed_up_and_restored_in_a_drill(cluster: Cluster)
 
 def refused_with(cluster: Cluster, ca: str | Path, reason: str) -> bool:
     """Return whether a client gets an error that names this reason. It must get an error."""
-    with Client(cluster.addresses, ca=ca, timeout_s=3) as client, pytest.raises(QuiesceError) as refusal:
+    with Client(cluster.addresses, ca=ca, timeout=3) as client, pytest.raises(QuiesceError) as refusal:
         client.admin.members()
     return reason in str(refusal.value)
 
@@ -105,7 +105,7 @@ def test_the_authority_and_all_certificates_are_replaced_without_a_failed_call(
         calls = 0
         with cluster.client() as client:
             while not stop.is_set():
-                client.write("shop", [create({"n": calls}, class_name="Person")])
+                client.database("shop").write([create({"n": calls}, class_name="Person")])
                 with cluster.client() as other:
                     other.admin.members()
                 calls += 1

@@ -28,16 +28,16 @@ pytestmark = pytest.mark.promise("P21")
 def connect(*clusters: Cluster) -> Client:
     """Return a client whose timeout outlasts a switchover, and which repeats no attempt on a busy machine."""
     addresses = [cluster.addresses for cluster in clusters]
-    return Client(addresses, timeout_s=120, attempt_timeout_s=30, **clusters[0].credentials)
+    return Client(addresses, timeout=120, attempt_timeout=30, **clusters[0].credentials)
 
 
 def write_number(client: Client, number: int, timeout_s: float | None = None) -> None:
     """The class has no unique index, which would hide a write that is applied twice."""
-    client.write(DATABASE, [create({"number": number}, class_name="V")], timeout_s=timeout_s)
+    client.database(DATABASE).write([create({"number": number}, class_name="V")], timeout=timeout_s)
 
 
 def read_numbers(client: Client) -> list[int]:
-    return sorted(record["number"] for record in client.scan(DATABASE, class_name="V"))
+    return sorted(record["number"] for record in client.database(DATABASE).scan(class_name="V"))
 
 
 @contextmanager
@@ -51,7 +51,7 @@ def keep_writing(client: Client) -> Iterator[list[int]]:
         while not stopped.wait(0.05):
             number = next(numbers)
             if use_sql:
-                client.command(DATABASE, "INSERT INTO V SET number = ?", number)
+                client.database(DATABASE).command("INSERT INTO V SET number = ?", [number])
             else:
                 write_number(client, number)
             acknowledged.append(number)
@@ -111,9 +111,9 @@ def test_one_client_writes_through_two_switchovers(primary: Cluster, standby: Cl
 @pytest.mark.promise("P21", fault="the old primary hangs during a failover, and returns")
 def test_clients_leave_a_hanging_primary_which_then_refuses_reads(primary: Cluster, standby: Cluster) -> None:
     both_sites = [primary.addresses, standby.addresses]
-    with Client(both_sites, timeout_s=30, **primary.credentials) as application, connect(primary) as left_behind:
+    with Client(both_sites, timeout=30, **primary.credentials) as application, connect(primary) as left_behind:
         write_number(application, 1)
-        events = left_behind.watch(DATABASE, progress=True)
+        events = left_behind.database(DATABASE).watch(progress=True)
         next(events)
         wait_for_standby(primary, standby)
         # Without its coordinator, the old primary is not fenced.

@@ -39,16 +39,18 @@ def test_failover_uses_all_repositories_and_reports_what_is_missing(primary: Clu
     document = {"@class": "Person", **person(0)}
     with open_standby_of_stalled_copy(tmp_path / "standby", primary) as standby:
         with primary.client() as client:
-            client.write(DATABASE, [create(person(number), class_name="Person") for number in range(20, 1_000)])
-            client.command(DATABASE, "UPDATE Person SET complete = true")
-            client.write(DATABASE, [create(person(5_700), class_name="Person")])
+            client.database(DATABASE).write(
+                [create(person(number), class_name="Person") for number in range(20, 1_000)]
+            )
+            client.database(DATABASE).command("UPDATE Person SET complete = true")
+            client.database(DATABASE).write([create(person(5_700), class_name="Person")])
             # A duplicate key stops the second batch. In the archive, that looks like the death of the primary.
             with pytest.raises(PartlyApplied):
-                client.command(DATABASE, "UPDATE Person SET number = number + 5000")
+                client.database(DATABASE).command("UPDATE Person SET number = number + 5000")
             wait_until_restorable(primary)
             archived_contents = contents(client)
             primary.coordinator.stop()
-            [(_, lost_version)] = client.write(DATABASE, [update(_FIRST_PERSON, document)])
+            [(_, lost_version)] = client.database(DATABASE).write([update(_FIRST_PERSON, document)])
         primary.kill()
 
         output = " ".join(Shop(standby).run(*_PROMOTE).split())
@@ -57,9 +59,9 @@ def test_failover_uses_all_repositories_and_reports_what_is_missing(primary: Clu
         assert output.count("was cut in the middle") == 1
         with standby.client() as client:
             assert contents(client) == archived_contents
-            client.write(DATABASE, [update(_FIRST_PERSON, document, expected_version=lost_version - 1)])
+            client.database(DATABASE).write([update(_FIRST_PERSON, document, expected_version=lost_version - 1)])
             with pytest.raises(StaleVersion):
-                client.write(DATABASE, [update(_FIRST_PERSON, document, expected_version=lost_version)])
+                client.database(DATABASE).write([update(_FIRST_PERSON, document, expected_version=lost_version)])
 
 
 def test_only_one_of_two_standbys_is_promoted(primary: Cluster, tmp_path: Path) -> None:
@@ -80,7 +82,7 @@ def test_damaged_last_file_costs_only_its_own_changes(primary: Cluster, tmp_path
     with open_standby_of_stalled_copy(tmp_path / "standby", primary) as standby:
         with primary.client() as client:
             for number in (20, 21):
-                client.write(DATABASE, [create(person(number), class_name="Person")])
+                client.database(DATABASE).write([create(person(number), class_name="Person")])
                 wait_until_restorable(primary)
         primary.kill()
         max(primary.repository.rglob("*.changes")).write_bytes(b"")

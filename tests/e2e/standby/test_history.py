@@ -26,13 +26,15 @@ pytestmark = pytest.mark.promise("P20", fault="a standby is promoted between a s
 def set_field(cluster: Cluster, assignment: str) -> str:
     """Change the first person, and return the id of the statement."""
     with cluster.client() as client:
-        [statement_id] = client.command(DATABASE, f"UPDATE Person SET {assignment} WHERE number = 0").statement_ids
+        [statement_id] = (
+            client.database(DATABASE).command(f"UPDATE Person SET {assignment} WHERE number = 0").statement_ids
+        )
     return format_statement_id(statement_id)
 
 
 def read_person(cluster: Cluster) -> Any:
     with cluster.client() as client:
-        [person] = client.query(DATABASE, "SELECT FROM Person WHERE number = 0")
+        [person] = client.database(DATABASE).query("SELECT FROM Person WHERE number = 0")
     return person
 
 

@@ -37,7 +37,7 @@ def change_graph_and_schema(primary: Cluster, client: Client, name: str) -> None
         "CREATE INDEX last_names ON Person (name) DICTIONARY",
         "DELETE FROM Person WHERE number < 50",
     ):
-        client.command(name, statement)
+        client.database(name).command(statement)
     wait_until_restorable(primary)
     history = json.loads(Shop(primary).run("history", "--database", name, "--output", "json"))
     Shop(primary).run("undo", history["statements"][-1]["id"], "--yes")
@@ -49,7 +49,7 @@ def import_and_recover(primary: Cluster, client: Client, name: str) -> None:
     run("import", f"{name}.json.gz", "--database", f"{name}_imported")
     run("backup")
     # More than the follower sends in one message. It costs the three nodes two seconds of processor time.
-    client.write(name, [create({"text": "x" * 5 * 2**20}, class_name="V")] * 2, timeout_s=120)
+    client.database(name).write([create({"text": "x" * 5 * 2**20}, class_name="V")] * 2, timeout=120)
     run("recover", "latest", "--database", name, "--replace", "--yes")
 
 
@@ -88,7 +88,7 @@ def test_standby_has_the_content_id_of_its_primary(tmp_path: Path) -> None:
         turn_on(primary)
         with open_standby(tmp_path / "standby", str(primary.repository), node_options=STABLE_LEADER) as standby:
             for number in range(_ROUNDS):
-                client.command(DATABASE, "DELETE FROM Person")
+                client.database(DATABASE).command("DELETE FROM Person")
                 writers = hammer(client, 1)
                 try:
                     for change in (change_graph_and_schema, import_and_recover):

@@ -39,7 +39,9 @@ _FAILPOINTS = ("standby.role.before", "standby.role.after")
 
 def accepts_writes(cluster: Cluster) -> bool:
     with cluster.client() as client, suppress_errors(reasons.read_only_cluster):
-        client.write(DATABASE, [create({"number": -(uuid.uuid4().int % 2**30), "name": ""}, class_name="Person")])
+        client.database(DATABASE).write(
+            [create({"number": -(uuid.uuid4().int % 2**30), "name": ""}, class_name="Person")]
+        )
         return True
     return False
 

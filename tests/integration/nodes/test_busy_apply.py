@@ -48,15 +48,16 @@ async def test_burst_is_throttled_and_stalled_node_is_not_ready(
     monkeypatch.setattr(gate, "APPLY_STALL_S", 0.3)
     async with (
         run_node(tmp_path / "node", monkeypatch) as (node, address),
-        AsyncClient(address, insecure=True, timeout_s=60) as client,
+        AsyncClient(address, insecure=True, timeout=60) as client,
     ):
         await client.create_database("people")
-        await client.create_class("people", "A")
-        [(rid, _)] = await client.write("people", [create({"text": "x" * 100_000}, class_name="A")])
+        people = client.database("people")
+        await people.create_class("A")
+        [(rid, _)] = await people.write([create({"text": "x" * 100_000}, class_name="A")])
 
         # The library repeats the writes that the log has cut off. Each is applied once.
         small = [create({"text": "x" * 7_000}, class_name="A")]
-        burst = [client.write("people", operations) for operations in [[expect(rid)] * 2, small] * 10]
+        burst = [people.write(operations) for operations in [[expect(rid)] * 2, small] * 10]
         results = await asyncio.gather(*burst, return_exceptions=True)
         assert all(isinstance(result, BatchTooLarge) for result in results[::2])
         assert sorted(result[0].rid.position for result in results[1::2]) == list(range(1, 11))  # type: ignore[index]
@@ -66,7 +67,7 @@ async def test_burst_is_throttled_and_stalled_node_is_not_ready(
 
         await async_until(node.is_ready)
         with apply_lock:
-            waiting = asyncio.ensure_future(client.write("people", small))
+            waiting = asyncio.ensure_future(people.write(small))
             await async_until(lambda: not node.is_ready())
         await waiting
         await async_until(node.is_ready)
@@ -77,11 +78,11 @@ async def test_retries_of_a_large_write_do_not_enter_the_log(
 ) -> None:
     async with (
         run_node(tmp_path / "node", monkeypatch) as (_, address),
-        AsyncClient(address, insecure=True, timeout_s=60) as client,
+        AsyncClient(address, insecure=True, timeout=60) as client,
         open_channel(address) as channel,
     ):
         await client.create_database("people")
-        await client.create_class("people", "A")
+        await client.database("people").create_class("A")
         stub = RecordsStub(channel)
         session = await stub.OpenSession(OpenSessionRequest(), timeout=60)
         propose_writes = mock.create_autospec(Consensus.propose_writes, side_effect=Consensus.propose_writes)

@@ -66,10 +66,10 @@ async def test_python_calls_of_read_and_write_are_bounded(
     with without_test_certificate():
         use_test_certificate(tmp_path / "certificates")
         async with run_node(tmp_path / "node", monkeypatch) as (_, address):
-            async with AsyncClient(address, timeout_s=60) as client:
+            async with AsyncClient(address, timeout=60) as client:
                 await client.create_database("people")
-                await client.create_class("people", "A")
-                written = await client.write("people", [create({}, class_name="A")] * 100)
+                await client.database("people").create_class("A")
+                written = await client.database("people").write([create({}, class_name="A")] * 100)
                 await client.users.create("ada", roles=[ROLE_WRITER])
                 token = (await client.users.create_token("ada")).token
             ids = [record.rid.to_proto() for record in written]

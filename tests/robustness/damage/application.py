@@ -85,8 +85,8 @@ class Application:
 
     async def create_database(self) -> None:
         await self._client.create_database(DATABASE)
-        await self._client.create_class(DATABASE, _CLASS, properties={"key": "INTEGER"})
-        await self._client.create_index(DATABASE, _CLASS, ["key"], unique=True)
+        await self._client.database(DATABASE).create_class(_CLASS, properties={"key": "INTEGER"})
+        await self._client.database(DATABASE).create_index(_CLASS, ["key"], unique=True)
         await self._commit(_CONSTANT_RECORDS + _CHANGING_RECORDS, [], [])
 
     @contextlib.asynccontextmanager
@@ -132,7 +132,7 @@ class Application:
             contents[rid] = self._draw_item(version + 1)
             operations.append(update(rid, contents[rid].to_document(), expected_version=version))
         operations += [delete(rid, expected_version=contents.pop(rid).version) for rid in deleted_rids]
-        result = await self._client.write(DATABASE, operations)
+        result = await self._client.database(DATABASE).write(operations)
         for item, record in zip(new_items, result, strict=False):
             assert record.rid not in self._used_rids, f"the id {record.rid} was assigned twice"
             self._used_rids.add(record.rid)
@@ -149,10 +149,10 @@ class Application:
         async with self._write_lock:
             rid, item = self._random.choice(list(self._contents[-1].items()))
             with contextlib.suppress(DuplicateKey):
-                await self._client.write(DATABASE, [create(item.to_document(), class_name=_CLASS)])
+                await self._client.database(DATABASE).write([create(item.to_document(), class_name=_CLASS)])
                 raise AssertionError(f"a duplicate of the unique key {item.key} was acknowledged")
             with contextlib.suppress(StaleVersion):
-                await self._client.write(DATABASE, [delete(rid, expected_version=item.version + 1)])
+                await self._client.database(DATABASE).write([delete(rid, expected_version=item.version + 1)])
                 raise AssertionError(f"{rid} was deleted although it has another version")
 
     async def check_node(self, address: str) -> None:

@@ -81,7 +81,7 @@ async def start_scenario(directory: Path, seed: int) -> AsyncIterator[Scenario]:
     async with contextlib.AsyncExitStack() as resources:
         resources.callback(cluster.kill)
         await asyncio.to_thread(cluster.start)
-        client = AsyncClient(cluster.addresses, timeout_s=PATIENCE * _TIMEOUT_S, **cluster.credentials)
+        client = AsyncClient(cluster.addresses, timeout=PATIENCE * _TIMEOUT_S, **cluster.credentials)
         await resources.enter_async_context(client)
         connections = ConnectionPool(cluster.credentials)
         resources.push_async_callback(connections.close)
@@ -260,7 +260,7 @@ class Scenario:
         """Compare one recovery point of each case, and a restore of the end of the archive, with the model."""
         self._log("Checking the archive")
         await asyncio.to_thread(archiving.wait_until_restorable, self._cluster)
-        database = await self._client.database(DATABASE)
+        database = await self._client.raw.get_definition(DATABASE)
         self._cluster.kill()
         repository = open_repository(self._cluster.repository)
         for log_index in self._recovery_indexes:

@@ -67,7 +67,7 @@ def check_archive(cluster: Cluster) -> None:
     Clients may write meanwhile. Raises InvariantViolated.
     """
     with cluster.client() as client:
-        scan = client.scan(DATABASE)
+        scan = client.database(DATABASE).scan()
         expected = {record.rid: record.version for record in scan}
         token = scan.watch_token
     if token is None:
@@ -268,5 +268,5 @@ class ArchiveCrashes:
 
 def _write_filler(client: Client, size_bytes: int) -> int:
     """Add about so many bytes to the change log, and none to the database. Return the log index."""
-    [(rid, _)] = client.write(DATABASE, [create(person(-1, filler="x" * size_bytes), class_name="Person")])
-    return client.write(DATABASE, [delete(rid)]).log_index
+    [(rid, _)] = client.database(DATABASE).write([create(person(-1, filler="x" * size_bytes), class_name="Person")])
+    return client.database(DATABASE).write([delete(rid)]).log_index

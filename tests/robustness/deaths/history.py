@@ -37,12 +37,12 @@ class RecordingWriter(threading.Thread):
         while not self.ended.wait(0.05):
             number += 1
             try:
-                answer = self.client.write(DATABASE, [create(person(number), class_name="Person")])
+                answer = self.client.database(DATABASE).write([create(person(number), class_name="Person")])
                 rid = answer[0].rid
                 self.created[number] = (rid, answer.log_index)
                 if self._random.random() < 0.3:
                     fields = {"@class": "Person", **person(number, seen=True)}
-                    self.changed[rid] = self.client.write(DATABASE, [update(rid, fields)]).log_index
+                    self.changed[rid] = self.client.database(DATABASE).write([update(rid, fields)]).log_index
             except OutcomeUnknown:
                 self.unknown.add(number)
             except QuiesceError as error:

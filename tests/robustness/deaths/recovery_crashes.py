@@ -67,15 +67,16 @@ class RecoveryCrashes:
         kind, failpoint = point.split()
         with self._field.cluster.client() as client:
             self._back_up(client, for_part=kind == "part")
+            database = client.database(DATABASE)
             # Only the damaged database has this record. No later record may get its id.
-            [(newest, _)] = client.write(DATABASE, [create(person(-1), class_name="Person")])
+            [(newest, _)] = database.write([create(person(-1), class_name="Person")])
             deal_kind = {"whole": self._deal_whole, "part": self._deal_part, UNDO: self._deal_undo}[kind]
             job = deal_kind(client, failpoint, victim)
-            client.command(DATABASE, "DELETE FROM Person WHERE number = -1")
-            [(following, _)] = client.write(DATABASE, [create(person(-1), class_name="Person")])
+            database.command("DELETE FROM Person WHERE number = -1")
+            [(following, _)] = database.write([create(person(-1), class_name="Person")])
             if following <= newest:
                 raise InvariantViolated(f"an id up to {newest} was given out again")
-            client.write(DATABASE, [delete(following)])
+            database.write([delete(following)])
         self._field.check_writers()
         return job
 
@@ -97,21 +98,22 @@ class RecoveryCrashes:
         return job
 
     def _deal_part(self, client: Client, failpoint: str, victim: str) -> Job:
-        client.drop_class(DATABASE, "Person")
+        client.database(DATABASE).drop_class("Person")
         job = self._finish_part(client, failpoint, victim, {"classes": ["Person"]})
         self._check_recovered(client)
         return job
 
     def _deal_undo(self, client: Client, failpoint: str, victim: str) -> Job:
         self._start_archive()
-        client.command(DATABASE, "UPDATE Person SET name = 'wrong' WHERE number < ?", _UPDATED_PEOPLE)
+        database = client.database(DATABASE)
+        database.command("UPDATE Person SET name = 'wrong' WHERE number < ?", [_UPDATED_PEOPLE])
         with Coordinator(self._field.cluster.coordinator_address) as coordinator:
             statement_id = coordinator.snapshot_records.get_history(DATABASE).statements[0].id
-        client.command(DATABASE, "UPDATE Person SET later = true WHERE number = 7")
+        database.command("UPDATE Person SET later = true WHERE number = 7")
         job = self._finish_part(client, failpoint, victim, {"statement": statement_id})
-        if client.command(DATABASE, "UPDATE Person REMOVE later WHERE later = true").count != 1:
+        if database.command("UPDATE Person REMOVE later WHERE later = true").count != 1:
             raise InvariantViolated("a later write is lost")
-        client.command(DATABASE, "DELETE FROM Person WHERE number = -1")
+        database.command("DELETE FROM Person WHERE number = -1")
         self._check_recovered(client)
         return job
 
@@ -156,8 +158,11 @@ class RecoveryCrashes:
         if not self._snapshot_id:
             make_database(client, _PEOPLE, database=DATABASE)
             self._original = _read_bodies(client)
-        if not self._snapshot_id or (for_part and client.database(DATABASE).id != self._database_id):
-            self._snapshot_id, self._database_id = self._field.back_up().snapshot_id, client.database(DATABASE).id
+        if not self._snapshot_id or (for_part and client.raw.get_definition(DATABASE).id != self._database_id):
+            self._snapshot_id, self._database_id = (
+                self._field.back_up().snapshot_id,
+                client.raw.get_definition(DATABASE).id,
+            )
 
     def _check_recovered(self, client: Client) -> None:
         if _read_bodies(client) != self._original:
@@ -240,11 +245,11 @@ def _read_bodies(client: Client) -> dict[RID, bytes]:
 
 
 def _list_names(client: Client) -> set[str]:
-    return {database.name for database in client.list_databases()}
+    return {database.name for database in client.raw.list_databases()}
 
 
 def _has_hidden_database(client: Client) -> bool:
-    return any(database.state == DATABASE_STATE_IMPORTING for database in client.list_databases(all=True))
+    return any(database.state == DATABASE_STATE_IMPORTING for database in client.raw.list_databases(all=True))
 
 
 def list_recovery_children(pid: int) -> list[int]:

@@ -40,14 +40,14 @@ class SessionClient:
         self._client = client
 
     async def get(self, database: str, ids: Sequence[RID]) -> Found:
-        return await by_client(self._client.get(database, ids)), 0
+        return await by_client(self._client.database(database).get(ids)), 0
 
     async def lookup(self, database: str, index_name: str, key: Sequence[Any]) -> Found:
-        (matches,) = await by_client(self._client.lookup(database, index_name, [key]))
+        (matches,) = await by_client(self._client.database(database).lookup(index_name, [key]))
         return {record.rid: record for record in matches}, 0
 
     async def write(self, database: str, operations: Sequence[Operation]) -> WriteResult:
-        return await by_client(self._client.write(database, operations))
+        return await by_client(self._client.database(database).write(operations))
 
 
 class DirectClient:

@@ -29,13 +29,13 @@ async def agreed_contents(nodes: Nodes, recorder: Recorder) -> Contents | None:
     deadline = recorder.seconds() + within_s
     why = "nobody answered"
     try:
-        async with AsyncClient([nodes.addresses[node] for node in nodes.ids], timeout_s=10) as client:
+        async with AsyncClient([nodes.addresses[node] for node in nodes.ids], timeout=10) as client:
             while recorder.seconds() < deadline:
                 await asyncio.sleep(0.3)
                 try:
                     if why := await _unsettled(raw, nodes):
                         continue
-                    names = sorted(database.name for database in await client.list_databases(all=True))
+                    names = sorted(database.name for database in await client.raw.list_databases(all=True))
                     held = [await _held(raw, node, names) for node in nodes.ids]
                 except QuiesceError as error:
                     why = error.message()

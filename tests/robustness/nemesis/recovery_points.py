@@ -95,15 +95,15 @@ class RecoveryPointCheck:
     async def wait_until_archived(self) -> None:
         """Wait until the recovery window has the last change. No client may write any more."""
         self._bucket.proxy.disturb(0, 0)
-        async with AsyncClient(self._world.addresses, timeout_s=_ARCHIVED_WITHIN_S) as client:
+        async with AsyncClient(self._world.addresses, timeout=_ARCHIVED_WITHIN_S) as client:
             # After this read, a node has applied all writes that will ever be applied.
-            await client.list_databases()
+            await client.raw.list_databases()
             statuses = [status for _, status in await client.admin.statuses() if isinstance(status, NodeStatus)]
         await self._wait_for_window(max(ChangePosition.from_message(status.change_log.last) for status in statuses))
 
     async def turn_off(self) -> None:
         """Turn the change log off after the coordinator has ended. Its time would keep the log growing."""
-        async with DaemonClient(self._world.addresses, timeout_s=_ARCHIVED_WITHIN_S) as client:
+        async with DaemonClient(self._world.addresses, timeout=_ARCHIVED_WITHIN_S) as client:
             await client.admin.set_change_log(enabled=False)
 
     async def _wait_for_window(self, position: ChangePosition) -> None:
@@ -186,10 +186,10 @@ class RecoveryPointCheck:
         try:
             for daemon in nodes:
                 daemon.start()
-            async with AsyncClient(addresses, timeout_s=_ARCHIVED_WITHIN_S) as client:
+            async with AsyncClient(addresses, timeout=_ARCHIVED_WITHIN_S) as client:
                 return {
-                    database.name: {record.rid: record async for record in client.scan(database.name)}
-                    for database in await client.list_databases()
+                    database.name: {record.rid: record async for record in client.database(database.name).scan()}
+                    for database in await client.raw.list_databases()
                 }
         finally:
             for daemon in nodes:

@@ -139,7 +139,7 @@ async def run(
 
 async def _prepare(world: WorkloadContext, workloads: Sequence[Workload | OperatorWorkload]) -> None:
     """Create the data of the workloads. The first call waits until the cluster answers."""
-    async with AsyncClient(world.addresses, timeout_s=_STARTED_WITHIN_S) as client:
+    async with AsyncClient(world.addresses, timeout=_STARTED_WITHIN_S) as client:
         for workload in workloads:
             await workload.prepare(client)
 

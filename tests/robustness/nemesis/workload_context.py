@@ -41,7 +41,7 @@ class WorkloadContext:
     @asynccontextmanager
     async def client(self, name: str) -> AsyncIterator[AsyncClient]:
         timeout_s = self.random(f"timeout of {name}").choice(_TIMEOUTS_S)
-        async with AsyncClient(self.addresses, timeout_s=timeout_s, name=name) as client:
+        async with AsyncClient(self.addresses, timeout=timeout_s, name=name) as client:
             yield client
 
     @asynccontextmanager

@@ -42,7 +42,7 @@ class Application:
         self._writes: list[_Write] = []
         self._bulk_rids: list[RID] = []
         client.create_database(DATABASE)
-        client.create_class(DATABASE, _CLASS)
+        client.database(DATABASE).create_class(_CLASS)
         self._create_records(1, _SMALL_RECORD_BYTES)
 
     @property
@@ -98,7 +98,9 @@ class Application:
     def _create_records(self, count: int, size: int) -> list[RID]:
         texts = [self._draw_text(size) for _ in range(count)]
         with self._lock:
-            result = self._client.write(DATABASE, [create({"text": text}, class_name=_CLASS) for text in texts])
+            result = self._client.database(DATABASE).write(
+                [create({"text": text}, class_name=_CLASS) for text in texts]
+            )
             rids = [record.rid for record in result]
             self._writes.append(_Write(result.log_index, dict(zip(rids, texts, strict=True))))
         return rids
@@ -107,11 +109,11 @@ class Application:
         texts: dict[RID, str | None] = {rid: self._draw_text(size) for rid in rids}
         operations = [update(rid, {"@class": _CLASS, "text": text}) for rid, text in texts.items()]
         with self._lock:
-            self._writes.append(_Write(self._client.write(DATABASE, operations).log_index, texts))
+            self._writes.append(_Write(self._client.database(DATABASE).write(operations).log_index, texts))
 
     def _delete_record(self, rid: RID) -> None:
         with self._lock:
-            self._writes.append(_Write(self._client.write(DATABASE, [delete(rid)]).log_index, {rid: None}))
+            self._writes.append(_Write(self._client.database(DATABASE).write([delete(rid)]).log_index, {rid: None}))
 
     def _draw_text(self, size: int) -> str:
         return base64.b64encode(self._random.randbytes(size)).decode()

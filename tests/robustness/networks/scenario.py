@@ -288,7 +288,7 @@ class _Scenario:
             contents = self._restore_into_waiting_node(address, target, directory)
         else:
             self._run_command("restore", *target, "--repository", address, "--data", str(directory), "--nodes", "1")
-            records = read_restored_records(directory, self._client.database(DATABASE).id)
+            records = read_restored_records(directory, self._client.raw.get_definition(DATABASE).id)
             contents = {rid: json.loads(body)["text"] for rid, (_, body) in records.items()}
         expected = self._application.compute_contents(log_index)
         wrong_rids = sorted(rid for rid in contents.keys() | expected.keys() if contents.get(rid) != expected.get(rid))
@@ -304,7 +304,7 @@ class _Scenario:
             daemons = ("--cluster", cluster.addresses, "--coordinator", cluster.coordinator_address)
             self._run_command("restore", *target, *daemons, "--member", f"1={cluster.members[1]}")
             with cluster.client() as client:
-                return {record.rid: record["text"] for record in client.scan(DATABASE)}
+                return {record.rid: record["text"] for record in client.database(DATABASE).scan()}
         finally:
             cluster.kill()
 

@@ -79,7 +79,7 @@ class Site:
         acknowledged = {number: rid for number, (rid, _) in self.writer.created.copy().items()}
         self.cluster.start()
         with self.cluster.client() as client:
-            stored = {record.get("number"): record.rid for record in client.scan(DATABASE)}
+            stored = {record.get("number"): record.rid for record in client.database(DATABASE).scan()}
         assert not acknowledged.items() - stored.items(), "acknowledged writes are lost"
         self.wait_for_writes()
         # A backup also compares the replicas.
@@ -131,13 +131,13 @@ def write_bulk(site: Site, held: list[Path]) -> None:
     """Write enough for new segments of the log, and for its compaction."""
     with site.cluster.client(timeout_s=5) as client:
         client.create_database("bulk")
-        client.create_class("bulk", "Filler")
+        client.database("bulk").create_class("Filler")
         for _ in range(100):
             if held:
                 return
             # A node does not answer while its fsync is held.
             with contextlib.suppress(QuiesceError):
-                client.write("bulk", [create({"text": os.urandom(200_000).hex()}, class_name="Filler")])
+                client.database("bulk").write([create({"text": os.urandom(200_000).hex()}, class_name="Filler")])
 
 
 def start_state_transfer(site: Site, held: list[Path]) -> None:

@@ -48,12 +48,12 @@ def test_up_can_be_repeated(machine: Machine, monitor: SyncMonitor, tmp_path: Pa
 
         addresses = list(start_up("second.log").wait_for_result()["members"].values())
         # The client finds the authority and the token in the context.
-        with Client(addresses, timeout_s=60) as client:
+        with Client(addresses, timeout=60) as client:
             rids = make_database(client, 10)
         contexts = read_contexts()
         machine.cut_power()
 
         assert read_contexts() == contexts
         start_up("third.log").wait_for_result()
-        with Client(addresses, timeout_s=60) as client:
+        with Client(addresses, timeout=60) as client:
             assert contents(client).keys() >= set(rids)

@@ -200,7 +200,7 @@ class RealProcesses:
         for user in (*USERS, OPERATOR):
             self._call("users", "create", user, "--no-password", "--role=developer")
             token = self._call("users", "tokens", "create", user).output.strip()
-            self._clients[user] = resources.enter_context(Client(cluster.addresses, token=token, timeout_s=60))
+            self._clients[user] = resources.enter_context(Client(cluster.addresses, token=token, timeout=60))
 
     def _start_coordinator(self, *, stops_before_write: bool) -> None:
         self._stops_before_write = stops_before_write
@@ -225,16 +225,18 @@ class RealProcesses:
         self._clients[OPERATOR].drop_database(self._database)
 
     def execute(self, user: str, sql: str) -> int:
-        return max(self._clients[user].command(self._database, sql).statement_ids, default=0)
+        return max(self._clients[user].database(self._database).command(sql).statement_ids, default=0)
 
     def write(self, user: str, operations: Sequence[Operation], statement_id: int) -> None:
-        self._clients[user].write(self._database, operations, statement_id=statement_id)
+        self._clients[user].raw.write(self._database, operations, statement_id=statement_id)
 
     def read_all(self) -> list[Record]:
-        return list(self._clients[OPERATOR].scan(self._database))
+        return list(self._clients[OPERATOR].database(self._database).scan())
 
     def has_class(self, name: str) -> bool:
-        return any(definition.name == name for definition in self._clients[OPERATOR].database(self._database).classes)
+        return any(
+            definition.name == name for definition in self._clients[OPERATOR].raw.get_definition(self._database).classes
+        )
 
     def read_times(self) -> dict[int, tuple[int, int]]:
         with Coordinator(self._cluster.coordinator_address) as coordinator:

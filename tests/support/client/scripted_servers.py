@@ -315,5 +315,5 @@ async def cluster() -> AsyncIterator[ScriptedServers]:
 @pytest.fixture
 async def client(cluster: ScriptedServers) -> AsyncIterator[AsyncClient]:
     """A client that gives up no attempt only because the machine is busy."""
-    async with AsyncClient(cluster.addresses[:1], timeout_s=60, attempt_timeout_s=20) as client:
+    async with AsyncClient(cluster.addresses[:1], timeout=60, attempt_timeout=20) as client:
         yield client

@@ -9,7 +9,7 @@ from typing import Any, Self
 
 from quiesce.client import WriteResult
 from quiesce.client.blocking import LoopThread
-from quiesce.client.statements import ClientDatabase, ClientView
+from quiesce.client.sql.statements import ClientDatabase, ClientView
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Record
 from quiesce.records.schema import TIME_ZONE_SECTION, Schema
@@ -85,7 +85,7 @@ class SqlDatabase:
         return [dict(row) for row in run_query(self, parse_statement(text))]
 
     def write(self, operations: Sequence[Operation], statement_id: int = 0) -> WriteResult:
-        return self._thread.run(self._client.write(NAME, operations, statement_id=statement_id))
+        return self._thread.run(self._client.raw.write(NAME, operations, statement_id=statement_id))
 
     def hold_view(self) -> ClientView:
         """Return a view that stays open as long as the database."""
@@ -125,7 +125,7 @@ class SqlDatabase:
         # A ClientDatabase refuses a new database of the same name.
         database_id = self.cluster.replica.state.store.state.databases[NAME].id
         if database_id not in self._accesses:
-            self._accesses = {database_id: ClientDatabase(self._client, self._thread, NAME)}
+            self._accesses = {database_id: ClientDatabase(self._client.raw, self._thread, NAME)}
         return self._accesses[database_id]
 
     @contextmanager

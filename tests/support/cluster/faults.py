@@ -6,7 +6,7 @@ import asyncio
 import functools
 import inspect
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Container
 from contextlib import aclosing
 from typing import Any
 
@@ -39,10 +39,24 @@ class Faults:
         if self.fail.get(point) and (error := self.fail[point].pop(0)):
             raise error
 
-    def instrument(self, client: object) -> None:
+    def instrument(self, client: Any) -> None:
+        """Add the points to a client and to the handles of its databases. Each call passes a point only once."""
+        open_database = client.database
+
+        def open_instrumented_database(name: str) -> object:
+            database = open_database(name)
+            self._add_points(database, skipped=dir(client.raw))
+            return database
+
+        client.database = open_instrumented_database
+        self._add_points(client, skipped=dir(client.raw))
+        self._add_points(client.raw)
+        self._add_points(client.admin)
+
+    def _add_points(self, client: object, skipped: Container[str] = ()) -> None:
         """Add the points to all public methods of a client that call the cluster."""
         for name, method in inspect.getmembers(type(client)):
-            if name.startswith("_") or name == "close" or not inspect.isfunction(method):
+            if name.startswith("_") or name == "close" or name in skipped or not inspect.isfunction(method):
                 continue
             result_type = method.__annotations__["return"]
             if inspect.iscoroutinefunction(method):

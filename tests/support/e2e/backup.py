@@ -71,7 +71,7 @@ class Backup(threading.Thread):
         job = self.wait_for("snapshot")
 
         def stored() -> bool:
-            stored_jobs = [decode_job(record.document()) for record in client.scan(SYSTEM, class_name="Job")]
+            stored_jobs = [decode_job(record.document()) for record in client.database(SYSTEM).scan(class_name="Job")]
             return any((stored_job.id, stored_job.step) == (job.id, "snapshot") for stored_job in stored_jobs)
 
         with self.cluster.client() as client:
@@ -126,7 +126,7 @@ def read_until(client: Client, stop: threading.Event, failures: list[QuiesceErro
     ids = list(contents(client))[:100]
     while not stop.is_set():
         try:
-            answered.append(len(client.get(DATABASE, ids)))
+            answered.append(len(client.database(DATABASE).get(ids)))
         except QuiesceError as error:
             failures.append(error)
         stop.wait(0.02)

@@ -37,7 +37,7 @@ class Bystanders:
         self.user_token = self.create_user("bystander", [ROLE_DEVELOPER], database=DATABASE)
         self.admin_token = self.create_user("bystanders-admin", [ROLE_ADMIN])
         with cluster.client() as client:
-            client.create_class(DATABASE, "Visit")
+            client.database(DATABASE).create_class("Visit")
         self._rounds = 0
 
     def create_user(self, name: str, roles: Sequence[Role.ValueType], *, database: str = "") -> str:
@@ -50,7 +50,7 @@ class Bystanders:
 
     def connect(self, token: str, *, timeout_s: float = _TIMEOUT_S) -> Client:
         """Return a client that presents a token."""
-        return Client(self.cluster.addresses, ca=os.environ["QUIESCE_CA"], token=token, timeout_s=timeout_s)
+        return Client(self.cluster.addresses, ca=os.environ["QUIESCE_CA"], token=token, timeout=timeout_s)
 
     @contextmanager
     def unharmed(self) -> Iterator[None]:
@@ -97,6 +97,7 @@ class Bystanders:
 
 def _use_database(client: Client) -> None:
     """Write, read, and run a query, which needs a view."""
-    [(rid, _)] = client.write(DATABASE, [create({"seen": True}, class_name="Visit")])
-    assert client.get(DATABASE, [rid])
-    assert list(client.query(DATABASE, "SELECT FROM Visit LIMIT 1"))
+    database = client.database(DATABASE)
+    [(rid, _)] = database.write([create({"seen": True}, class_name="Visit")])
+    assert database.get([rid])
+    assert list(database.query("SELECT FROM Visit LIMIT 1"))

@@ -27,7 +27,7 @@ def make_database(client: Client, people: int = 0, *, database: str = DATABASE) 
     unique = IndexDefinition(
         name="Person.number", type="UNIQUE", class_name="Person", fields=fields, maintained=True, algorithm="CELL_BTREE"
     )
-    client.alter_schema(
+    client.raw.alter_schema(
         database,
         [
             SchemaChange(create_class=ClassDefinition(name="Person", properties=[number])),
@@ -42,14 +42,14 @@ def write_people(client: Client, count: int, *, database: str = DATABASE) -> lis
     made: list[RID] = []
     for first in range(0, count, 500):
         numbers = range(first, min(first + 500, count))
-        answer = client.write(database, [create(person(n), class_name="Person") for n in numbers])
+        answer = client.database(database).write([create(person(n), class_name="Person") for n in numbers])
         made += [record.rid for record in answer]
     return made
 
 
 def contents(client: Client, database: str = DATABASE, *, stale: bool = False) -> dict[RID, tuple[int, bytes]]:
     """Return every record of a database, as (version, body)."""
-    return {record.rid: (record.version, record.body) for record in client.scan(database, stale=stale)}
+    return {record.rid: (record.version, record.body) for record in client.database(database).scan(stale=stale)}
 
 
 @dataclass(eq=False)
@@ -71,11 +71,11 @@ class Writer(threading.Thread):
         number = self.first
         while not self.ended.is_set():
             try:
-                [(rid, _)] = self.client.write(DATABASE, [create(person(number), class_name="Person")])
+                [(rid, _)] = self.client.database(DATABASE).write([create(person(number), class_name="Person")])
                 self.acknowledged[number] = rid
                 if self._random.random() < 0.5:
-                    [(_, version)] = self.client.write(
-                        DATABASE, [update(rid, {"@class": "Person", **person(number, seen=True)})]
+                    [(_, version)] = self.client.database(DATABASE).write(
+                        [update(rid, {"@class": "Person", **person(number, seen=True)})]
                     )
                     self.changed[rid] = version
             except OutcomeUnknown:

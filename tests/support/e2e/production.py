@@ -201,7 +201,7 @@ class Production(RunningCluster):
     def connect_application(self, *host_numbers: int) -> Client:
         """Return a client with the token and the `ca.crt` that the application got at first."""
         addresses = [f"{self.subnet}.{number}:7101" for number in host_numbers or (1, 2, 3)]
-        return Client(addresses, ca=self.application_ca, token=self.application_token, timeout_s=30)
+        return Client(addresses, ca=self.application_ca, token=self.application_token, timeout=30)
 
     def kill(self) -> None:
         for host in self.hosts.values():

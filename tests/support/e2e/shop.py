@@ -42,8 +42,8 @@ class Shop:
     def insert(self, tag: str, *, wait: bool = True) -> str:
         """Write a row, and return a true time after it."""
         with self.cluster.client() as client:
-            client.command("shop", f"CREATE CLASS tag_{tag} EXTENDS Row")
-            client.command("shop", f"INSERT INTO tag_{tag} SET n = 1")
+            client.database("shop").command(f"CREATE CLASS tag_{tag} EXTENDS Row")
+            client.database("shop").command(f"INSERT INTO tag_{tag} SET n = 1")
         time_ms = time.clock_gettime_ns(time.CLOCK_REALTIME) // 10**6 + 20
         if wait:
             wait_until_restorable(self.cluster)

@@ -18,7 +18,7 @@ def read_databases(client: Client) -> dict[str, object]:
 
 def write_person(client: Client, number: int) -> None:
     for database in DATABASES:
-        client.write(database, [create(person(number), class_name="Person")])
+        client.database(database).write([create(person(number), class_name="Person")])
 
 
 def write_and_back_up(production: Production, number: int, *host_numbers: int) -> dict[str, object]:
@@ -42,7 +42,7 @@ DATABASE = "orders"
 
 
 def read_documents(client: Client, class_name: str) -> dict[RID, Any]:
-    return {record.rid: record.document() for record in client.scan(DATABASE, class_name=class_name)}
+    return {record.rid: record.document() for record in client.database(DATABASE).scan(class_name=class_name)}
 
 
 def create_token(site: Production, user: str, *roles: str) -> dict[str, str]:

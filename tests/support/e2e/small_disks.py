@@ -74,7 +74,7 @@ def read_disk(cluster: Cluster, node: int, client: Client) -> DiskSpace:
 def create_blob_database(client: Client, name: str) -> None:
     """Create a database for `write_blobs`."""
     client.create_database(name)
-    client.alter_schema(name, [SchemaChange(create_cluster=RecordCluster(id=BLOB_CLUSTER, name="blobs"))])
+    client.raw.alter_schema(name, [SchemaChange(create_cluster=RecordCluster(id=BLOB_CLUSTER, name="blobs"))])
 
 
 def write_blobs(client: Client, database: str, total_bytes: int, *, batch_size: int = 3) -> dict[RID, int]:
@@ -84,7 +84,7 @@ def write_blobs(client: Client, database: str, total_bytes: int, *, batch_size: 
     while len(hashes) * BLOB_BYTES < total_bytes:
         blobs = [os.urandom(BLOB_BYTES) for _ in range(batch_size)]
         try:
-            written = client.write(database, [create_blob(blob, cluster=BLOB_CLUSTER) for blob in blobs])
+            written = client.database(database).write([create_blob(blob, cluster=BLOB_CLUSTER) for blob in blobs])
         except QuiesceError as error:
             if is_error(error, reasons.disk_full):
                 break

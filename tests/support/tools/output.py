@@ -34,6 +34,7 @@ class StubClient:
 
     def __init__(self, **answers: Any) -> None:
         self._answers = answers
+        self.raw = self
         self.cluster_id = "c" * 32
 
     def __call__(self, *_: object, **__: object) -> StubClient:

@@ -38,7 +38,7 @@ def needs_restore(client: Client) -> bool:
 def wait_for_nodes() -> bool:
     """Return the result of `needs_restore` as soon as all nodes answer."""
     deadline = time.monotonic() + START_TIMEOUT_S
-    with Client(ADDRESSES, timeout_s=5, **get_daemon_credentials()) as client:
+    with Client(ADDRESSES, timeout=5, **get_daemon_credentials()) as client:
         while True:
             try:
                 return needs_restore(client)

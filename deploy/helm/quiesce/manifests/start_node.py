@@ -73,7 +73,7 @@ def prepare_volume() -> str | None:
 def fetch_statuses() -> list[NodeStatus]:
     """Return the statuses of the members that answer. Without a cluster, there are none."""
     # Unusable credentials must end the start, because they do not say that there is no cluster.
-    with Client(INITIAL_ADDRESSES, timeout_s=5, **get_daemon_credentials()) as client:
+    with Client(INITIAL_ADDRESSES, timeout=5, **get_daemon_credentials()) as client:
         try:
             statuses = client.admin.statuses(timeout_s=5)
         except QuiesceError:
@@ -100,7 +100,7 @@ def choose_node_options() -> list[str]:
     # One answer is not enough, because a node that has just started knows no leader yet.
     if any(status.leader_id for status in statuses):
         # Each attempt looks for a second whether the old node is still running.
-        with Client(INITIAL_ADDRESSES, timeout_s=30, **get_daemon_credentials()) as client:
+        with Client(INITIAL_ADDRESSES, timeout=30, **get_daemon_credentials()) as client:
             members = client.admin.add_node(0, ADDRESS).members
         (new_id,) = (member.node_id for member in members if member.address == ADDRESS)
         # The setting may still be there from a restore. This node gets its data from the cluster.

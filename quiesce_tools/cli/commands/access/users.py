@@ -228,7 +228,7 @@ def login(output: Output, user: str | None, password_file: TextIO | None, cluste
     name, _ = _find_tls_context(cluster)
     token = connect_cluster(cluster, _PASSWORD_TIMEOUT_S).users.log_in(user, read_password(password_file))
     with Client(
-        cluster, timeout_s=TIMEOUT_S, follow_primary=False, **find_credentials(cluster) | {"token": token.token}
+        cluster, timeout=TIMEOUT_S, follow_primary=False, **find_credentials(cluster) | {"token": token.token}
     ) as client:
         _store_token(name, token.token, client.admin.members().cluster_id)
     output.print_result(
@@ -251,7 +251,7 @@ def logout(output: Output, cluster: str) -> None:
         with (
             Client(
                 cluster,
-                timeout_s=TIMEOUT_S,
+                timeout=TIMEOUT_S,
                 follow_primary=False,
                 **find_credentials(cluster) | {"token": context.token},
             ) as client,

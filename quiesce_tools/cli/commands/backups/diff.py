@@ -79,7 +79,7 @@ def run_diff(
             # With the address of a repository, the option has not looked for a cluster.
             cluster = cluster or resolve_addresses(click.get_current_context(), "cluster")
             client = stack.enter_context(
-                Client(cluster, timeout_s=LONG_TIMEOUT_S, follow_primary=False, **find_credentials(cluster))
+                Client(cluster, timeout=LONG_TIMEOUT_S, follow_primary=False, **find_credentials(cluster))
             )
             view = _open_live_view(stack, client, database)
             diff = DatabaseDiff(PointView(before.database), view, classes)
@@ -102,7 +102,7 @@ def run_diff(
 
 def _open_live_view(stack: ExitStack, client: Client, database: str) -> DatabaseView | None:
     try:
-        return stack.enter_context(client.open_view(database))
+        return stack.enter_context(client.raw.open_view(database))
     except UnknownDatabase:
         return None
 

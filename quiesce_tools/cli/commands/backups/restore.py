@@ -324,7 +324,7 @@ def _fetch_waiting_members(cluster: str, wait: DaemonStartWait) -> dict[int, str
 
 def _connect_to_members(members: dict[int, str], coordinator: str) -> Client:
     addresses = list(map(to_client_address, members.values()))
-    return Client(addresses, timeout_s=TIMEOUT_S, follow_primary=False, **find_credentials(coordinator))
+    return Client(addresses, timeout=TIMEOUT_S, follow_primary=False, **find_credentials(coordinator))
 
 
 def _wait_for_members(client: Client, addresses: list[str], wait: DaemonStartWait) -> None:

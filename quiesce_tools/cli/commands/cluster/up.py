@@ -202,7 +202,7 @@ def _stop_processes(output: Output, processes: Supervisor) -> None:
 def _connect_nodes(layout: ClusterLayout, timeout_s: float) -> AsyncClient:
     addresses = list(layout.members.values())
     return AsyncClient(
-        addresses, timeout_s=timeout_s, name="quiesce up", follow_primary=False, **get_daemon_credentials()
+        addresses, timeout=timeout_s, name="quiesce up", follow_primary=False, **get_daemon_credentials()
     )
 
 

@@ -42,7 +42,7 @@ def list_databases(output: Output, everything: bool, cluster: str) -> None:
 
     $ quiesce databases list --all
     """
-    databases = connect_cluster(cluster).list_databases(all=everything)
+    databases = connect_cluster(cluster).raw.list_databases(all=everything)
     columns: list[Column[Database]] = [
         Column("name"),
         Column("state", lambda database: format_enum(database, "state")),
@@ -87,7 +87,7 @@ def drop_database(output: Output, name: str, cluster: str) -> None:
     $ quiesce databases drop shop
     """
     client = connect_cluster(cluster)
-    output.confirm_change(lambda: describe_database_loss(client.database(name)))
+    output.confirm_change(lambda: describe_database_loss(client.raw.get_definition(name)))
     client.drop_database(name)
     output.print_result({"name": name}, f"Database `{name}` dropped.")
 
@@ -111,7 +111,7 @@ def discard_import(output: Output, name: str, cluster: str) -> None:
     $ quiesce databases discard-import shop
     """
     client = connect_cluster(cluster)
-    database = client.database(name)
+    database = client.raw.get_definition(name)
     is_whole = database.state == DatabaseState.DATABASE_STATE_IMPORTING
     unfinished = [record_cluster for record_cluster in database.clusters if is_whole or record_cluster.importing]
     if not is_whole and not unfinished:
@@ -121,7 +121,9 @@ def discard_import(output: Output, name: str, cluster: str) -> None:
     if is_whole:
         client.drop_database(name)
     else:
-        client.alter_schema(name, [SchemaChange(discard_cluster=record_cluster.name) for record_cluster in unfinished])
+        client.raw.alter_schema(
+            name, [SchemaChange(discard_cluster=record_cluster.name) for record_cluster in unfinished]
+        )
     output.print_result({"name": name, "clusters": unfinished}, f"Remains of the import into `{name}` deleted.")
 
 
@@ -134,7 +136,7 @@ def show_database(output: Output, name: str, cluster: str) -> None:
 
     $ quiesce databases show shop
     """
-    database = connect_cluster(cluster).database(name)
+    database = connect_cluster(cluster).raw.get_definition(name)
     output.print_result(database, _format_database(database))
 
 

@@ -123,9 +123,9 @@ class _ExportedDatabase:
 
     async def export_from_cluster(self, export: Callable[[ExportClient], Awaitable[Report]]) -> Report:
         async with AsyncClient(
-            self.cluster, timeout_s=LONG_TIMEOUT_S, follow_primary=False, **find_credentials(self.cluster)
+            self.cluster, timeout=LONG_TIMEOUT_S, follow_primary=False, **find_credentials(self.cluster)
         ) as client:
-            return await export(client)
+            return await export(client.raw)
 
 
 def export_with_defaults(output: Output, cluster: str, database: str, file: Path, *, gzip: bool) -> None:

@@ -355,11 +355,11 @@ async def _import_locally(
     try:
         async with AsyncClient(
             cluster,
-            timeout_s=DRY_RUN_TIMEOUT_S if file_only else TIMEOUT_S,
+            timeout=DRY_RUN_TIMEOUT_S if file_only else TIMEOUT_S,
             follow_primary=False,
             **find_credentials(cluster),
         ) as client:
-            await client.list_databases()
+            await client.raw.list_databases()
     except (Unavailable, DeadlineExceeded):
         if not file_only:
             raise
@@ -368,7 +368,7 @@ async def _import_locally(
         )
         return await import_database(None, file, database, options, progress=progress)
     async with AsyncClient(
-        cluster, timeout_s=LONG_TIMEOUT_S, follow_primary=False, **find_credentials(cluster)
+        cluster, timeout=LONG_TIMEOUT_S, follow_primary=False, **find_credentials(cluster)
     ) as client:
         return await import_database(client, file, database, options, progress=progress)
 

@@ -35,7 +35,7 @@ def watch_database(output: Output, database: str, after: str | None, limit: int 
     count, token = 0, None
     client = connect_cluster(cluster, LONG_TIMEOUT_S)
     try:
-        for event in client.watch(database, after=after, progress=True):
+        for event in client.database(database).watch(after=after, progress=True):
             if token is None:
                 output.print_message(f"Watching after {event.token}", token=str(event.token))
             if not event.is_progress:

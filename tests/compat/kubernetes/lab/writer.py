@@ -16,7 +16,7 @@ def write_records(client: Client) -> None:
     while True:
         sent_ns = time.time_ns()
         try:
-            client.write("shop", [create({"sent_ns": sent_ns}, class_name="Item")])
+            client.database("shop").write([create({"sent_ns": sent_ns}, class_name="Item")])
             print("ok", sent_ns)
         except QuiesceError as error:
             print(type(error).__name__, sent_ns)
@@ -29,4 +29,4 @@ with Client("quiesce.quiesce.svc:7101") as client:
     if sys.argv[1] == "write":
         write_records(client)
     else:
-        print(*(record["sent_ns"] for record in client.scan("shop", class_name="Item")))
+        print(*(record["sent_ns"] for record in client.database("shop").scan(class_name="Item")))

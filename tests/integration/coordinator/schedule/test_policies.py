@@ -525,7 +525,7 @@ async def test_concurrent_updates_are_all_applied(
     named.databases.append("shop")
     await client.create(named)
     # Each has seen the policy before another one changes it.
-    cluster.hooks["database"] = lambda _: asyncio.sleep(0.05)
+    cluster.hooks["get_definition"] = lambda _: asyncio.sleep(0.05)
     spec = policy_pb2.PolicySpec(rate_limit=5, lease_ms=60_000)
     spec.retention.daily = 4
     paths = ["rate_limit", "lease_ms", "retention.daily"]
@@ -586,8 +586,8 @@ async def test_a_restored_cluster_has_the_policies_paused(
     restored = BackupCluster(tmp_path / "restored")
     coordinator = Coordinator(restored, new_repository(tmp_path / "other"))
     await coordinator.policies.ensure_class()
-    await restored.async_client.write(
-        "system", [create(msgspec.structs.asdict(one), class_name="Policy") for one in documents]
+    await restored.async_client.database("system").write(
+        [create(msgspec.structs.asdict(one), class_name="Policy") for one in documents]
     )
     async with serving(coordinator) as other:
         [found] = await other.list()

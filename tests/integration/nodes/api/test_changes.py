@@ -132,7 +132,7 @@ async def nodes(
 
 @pytest.fixture
 async def client(nodes: list[WatchedNode]) -> AsyncIterator[DaemonClient]:
-    async with DaemonClient(nodes[0].members.members[0].address, timeout_s=60, attempt_timeout_s=20) as client:
+    async with DaemonClient(nodes[0].members.members[0].address, timeout=60, attempt_timeout=20) as client:
         yield client
 
 
@@ -151,13 +151,13 @@ def names_in(events: list[WatchEvent]) -> list[str]:
 
 async def test_watch_has_the_transactions_of_its_database(replica: LoggingReplica, client: DaemonClient) -> None:
     replica.apply_ok(write(create("Person", name="before")))
-    events = client.watch("people", progress=True)
+    events = client.database("people").watch(progress=True)
     assert (await take(events, 1))[0] == WatchEvent(token_of(replica), 0)
     start = token_of(replica)
     by_ada = write(create("Person", name="Ada"), update(PERSON, 0, body("Person", name="Bob")), statement_id=7)
     by_ada.user, by_ada.time_ms = "ada", 50
     replica.apply_ok(new_database("other"), by_ada, write(delete(PERSON, 1)), alter(new_class("City")))
-    first, second, third = await take(client.watch("people", after=str(start)), 3)
+    first, second, third = await take(client.database("people").watch(after=str(start)), 3)
     assert (first.user, first.statement_id, first.time_ms, first.token.position.number) == ("ada", 7, 50, 1)
     assert [(r.action, str(r.rid), r.class_name) for r in (*first.records, *second.records)] == [
         ("update", "#6:0", "Person"),
@@ -171,7 +171,7 @@ async def test_watch_has_the_transactions_of_its_database(replica: LoggingReplic
 
 async def test_resume_from_each_token_loses_nothing(replica: LoggingReplica, client: DaemonClient) -> None:
     """etcd#15220: progress was out of step with events."""
-    events, seen = client.watch("people", after=token_of(replica), progress=True), []
+    events, seen = client.database("people").watch(after=token_of(replica), progress=True), []
     for pair in ("ab", "cd"):
         # Each of these writes fills an answer, so an answer ends in the middle of a log entry.
         replica.apply_ok(*(write(create("Person", name=name, text="x" * 600_000)) for name in pair), new_database(pair))
@@ -180,7 +180,9 @@ async def test_resume_from_each_token_loses_nothing(replica: LoggingReplica, cli
     replica.apply_ok(write(create("Person", name="e")))
     for token, count in {event.token: count for count, event in enumerate(seen, 1)}.items():
         known = names_in(seen[:count])
-        assert known + names_in(await take(client.watch("people", after=token), 5 - len(known))) == list("abcde")
+        assert known + names_in(await take(client.database("people").watch(after=token), 5 - len(known))) == list(
+            "abcde"
+        )
 
 
 async def test_resume_before_at_and_after_the_trimmed_position(replica: LoggingReplica, client: DaemonClient) -> None:
@@ -188,18 +190,19 @@ async def test_resume_before_at_and_after_the_trimmed_position(replica: LoggingR
     replica.apply_ok(write(create("Person")), write(delete(PERSON, 0)), write(create("Person", name="last")))
     created, deleted = (WatchToken(CLUSTER_ID, ChangePosition(replica.position.log_index, n)) for n in (0, 1))
     replica.apply_ok(trim(deleted.position), write(create("Person", name="later")))
+    people = client.database("people")
     with pytest.raises(ChangesTrimmed, match=f"after {deleted.position}"):
-        await take(client.watch("people", after=created), 1)
-    last, later = await take(client.watch("people", after=deleted), 2)
+        await take(people.watch(after=created), 1)
+    last, later = await take(people.watch(after=deleted), 2)
     assert names_in([last, later]) == ["last", "later"]
-    assert await take(client.watch("people", after=last.token), 1) == [later]
+    assert await take(people.watch(after=last.token), 1) == [later]
 
 
 async def test_watch_survives_a_drain_and_moves_to_a_node_that_is_behind(
     replica: LoggingReplica, nodes: list[WatchedNode], client: DaemonClient
 ) -> None:
     """etcd#15271: a watch went back in time after a partition."""
-    events = client.watch("people", after=token_of(replica))
+    events = client.database("people").watch(after=token_of(replica))
     nodes[0].gate.step(LeaseGranted(1, "a test"))
     replica.apply_ok(write(create("Person", name="a")))
     assert names_in(await take(events, 1)) == ["a"]
@@ -219,7 +222,7 @@ async def test_node_catches_up_before_it_continues_a_watch(
     token = token_of(replica)
     replica.apply_ok(write(create("Person", name="b")))
     nodes[0].is_cut_off, nodes[1].is_cut_off = True, False
-    assert names_in(await take(client.watch("people", after=token), 1)) == ["b"]
+    assert names_in(await take(client.database("people").watch(after=token), 1)) == ["b"]
 
 
 @pytest.mark.long
@@ -227,7 +230,7 @@ async def test_largest_write_passes_in_fragments(replica: LoggingReplica, client
     """meteor#14763: an event above the size of a message caused an endless loop."""
     start, blobs = token_of(replica), [bytes([n]) * RECORD_BYTES for n in range(BATCH_BYTES // RECORD_BYTES)]
     replica.apply_ok(write(*(create_in(3, blob, BLOB) for blob in blobs)), write(create("Person", name="next")))
-    large, small = await take(client.watch("people", after=start), 2)
+    large, small = await take(client.database("people").watch(after=start), 2)
     assert [changed.record and changed.record.body for changed in large.records] == blobs
     assert names_in([small]) == ["next"]
 
@@ -247,7 +250,7 @@ async def test_only_the_archiver_sees_an_import_before_its_publication(
         command(publish_database=db.PublishDatabaseRequest(name="new", replaces="people")),
         command(drop_database=db.DropDatabaseRequest(name="people")),
     )
-    events = client.watch("people", after=start)
+    events = client.database("people").watch(after=start)
     mixed, _, published, dropped = await take(events, 4)
     assert names_in([mixed]) == ["visible"]
     assert len(mixed.records) == 1
@@ -271,16 +274,17 @@ async def test_wrong_watches_get_typed_errors(replica: LoggingReplica, client: D
     ]
     for error, database, after in cases:
         with pytest.raises(error):
-            await take(client.watch(database, after=after), 1)
+            await take(client.database(database).watch(after=after), 1)
+    people = client.database("people")
     with pytest.raises(InvalidRequest, match="CLUSTER_ID:POSITION"):
-        client.watch("people", after="12")
+        people.watch(after="12")
     token = token_of(replica)
     replica.apply_ok(set_change_log(enabled=False), write(create("Person")))
     with raises_error(reasons.change_log_off, match="--continuous"):
-        await take(client.watch("people"), 1)
+        await take(people.watch(), 1)
     replica.apply_ok(set_change_log())
     with pytest.raises(ChangesTrimmed):
-        await take(client.watch("people", after=token), 1)
+        await take(people.watch(after=token), 1)
 
 
 @pytest.mark.parametrize("max_watches", [1])

@@ -47,16 +47,19 @@ class StoreClient:
             node.calls, AsyncMock(), replica.state, Mock(), node.scheduler, get_limit_bytes=Mock(), stall_s=60
         )
 
-    def scan(self, database: str, **target: Any) -> Scan:
-        request = ScanRequest(database=database, **target or {"whole_database": True})  # type: ignore[arg-type]
+    def database(self, _name: str) -> StoreClient:
+        return self
+
+    def scan(self, **target: Any) -> Scan:
+        request = ScanRequest(database=NAME, **target or {"whole_database": True})  # type: ignore[arg-type]
         token = WatchToken(self._cluster_id, self._replica.position).to_message()
         with self._replica.state.store.open_view() as view:
-            batches = list(generate_scan_responses(view, request, get_online_database(view, database), token))
+            batches = list(generate_scan_responses(view, request, get_online_database(view, NAME), token))
         return Scan(batch for batch in batches)
 
-    def watch(self, database: str, *, after: WatchToken, progress: bool) -> Iterator[WatchEvent]:
+    def watch(self, *, after: WatchToken, progress: bool) -> Iterator[WatchEvent]:
         calls: Any = Mock(stream_with_retries=self._stream_until_idle, tracker=Mock(takeover_positions={}))
-        events = stream_events(calls, build_watch_request(database, after), progress=progress)
+        events = stream_events(calls, build_watch_request(NAME, after), progress=progress)
         while True:
             yield self._loop.run_until_complete(anext(events))
 
@@ -78,7 +81,7 @@ class StoreClient:
 
     def read_records(self, **target: Any) -> dict[RID, Record]:
         try:
-            return {record.rid: record for record in self.scan(NAME, **target)}
+            return {record.rid: record for record in self.scan(**target)}
         except QuiesceError as error:
             if not is_error(error, UnknownDatabase, reasons.database_importing, UnknownClass):
                 raise

@@ -53,7 +53,7 @@ WRITE = [create({"a": 1}, class_name="P")]
 @pytest.fixture
 async def impatient(cluster: ScriptedServers) -> AsyncIterator[AsyncClient]:
     """A client that soon gives up an attempt at a node that hangs."""
-    async with AsyncClient(cluster.addresses[:1], timeout_s=60, attempt_timeout_s=2) as client:
+    async with AsyncClient(cluster.addresses[:1], timeout=60, attempt_timeout=2) as client:
         yield client
 
 
@@ -63,7 +63,7 @@ def calls(cluster: ScriptedServers, method: str) -> list[int]:
 
 async def test_finds_the_members_and_spreads_reads(cluster: ScriptedServers, client: AsyncClient) -> None:
     for _ in range(9):
-        assert list(await client.get("d", [RID(9, 1)])) == [RID(9, 1)]
+        assert list(await client.database("d").get([RID(9, 1)])) == [RID(9, 1)]
     assert calls(cluster, "Get") == [3, 3, 3]
     assert client.cluster_id == "c1"
 
@@ -75,14 +75,14 @@ async def test_unreachable_seed_does_not_delay_discovery(
     monkeypatch.setattr(calls_module, "PROBE_TIMEOUT_S", 3_600)
     cluster.nodes[0].before["ListMembers"] = [hang(3_600)]
     async with AsyncClient(["127.0.0.1:1", *cluster.addresses]) as client:
-        await client.get("d", [])
+        await client.database("d").get([])
         assert client.cluster_id == cluster.cluster_id
 
 
 async def test_writes_go_to_the_leader_and_follow_it(cluster: ScriptedServers, client: AsyncClient) -> None:
-    await client.write("d", WRITE)
+    await client.database("d").write(WRITE)
     cluster.leader_id = 3
-    await client.write("d", WRITE)
+    await client.database("d").write(WRITE)
     assert calls(cluster, "Write") == [2, 0, 1]
     assert len(cluster.applied) == 2
 
@@ -93,13 +93,13 @@ async def test_reads_avoid_drained_node_until_it_serves_again(cluster: ScriptedS
     drained.before["Get"] = [refuse(error) for _ in range(100)]
     drained.serving = node_pb2.SERVING_STATE_DRAINED
     for _ in range(30):
-        await client.get("d", [])
+        await client.database("d").get([])
     assert calls(cluster, "Get")[1] == 1
     drained.serving = node_pb2.SERVING_STATE_SERVING
     drained.before["Get"] = []
 
     async def read_reaches_the_node() -> bool:
-        await client.get("d", [])
+        await client.database("d").get([])
         return calls(cluster, "Get")[1] > 1
 
     await async_until(read_reaches_the_node)
@@ -109,9 +109,9 @@ async def test_write_with_lost_response_is_retried_and_applied_once(
     cluster: ScriptedServers, impatient: AsyncClient
 ) -> None:
     cluster.nodes[0].after["Write"] = [drop_response(), hang(), drop_response()]
-    first = await impatient.write("d", WRITE)
+    first = await impatient.database("d").write(WRITE)
     assert len(first) == len(cluster.applied) == 1
-    await impatient.write("d", WRITE)
+    await impatient.database("d").write(WRITE)
     assert [sequence for _, sequence in cluster.applied] == [1, 2]
 
 
@@ -120,22 +120,22 @@ async def test_hung_node_does_not_use_up_call_timeout(cluster: ScriptedServers, 
         node.before["Get"] = [hang() for _ in range(20)]
         node.before["GetStatus"] = [hang() for _ in range(20)]
     for _ in range(10):
-        await impatient.get("d", [])
+        await impatient.database("d").get([])
     # Each of the two costs one call one attempt, and is then left alone.
     assert calls(cluster, "Get") == [1, 1, 10]
 
 
 async def test_call_fails_over_from_dead_node(cluster: ScriptedServers, client: AsyncClient) -> None:
-    await client.get("d", [])
+    await client.database("d").get([])
     await cluster.nodes[1].stop()
     for _ in range(10):
-        await client.get("d", [])
+        await client.database("d").get([])
 
 
 async def test_permanent_error_is_not_retried(cluster: ScriptedServers, client: AsyncClient) -> None:
     cluster.nodes[0].before["Write"] = [refuse(StaleVersion(rid="#1:1", actual=2, expected=1))]
     with pytest.raises(StaleVersion, match="version 2, not 1"):
-        await client.write("d", WRITE)
+        await client.database("d").write(WRITE)
     assert calls(cluster, "Write") == [1, 0, 0]
 
 
@@ -146,16 +146,16 @@ async def test_call_fails_at_once_only_if_all_nodes_await_a_restore(
     for node in cluster.nodes:
         node.before[method] = [refuse(reasons.awaiting_restore(node_id=1)) for _ in range(100)]
     with raises_error(reasons.cluster_awaits_restore, match="quiesce restore --at end"):
-        await client.get("d", [])
+        await client.database("d").get([])
     cluster.nodes[0].before[method] = []
-    await client.get("d", [])
+    await client.database("d").get([])
 
 
 async def test_overloaded_call_is_retried(cluster: ScriptedServers, client: AsyncClient) -> None:
     cluster.nodes[0].before["Write"] = [
         refuse(reasons.node_overloaded(node_id=1, detail="busy", retry_ms=20)) for _ in range(3)
     ]
-    await client.write("d", WRITE)
+    await client.database("d").write(WRITE)
     assert calls(cluster, "Write") == [4, 0, 0]
 
 
@@ -163,40 +163,40 @@ async def test_cluster_without_leader_raises_no_leader(cluster: ScriptedServers)
     cluster.leader_id = 0
     for node in cluster.nodes:
         node.before["OpenSession"] = [refuse(NoLeader()) for _ in range(100)]
-    async with AsyncClient(cluster.addresses, timeout_s=6) as client:
+    async with AsyncClient(cluster.addresses, timeout=6) as client:
         with pytest.raises(NoLeader):
-            await client.write("d", WRITE)
+            await client.database("d").write(WRITE)
 
 
 async def test_call_fails_if_no_node_is_reachable() -> None:
-    async with AsyncClient(["127.0.0.1:1"], timeout_s=3) as client:
+    async with AsyncClient(["127.0.0.1:1"], timeout=3) as client:
         with pytest.raises(Unavailable, match=r"within 3 s: Connection refused"):
-            await client.get("d", [])
+            await client.database("d").get([])
 
 
 async def test_unsettled_write_raises_outcome_unknown(cluster: ScriptedServers) -> None:
-    async with AsyncClient(cluster.addresses, timeout_s=0.6) as client:
-        await client.write("d", WRITE, timeout_s=30)
+    async with AsyncClient(cluster.addresses, timeout=0.6) as client:
+        await client.database("d").write(WRITE, timeout=30)
         for node in cluster.nodes:
             node.after["Write"] = [drop_response() for _ in range(100)]
         with pytest.raises(OutcomeUnknown):
-            await client.write("d", WRITE)
+            await client.database("d").write(WRITE)
 
 
 async def test_slow_read_times_out(cluster: ScriptedServers) -> None:
     for node in cluster.nodes:
         node.before["Get"] = [hang() for _ in range(100)]
-    async with AsyncClient(cluster.addresses, timeout_s=0.3) as client:
+    async with AsyncClient(cluster.addresses, timeout=0.3) as client:
         with pytest.raises(DeadlineExceeded):
-            await client.get("d", [])
+            await client.database("d").get([])
 
 
 async def test_expired_session_is_replaced_if_write_was_not_applied(cluster: ScriptedServers) -> None:
     # With time for a busy machine: an attempt that is given up may have been applied.
-    async with AsyncClient(cluster.addresses, timeout_s=60, attempt_timeout_s=20) as client:
-        await client.write("d", WRITE)
+    async with AsyncClient(cluster.addresses, timeout=60, attempt_timeout=20) as client:
+        await client.database("d").write(WRITE)
         cluster.expire_sessions()
-        await asyncio.gather(*(client.write("d", WRITE) for _ in range(20)))
+        await asyncio.gather(*(client.database("d").write(WRITE) for _ in range(20)))
     assert len(cluster.applied) == len(set(cluster.applied)) == 21
     assert cluster.opened_sessions == 2
 
@@ -207,18 +207,18 @@ async def test_expired_session_after_lost_response_raises_outcome_unknown(
     cluster.nodes[0].after["Write"] = [drop_response()]
     cluster.nodes[0].before["Write"] = [hang(0), refuse(reasons.session_expired(session_id=1))]
     with pytest.raises(OutcomeUnknown):
-        await client.write("d", WRITE)
+        await client.database("d").write(WRITE)
 
 
 async def test_many_writes_in_flight_are_each_applied_once(cluster: ScriptedServers) -> None:
     cluster.nodes[0].after["Write"] = [drop_response() if n % 3 == 0 else hang(0) for n in range(200)]
     # With time for a busy machine, because these answers are lost, not late.
-    async with AsyncClient(cluster.addresses, timeout_s=60, attempt_timeout_s=10) as client:
-        await asyncio.gather(*(client.write("d", WRITE) for _ in range(300)))
+    async with AsyncClient(cluster.addresses, timeout=60, attempt_timeout=10) as client:
+        await asyncio.gather(*(client.database("d").write(WRITE) for _ in range(300)))
         assert sorted(sequence for _, sequence in cluster.applied) == list(range(1, 301))
         assert cluster.opened_sessions == 1
         # All have been answered: the next write says so.
-        await client.write("d", WRITE)
+        await client.database("d").write(WRITE)
     assert cluster.last_write.acknowledged_through == 300
 
 
@@ -233,7 +233,7 @@ async def test_non_idempotent_change_is_not_retried_after_lost_response(
 
 async def test_create_database_is_retried_with_same_request_id(cluster: ScriptedServers, client: AsyncClient) -> None:
     cluster.nodes[0].after["Create"] = [drop_response()]
-    assert (await client.create_database("d")).request_id
+    assert (await client.raw.create_database("d")).request_id
     assert calls(cluster, "Create")[0] == 2
 
 
@@ -261,9 +261,10 @@ async def test_schema_creation_is_idempotent_and_never_replaces_definition(
 
 
 async def test_create_class_with_unique_index(cluster: ScriptedServers, client: AsyncClient) -> None:
-    await client.create_class("d", "Person", extends="V", properties={"name": "string", "born": "date"})
-    await client.create_property("d", "Person", "friend", "link", linked_class="Person", not_null=True)
-    assert await client.create_index("d", "Person", ["name", "born"], unique=True) == "Person.name_born"
+    database = client.database("d")
+    await database.create_class("Person", extends="V", properties={"name": "string", "born": "date"})
+    await database.create_property("Person", "friend", "link", linked_class="Person", not_null=True)
+    assert await database.create_index("Person", ["name", "born"], unique=True) == "Person.name_born"
     person = cluster.schema.get_class("Person")
     assert list(person.super_classes) == ["V"]
     assert [(one.name, one.type) for one in person.properties] == [
@@ -271,15 +272,15 @@ async def test_create_class_with_unique_index(cluster: ScriptedServers, client: 
     ]  # fmt: skip
     index = cluster.schema.get_queryable_index("Person.name_born")
     assert (index.type, [part.key_type for part in index.fields]) == ("UNIQUE", ["STRING", "DATE"])
-    await client.drop_index("d", "Person.name_born")
-    await client.drop_class("d", "Person")
+    await database.drop_index("Person.name_born")
+    await database.drop_class("Person")
     assert "person" not in cluster.schema.classes
     assert not cluster.schema.indexes
 
 
 async def test_change_is_retried_if_certainly_not_applied(cluster: ScriptedServers) -> None:
     await cluster.nodes[0].stop()
-    async with AsyncClient(cluster.addresses, timeout_s=30) as client:
+    async with AsyncClient(cluster.addresses, timeout=30) as client:
         electing = asyncio.create_task(client.create_database("d"))
         await async_until(lambda: any(calls(cluster, "Create")))
         cluster.leader_id = 2
@@ -287,14 +288,14 @@ async def test_change_is_retried_if_certainly_not_applied(cluster: ScriptedServe
 
 
 async def test_another_cluster_at_the_same_address_is_refused(cluster: ScriptedServers, client: AsyncClient) -> None:
-    await client.get("d", [])
+    await client.database("d").get([])
     cluster.cluster_id = "c2"
     with pytest.raises(WrongCluster, match="cluster c2, not c1"):
-        await client.get("d", [])
+        await client.database("d").get([])
 
 
 async def positions(client: AsyncClient, **options: bool) -> list[int]:
-    return [record.rid.position async for record in client.scan("d", **options)]
+    return [record.rid.position async for record in client.database("d").scan(**options)]
 
 
 async def test_scan_fails_over_before_first_batch(cluster: ScriptedServers, client: AsyncClient) -> None:
@@ -318,13 +319,13 @@ async def test_a_scan_that_breaks_midway_raises_unless_it_may_resume(
 
 
 async def test_results_have_log_index(client: AsyncClient) -> None:
-    assert (await client.get("d", [RID(9, 1)], stale=True, min_index=1)).log_index == 1
+    assert (await client.database("d").get([RID(9, 1)], stale=True, min_index=1)).log_index == 1
 
 
 async def test_stalled_scan_times_out(cluster: ScriptedServers) -> None:
     for node in cluster.nodes:
         node.after["Scan"] = [hang()]
-    async with AsyncClient(cluster.addresses, timeout_s=0.3) as client:
+    async with AsyncClient(cluster.addresses, timeout=0.3) as client:
         with pytest.raises(DeadlineExceeded):
             await positions(client)
 
@@ -341,7 +342,7 @@ async def test_closing_scan_cancels_its_call(cluster: ScriptedServers, client: A
 
     for node in cluster.nodes:
         node.after["Scan"] = [wait_for_cancellation]
-    records = client.scan("d")
+    records = client.database("d").scan()
     await anext(records)
     await async_until(waiting.is_set)
     assert not cancelled.is_set()
@@ -361,7 +362,7 @@ async def test_closed_client_leaves_no_result_for_its_closed_loop(monkeypatch: p
 
     async def read_once() -> None:
         async with AsyncClient(cluster.addresses) as client:
-            await client.get("d", [])
+            await client.database("d").get([])
 
     def count_late_results() -> Mock:
         # The log would also show late results for the loops of earlier tests.
@@ -378,14 +379,15 @@ async def test_closed_client_leaves_no_result_for_its_closed_loop(monkeypatch: p
 
 async def test_oversized_write_is_refused_before_sending(client: AsyncClient) -> None:
     large = create(b"x" * (RECORD_BYTES + 1), class_name="P")
+    database = client.database("d")
     with raises_error(reasons.record_too_large, match=f"{RECORD_BYTES + 1} bytes"):
-        await client.write("d", [large])
+        await database.write([large])
     with pytest.raises(BatchTooLarge, match="16777216 bytes"):
-        await client.write("d", [create(b"x" * (6 << 20), class_name="P")] * 3)
+        await database.write([create(b"x" * (6 << 20), class_name="P")] * 3)
     with pytest.raises(BatchTooLarge, match="operations"):
-        await client.write("d", WRITE * 10_001)
+        await database.write(WRITE * 10_001)
     with pytest.raises(InvalidRequest):
-        await client.write("d", [])
+        await database.write([])
 
 
 @pytest.mark.parametrize("address", ["", "localhost", "h:0", "h:70000", ":7101"])
@@ -397,18 +399,18 @@ def test_invalid_addresses_are_refused(address: str) -> None:
 async def test_the_blocking_client_is_used_by_many_threads(cluster: ScriptedServers) -> None:
     def work() -> None:
         threads = set(threading.enumerate())
-        with Client(cluster.addresses, timeout_s=60) as client:
+        with Client(cluster.addresses, timeout=60) as client:
             with ThreadPoolExecutor(8) as pool:
-                list(pool.map(lambda _: client.write("d", WRITE), range(50)))
-            assert [record.rid.position for record in client.scan("d")] == [0, 1, 2]
-            for _ in client.scan("d"):
+                list(pool.map(lambda _: client.database("d").write(WRITE), range(50)))
+            assert [record.rid.position for record in client.database("d").scan()] == [0, 1, 2]
+            for _ in client.database("d").scan():
                 break
             with pytest.raises(QuiesceError):
-                client.write("d", [])
+                client.database("d").write([])
         assert set(threading.enumerate()) <= threads
         client.close()
         with pytest.raises(RuntimeError):
-            client.get("d", [])
+            client.database("d").get([])
 
     await asyncio.to_thread(work)
     assert len(cluster.applied) == 50
@@ -426,21 +428,22 @@ def check_late_copy_is_refused(cluster: ScriptedServers, sequence: int) -> None:
 
 async def test_read_after_unknown_outcome_is_final_while_other_writes_are_open(cluster: ScriptedServers) -> None:
     leader = cluster.nodes[0]
-    async with AsyncClient(cluster.addresses, timeout_s=60, attempt_timeout_s=0.3) as client:
-        await client.write("d", WRITE)
+    async with AsyncClient(cluster.addresses, timeout=60, attempt_timeout=0.3) as client:
+        database = client.database("d")
+        await database.write(WRITE)
         # The oldest open write keeps the cluster from forgetting those after it.
         cluster.held[2] = asyncio.Event()
-        open_write = asyncio.create_task(client.write("d", WRITE))
+        open_write = asyncio.create_task(database.write(WRITE))
         # It takes its number at once.
         await asyncio.sleep(0)
         leader.before["Write"] = [hang() for _ in range(50)]
         with pytest.raises(OutcomeUnknown):
-            await client.write("d", WRITE, timeout_s=0.5)
+            await database.write(WRITE, timeout=0.5)
         with raises_error(reasons.earlier_write_open):
-            await client.get("d", [], timeout_s=0.1)
-        await client.get("d", [], stale=True, timeout_s=30)
+            await database.get([], timeout=0.1)
+        await database.get([], stale=True, timeout=30)
         leader.before["Write"] = []
-        await client.get("d", [])
+        await database.get([])
         assert not open_write.done()
         check_late_copy_is_refused(cluster, 3)
         cluster.held[2].set()
@@ -452,21 +455,22 @@ async def test_write_returns_outcome_found_by_settling(
     cluster: ScriptedServers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(writes, "SETTLE_TIME_FRACTION", 0.9)
-    async with AsyncClient(cluster.addresses, timeout_s=10) as client:
-        await client.write("d", WRITE)
+    async with AsyncClient(cluster.addresses, timeout=10) as client:
+        database = client.database("d")
+        await database.write(WRITE)
         cluster.silent = "after"
-        assert len(await client.write("d", WRITE)) == 1
+        assert len(await database.write(WRITE)) == 1
         cluster.silent = "before"
         with pytest.raises(Unavailable, match="nothing will be changed later"):
-            await client.write("d", WRITE)
+            await database.write(WRITE)
         check_late_copy_is_refused(cluster, 3)
         assert [sequence for _, sequence in cluster.applied] == [1, 2]
 
 
 async def test_a_cancelled_write_is_settled_before_the_next_call(cluster: ScriptedServers, client: AsyncClient) -> None:
-    await client.write("d", WRITE)
+    await client.database("d").write(WRITE)
     cluster.nodes[0].before["Write"] = [hang()]
-    writing = asyncio.create_task(client.write("d", WRITE))
+    writing = asyncio.create_task(client.database("d").write(WRITE))
     await async_until(lambda: not cluster.nodes[0].before["Write"])
     writing.cancel()
     await asyncio.wait({writing})
@@ -476,8 +480,8 @@ async def test_a_cancelled_write_is_settled_before_the_next_call(cluster: Script
 
 async def test_write_with_longer_timeout_outlasts_slow_session_opening(cluster: ScriptedServers) -> None:
     cluster.nodes[0].before["OpenSession"] = [hang()] * 3
-    async with AsyncClient(cluster.addresses, timeout_s=0.5) as client:
-        await client.write("d", WRITE, timeout_s=30)
+    async with AsyncClient(cluster.addresses, timeout=0.5) as client:
+        await client.database("d").write(WRITE, timeout=30)
     assert len(cluster.applied) == 1
 
 
@@ -506,8 +510,9 @@ async def write_with_faults(cluster: ScriptedServers, seed: int, outcomes: set[s
         leader.calls.remove("Write")
         raise NoLeader
 
-    async with AsyncClient(cluster.addresses, timeout_s=0.8, attempt_timeout_s=0.1) as client:
-        await client.write("d", WRITE, timeout_s=30)
+    async with AsyncClient(cluster.addresses, timeout=0.8, attempt_timeout=0.1) as client:
+        database = client.database("d")
+        await database.write(WRITE, timeout=30)
         # A busy machine needs more writes until each outcome has occurred.
         for sequence in range(2, 100):
             if sequence >= examples(60) and len(outcomes) == 3:
@@ -520,7 +525,7 @@ async def write_with_faults(cluster: ScriptedServers, seed: int, outcomes: set[s
             leader.after["Write"] = rng.choices(troubles[:2], k=rng.randrange(most))
             cluster.silent = rng.choice(["", "before", "after"]) if sequence % 3 else "before"
             try:
-                await client.write("d", WRITE)
+                await database.write(WRITE)
             except NotApplied:
                 outcomes.add("not applied")
                 leader.before["Write"] = leader.after["Write"] = []
@@ -533,7 +538,7 @@ async def write_with_faults(cluster: ScriptedServers, seed: int, outcomes: set[s
                 outcomes.add("unknown")
                 leader.before["Write"] = leader.after["Write"] = []
                 cluster.silent = ""
-                await client.get("d", [], timeout_s=30)
+                await database.get([], timeout=30)
             else:
                 outcomes.add("applied")
                 assert sequence in {number for _, number in cluster.applied}
@@ -695,19 +700,20 @@ def eight_requests(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("eight_requests")
 async def test_requests_wait_at_in_flight_limit(cluster: ScriptedServers, client: AsyncClient) -> None:
-    await client.get("d", [RID(9, 0)])
-    await client.write("d", WRITE)
+    database = client.database("d")
+    await database.get([RID(9, 0)])
+    await database.write(WRITE)
     answered = asyncio.Event()
     before = sum(calls(cluster, "Get"))
     for node in cluster.nodes:
         node.before["Get"] = [answered.wait] * 100
-    reads = [asyncio.ensure_future(client.get("d", [RID(9, position)])) for position in range(40)]
+    reads = [asyncio.ensure_future(database.get([RID(9, position)])) for position in range(40)]
     await async_until(lambda: sum(calls(cluster, "Get")) >= before + 8)
     # Writes do not wait for reads. A read that cannot begin within its time says why.
-    await client.write("d", WRITE)
+    await database.write(WRITE)
     assert sum(calls(cluster, "Get")) == before + 8
     with pytest.raises(NoAnswer, match="earlier requests of this client"):
-        await client.get("d", [RID(9, 0)], timeout_s=0.1)
+        await database.get([RID(9, 0)], timeout=0.1)
     answered.set()
     assert [list(found) for found in await asyncio.gather(*reads)] == [[RID(9, position)] for position in range(40)]
 
@@ -716,8 +722,8 @@ async def test_writes_beyond_session_window_proceed_despite_cancellations(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(writes, "ClientSession", partial(writes.ClientSession, window=3))
-    await client.write("d", WRITE)
-    pending = [asyncio.ensure_future(client.write("d", WRITE)) for _ in range(60)]
+    await client.database("d").write(WRITE)
+    pending = [asyncio.ensure_future(client.database("d").write(WRITE)) for _ in range(60)]
     for number, write in enumerate(pending):
         if number % 4 == 3:
             await asyncio.sleep(0.001)
@@ -753,6 +759,6 @@ async def test_leader_whose_probes_fail_still_gets_writes(
     leader = cluster.nodes[0]
     leader.before["Write"] = [drop_response()]
     leader.before["GetStatus"] = [drop_response()] * 1_000
-    async with AsyncClient(cluster.addresses, timeout_s=10) as client:
-        await client.write("d", [create({}, class_name="P")])
+    async with AsyncClient(cluster.addresses, timeout=10) as client:
+        await client.database("d").write([create({}, class_name="P")])
     assert len(cluster.applied) == 1

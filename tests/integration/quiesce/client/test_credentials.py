@@ -98,7 +98,7 @@ async def test_one_process_uses_two_clusters(clusters: list[TlsCluster], monkeyp
 
     assert await asyncio.to_thread(call_both) == ["east", "west", "east", "west"]
     assert (east.authorizations, west.authorizations) == ({"Bearer for east"}, {"Bearer for west"})
-    async with AsyncClient(west.address, timeout_s=0.3) as client:
+    async with AsyncClient(west.address, timeout=0.3) as client:
         with pytest.raises(NoAnswer):
             await client.admin.members()
     assert west.authorizations == {"Bearer for west"}
@@ -107,7 +107,7 @@ async def test_one_process_uses_two_clusters(clusters: list[TlsCluster], monkeyp
 async def test_localhost_uses_the_context_of_its_address(clusters: list[TlsCluster]) -> None:
     east, _ = clusters
     write_contexts(Contexts(contexts={"east": ClusterContext(east.address, "db:2", "", str(east.ca), "secret")}))
-    async with AsyncClient(east.address.replace("127.0.0.1", "localhost"), timeout_s=10) as client:
+    async with AsyncClient(east.address.replace("127.0.0.1", "localhost"), timeout=10) as client:
         assert (await client.admin.members()).cluster_id == "east"
     assert east.authorizations == {"Bearer secret"}
 
@@ -172,7 +172,7 @@ def test_wrong_argument_is_named_but_not_shown(credentials: dict[str, Any]) -> N
 
 
 async def test_a_secret_in_a_request_needs_tls() -> None:
-    async with AsyncClient("127.0.0.1:1", timeout_s=0.1) as client:
+    async with AsyncClient("127.0.0.1:1", timeout=0.1) as client:
         users, password = client.users, "secret"
         for call in (
             users.log_in("ada", password),
@@ -185,7 +185,7 @@ async def test_a_secret_in_a_request_needs_tls() -> None:
 
 
 async def test_reported_address_of_another_machine_is_refused(cluster: ScriptedServers) -> None:
-    async with AsyncClient(cluster.addresses[1], timeout_s=30) as client:
+    async with AsyncClient(cluster.addresses[1], timeout=30) as client:
         cluster.nodes[0].address = "192.0.2.1:7101"
         with raises_error(reasons.plain_text_refused, match=r"192\.0\.2\.1:7101"):
             await client.create_database("shop")

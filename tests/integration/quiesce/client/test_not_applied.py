@@ -23,10 +23,10 @@ WRITE = [create({}, class_name="P")]
 EXPIRED = NotAuthenticated(detail="the token has expired")
 FINAL_REFUSALS = [kind for kind in reasons.list_error_kinds() if isinstance(kind(), NotApplied) and not kind.retryable]
 CHANGES: dict[str, tuple[str, Callable[[AsyncClient], Awaitable[Any]]]] = {
-    "write": ("Write", lambda client: client.write("d", WRITE)),
-    "statement": ("Write", lambda client: client.command("d", "INSERT INTO P SET n = 1")),
+    "write": ("Write", lambda client: client.database("d").write(WRITE)),
+    "statement": ("Write", lambda client: client.database("d").command("INSERT INTO P SET n = 1")),
     "create_database": ("Create", lambda client: client.create_database("d")),
-    "create_class": ("AlterSchema", lambda client: client.create_class("d", "Person")),
+    "create_class": ("AlterSchema", lambda client: client.database("d").create_class("Person")),
 }
 
 
@@ -43,7 +43,7 @@ async def test_a_refused_retry_leaves_the_outcome_unknown(change: str) -> None:
         leader.before[method] = [hang(0), *[refuse(kind())] * 3]
         leader.before["GetDatabase"] = [refuse(EXPIRED)]
         try:
-            async with AsyncClient(leader.address, timeout_s=30) as client:
+            async with AsyncClient(leader.address, timeout=30) as client:
                 with pytest.raises(OutcomeUnknown):
                     await make_change(client)
         finally:
@@ -53,8 +53,8 @@ async def test_a_refused_retry_leaves_the_outcome_unknown(change: str) -> None:
 async def test_batched_writes_with_refused_retry_have_unknown_outcomes(cluster: ScriptedServers) -> None:
     leader = cluster.nodes[0]
     leader.dropped, leader.before["Write"] = 3, [*[hang(0)] * 3, *[refuse(EXPIRED)] * 20]
-    async with AsyncClient(leader.address, timeout_s=30) as client:
-        results = await asyncio.gather(*(client.write("d", WRITE) for _ in range(3)), return_exceptions=True)
+    async with AsyncClient(leader.address, timeout=30) as client:
+        results = await asyncio.gather(*(client.database("d").write(WRITE) for _ in range(3)), return_exceptions=True)
     assert len(cluster.applied) == 3
     assert all(isinstance(result, OutcomeUnknown) for result in results)
 
@@ -62,16 +62,17 @@ async def test_batched_writes_with_refused_retry_have_unknown_outcomes(cluster: 
 async def test_unsettled_write_blocks_later_calls(cluster: ScriptedServers) -> None:
     leader = cluster.nodes[0]
     leader.after["Write"], leader.before["Write"] = [drop_response()], [hang(0), *[refuse(EXPIRED)] * 20]
-    async with AsyncClient(leader.address, timeout_s=30) as client:
+    async with AsyncClient(leader.address, timeout=30) as client:
+        database = client.database("d")
         with pytest.raises(OutcomeUnknown, match="expired"):
-            await client.write("d", WRITE)
+            await database.write(WRITE)
         with pytest.raises(NotAuthenticated):
-            await client.get("d", [])
+            await database.get([])
         leader.before["Write"] = [refuse(errors.NotAllowed(user="ada", right="write"))] * 20
         with raises_error(reasons.earlier_write_open, match="lacks the right"):
-            await client.get("d", [])
+            await database.get([])
         leader.before["Write"] = []
-        await client.write("d", WRITE)
+        await database.write(WRITE)
     assert len(cluster.applied) == 2
 
 
@@ -80,24 +81,25 @@ async def test_the_stored_refusal_of_a_write_is_its_outcome(cluster: ScriptedSer
     # The first attempt gets no answer, so the client must settle the write although the retry is refused.
     leader.before["Write"] = [drop_response()]
     with pytest.raises(UnknownClass) as caught:
-        await client.write("d", [create({}, class_name="Missing")])
+        await client.database("d").write([create({}, class_name="Missing")])
     assert not leader.cluster.last_write.operations
     assert FINAL_OUTCOME_FIELD not in caught.value.fields
-    await client.write("d", WRITE)
+    await client.database("d").write(WRITE)
 
 
 @pytest.mark.parametrize("has_reached_log", [True, False])
 async def test_lost_answer_during_a_demotion_does_not_block_the_client(
     cluster: ScriptedServers, client: AsyncClient, has_reached_log: bool
 ) -> None:
-    await client.write("d", WRITE)
+    database = client.database("d")
+    await database.write(WRITE)
     demoted = cluster.apply(demote())
     cluster.nodes[0].before["Write"] = [drop_response()] if has_reached_log else [drop_response(), refuse(EXPIRED)]
     with raises_error(reasons.read_only_cluster):
-        await client.write("d", WRITE)
-    await client.get("d", [])
+        await database.write(WRITE)
+    await database.get([])
     cluster.apply(Command(change_role={"cancel_demotion": demoted.replication}))
-    await client.write("d", WRITE)
+    await database.write(WRITE)
     assert len(cluster.applied) == 2
 
 
@@ -109,7 +111,7 @@ async def test_failed_index_build_poll_is_not_reported_as_not_applied(
     for node in cluster.nodes:
         node.before["GetDatabase"] = [refuse(EXPIRED)]
     with pytest.raises(OutcomeUnknown, match="was created"):
-        await client.create_index("d", "P", ["n"])
+        await client.database("d").create_index("P", ["n"])
 
 
 async def test_refusal_after_coordinator_failover_is_not_reported_as_not_applied() -> None:

@@ -109,7 +109,7 @@ async def client(bank: Bank) -> AsyncIterator[AsyncClient]:
 async def test_all_reads_of_a_query_see_one_state(client: AsyncClient, statement: str) -> None:
     # The second time, the client knows the definition and may begin without a view.
     for _ in range(2):
-        totals = [row["total"] async for row in client.query("people", statement)]
+        totals = [row["total"] async for row in client.database("people").query(statement)]
         assert totals
         assert set(totals) == {TOTAL}
 
@@ -122,7 +122,7 @@ async def test_a_single_read_needs_no_view_while_the_definition_stays(
 ) -> None:
     async def list_calls() -> list[str]:
         bank.calls.clear()
-        assert [row async for row in client.query("people", f"SELECT FROM Account WHERE {condition}")]
+        assert [row async for row in client.database("people").query(f"SELECT FROM Account WHERE {condition}")]
         return bank.calls
 
     assert await list_calls() == ["OpenView", method]
@@ -132,4 +132,4 @@ async def test_a_single_read_needs_no_view_while_the_definition_stays(
     bank.replica.apply_ok(alter(SchemaChange(drop_index="Account.branch"), other))
     assert await list_calls() == [method, "OpenView", "Scan"]
     bank.replica.apply_ok(alter(new_class("New")))
-    assert [row async for row in client.query("people", "SELECT FROM New WHERE a = 1")] == []
+    assert [row async for row in client.database("people").query("SELECT FROM New WHERE a = 1")] == []

@@ -127,12 +127,13 @@ def two() -> TwoSites:
 @pytest.mark.parametrize("event", ["switch_over", "fail_over"])
 async def test_calls_that_were_not_applied_continue_on_the_new_primary(two: TwoSites, event: str) -> None:
     async with two.connect() as client:
+        database = client.database("d")
         for _ in range(20):
-            written = await client.write("d", WRITE)
+            written = await database.write(WRITE)
         getattr(two, event)()
-        writes = [client.write("d", WRITE) for _ in range(5)]
-        await asyncio.gather(*writes, client.create_class("d", "Q"), client.get("d", []))
-        await client.get("d", [], stale=True, min_index=written.log_index)
+        writes = [database.write(WRITE) for _ in range(5)]
+        await asyncio.gather(*writes, database.create_class("Q"), database.get([]))
+        await database.get([], stale=True, min_index=written.log_index)
     assert two.count_records() == [20, 5]
 
 
@@ -145,19 +146,20 @@ async def test_write_without_an_answer_is_not_resent(two: TwoSites) -> None:
     two.old.listeners[1].on_response = lose_site
     async with two.connect() as client:
         with pytest.raises(OutcomeUnknown):
-            await client.write("d", WRITE)
+            await client.database("d").write(WRITE)
         assert two.count_records() == [1, 0]
-        await client.write("d", WRITE)
+        await client.database("d").write(WRITE)
     assert two.count_records() == [1, 1]
 
 
 async def test_write_waits_for_the_end_of_a_demotion(two: TwoSites) -> None:
     async with two.connect() as client:
-        await client.write("d", WRITE)
+        database = client.database("d")
+        await database.write(WRITE)
         demoted = two.old.apply(demote())
-        waiting = asyncio.create_task(client.write("d", WRITE))
+        waiting = asyncio.create_task(database.write(WRITE))
         with raises_error(reasons.read_only_cluster):
-            await client.write("d", WRITE, timeout_s=1)
+            await database.write(WRITE, timeout=1)
         two.old.apply(entries.command(change_role={"cancel_demotion": demoted.replication}))
         await waiting
     assert two.count_records() == [2, 0]
@@ -165,63 +167,64 @@ async def test_write_waits_for_the_end_of_a_demotion(two: TwoSites) -> None:
 
 async def test_administration_stays_with_its_cluster(two: TwoSites) -> None:
     async with two.connect() as client, two.connect(follow_primary=False) as pinned:
-        await client.get("d", [])
-        await pinned.get("d", [])
+        await client.database("d").get([])
+        await pinned.database("d").get([])
         two.fail_over()
         with pytest.raises(ClusterReplaced):
             await client.admin.hold_level(True)
         with pytest.raises(NoAnswer):
-            await pinned.get("d", [], timeout_s=0.5)
+            await pinned.database("d").get([], timeout=0.5)
 
 
 async def test_watch_leaves_an_unfenced_primary(two: TwoSites, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sites, "SEARCH_INTERVAL_S", 0.05)
-    async with two.connect() as client, contextlib.aclosing(client.watch("d", progress=True)) as events:
+    async with two.connect() as client, contextlib.aclosing(client.database("d").watch(progress=True)) as events:
         token = (await anext(events)).token
         two.promote()
         await async_until(lambda: client.cluster_id == "c2")
         with pytest.raises(ClusterReplaced):
             await anext(events)
         with pytest.raises(ClusterReplaced):
-            await anext(client.watch("d", after=token))
+            await anext(client.database("d").watch(after=token))
 
 
 async def test_replaced_cluster_refuses_reads_and_ends_watches_after_the_last_write(two: TwoSites) -> None:
     async with two.old.connect() as client:
-        scan = client.scan("d")
+        database = client.database("d")
+        scan = database.scan()
         assert not [record async for record in scan]
-        [written] = await client.write("d", WRITE)
+        [written] = await database.write(WRITE)
         two.switch_over()
-        events = client.watch("d", after=scan.watch_token)
+        events = database.watch(after=scan.watch_token)
         assert (await anext(events)).records[0].rid == written.rid
         results = await asyncio.gather(
             anext(events),
-            client.get("d", [written.rid]),
-            client.get("d", [RID(0, 0)]),
-            client.lookup("d", "P.n", [[1]]),
-            client.database("d"),
-            client.list_databases(),
-            anext(client.scan("d")),
-            anext(client.query("d", "SELECT FROM P")),
+            database.get([written.rid]),
+            database.get([RID(0, 0)]),
+            database.lookup("P.n", [[1]]),
+            client.raw.get_definition("d"),
+            client.raw.list_databases(),
+            anext(database.scan()),
+            anext(database.query("SELECT FROM P")),
             return_exceptions=True,
         )
         assert {type(result) for result in results} == {ClusterReplaced}
-        assert await client.get("d", [written.rid], stale=True)
+        assert await database.get([written.rid], stale=True)
 
 
 @pytest.mark.parametrize("statement", ["INSERT INTO P SET n = 1", "BEGIN; INSERT INTO P SET n = 1; COMMIT"])
 async def test_refused_statement_runs_again(two: TwoSites, statement: str) -> None:
     async with two.connect() as client:
-        await client.get("d", [])
+        await client.database("d").get([])
         two.old.apply(demote())
         two.promote()
-        await client.command("d", statement)
+        await client.database("d").command(statement)
     assert two.count_records() == [0, 1]
 
 
 def test_transaction_does_not_commit_on_another_cluster(two: TwoSites) -> None:
     with Client(two.addresses, insecure=True) as client, contextlib.ExitStack() as block:
-        block.enter_context(client.transaction("d")).command("INSERT INTO P SET n = 1")
+        block.enter_context(client.database("d").transaction()).command("INSERT INTO P SET n = 1")
         two.switch_over()
         with pytest.raises(TransactionAborted):
             block.close()
@@ -238,7 +241,7 @@ async def test_statement_does_not_continue_after_batches_that_may_be_lost(two: T
     two.old.listeners[1].on_response = switch_after_first_batch
     async with two.connect() as client:
         with pytest.raises(PartlyApplied):
-            await client.command("d", "DELETE FROM P")
+            await client.database("d").command("DELETE FROM P")
     assert two.count_records() == [100, 600]
 
 
@@ -250,7 +253,7 @@ async def test_script_does_not_continue_after_a_statement_that_may_be_lost(two: 
     two.old.listeners[1].on_response = switch_after_first_write
     async with two.connect() as client:
         with pytest.raises(FailedAfterChange):
-            await client.command("d", "LET first = INSERT INTO P SET n = 1; INSERT INTO P SET n = 2")
+            await client.database("d").command("LET first = INSERT INTO P SET n = 1; INSERT INTO P SET n = 2")
     assert two.count_records() == [1, 0]
 
 
@@ -258,7 +261,7 @@ async def test_watch_delivers_no_late_write_of_an_unfenced_primary(
     two: TwoSites, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sites, "SEARCH_INTERVAL_S", 0.05)
-    async with two.connect() as client, contextlib.aclosing(client.watch("d", progress=True)) as events:
+    async with two.connect() as client, contextlib.aclosing(client.database("d").watch(progress=True)) as events:
         await anext(events)
         two.promote()
         two.old.apply(entries.write(*WRITE, database="d"))

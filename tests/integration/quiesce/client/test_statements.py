@@ -12,7 +12,7 @@ import pytest
 
 from quiesce import reasons
 from quiesce.client import AsyncClient, Client
-from quiesce.client.statements import StatementThread
+from quiesce.client.sql.statements import StatementThread
 from quiesce.errors import InvalidRequest, OutOfService
 from scripts.harness.waiting import async_until
 from tests.support.client.scripted_servers import ScriptedServers, hang, refuse
@@ -28,7 +28,7 @@ async def wait_until_views_closed(cluster: ScriptedServers) -> None:
 
 async def test_all_reads_of_a_query_go_to_one_node(cluster: ScriptedServers, client: AsyncClient) -> None:
     for _ in range(3):
-        assert len([row async for row in client.query("d", "SELECT @rid.x, @rid FROM P")]) == 3
+        assert len([row async for row in client.database("d").query("SELECT @rid.x, @rid FROM P")]) == 3
     for node in cluster.nodes:
         assert [call for call in node.calls if call in ("OpenView", "Scan", "Get")].count("OpenView") == 1
         assert node.calls.count("Scan") == 1
@@ -38,7 +38,7 @@ async def test_all_reads_of_a_query_go_to_one_node(cluster: ScriptedServers, cli
 async def test_query_fails_over_before_first_row(cluster: ScriptedServers, client: AsyncClient) -> None:
     for node in cluster.nodes[:2]:
         node.before["Scan"] = [refuse(GONE)]
-    assert len([row async for row in client.query("d", "SELECT FROM P")]) == 3
+    assert len([row async for row in client.database("d").query("SELECT FROM P")]) == 3
     await wait_until_views_closed(cluster)
 
 
@@ -46,7 +46,7 @@ async def test_query_raises_node_error_after_first_row(cluster: ScriptedServers,
     for node in cluster.nodes:
         # The second answer of the scan fails.
         node.after["Scan"] = [refuse(GONE)]
-    rows = client.query("d", "SELECT FROM P")
+    rows = client.database("d").query("SELECT FROM P")
     with pytest.raises(OutOfService, match="a test"):
         _ = [row async for row in rows]
     assert sum(node.calls.count("Scan") for node in cluster.nodes) == 1
@@ -56,15 +56,15 @@ async def test_query_raises_node_error_after_first_row(cluster: ScriptedServers,
 async def test_overloaded_read_is_retried_in_same_view(cluster: ScriptedServers, client: AsyncClient) -> None:
     for node in cluster.nodes:
         node.before["Get"] = [refuse(reasons.node_overloaded(node_id=1, detail="busy", retry_ms=1))]
-    assert len([row async for row in client.query("d", "SELECT FROM #6:1")]) == 1
+    assert len([row async for row in client.database("d").query("SELECT FROM #6:1")]) == 1
     assert sum(node.calls.count("OpenView") for node in cluster.nodes) == 1
 
 
 async def test_a_cancelled_query_does_not_wait_for_its_read(cluster: ScriptedServers) -> None:
     for node in cluster.nodes:
         node.before["Get"] = [hang(600)]
-    async with AsyncClient(cluster.addresses, timeout_s=600) as client:
-        reading = asyncio.create_task(anext(client.query("d", "SELECT FROM #6:1")))
+    async with AsyncClient(cluster.addresses, timeout=600) as client:
+        reading = asyncio.create_task(anext(client.database("d").query("SELECT FROM #6:1")))
         await async_until(lambda: any("Get" in node.calls for node in cluster.nodes))
         reading.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -77,7 +77,7 @@ async def test_a_query_can_be_cancelled_more_than_once(cluster: ScriptedServers,
         node.before["Get"] = [hang(600)]
 
     async def read() -> None:
-        async with contextlib.aclosing(client.query("d", "SELECT FROM #6:1")) as rows:
+        async with contextlib.aclosing(client.database("d").query("SELECT FROM #6:1")) as rows:
             await anext(rows)
 
     reading = asyncio.create_task(read())
@@ -93,11 +93,11 @@ async def test_a_query_can_be_cancelled_more_than_once(cluster: ScriptedServers,
 async def test_queries_beyond_view_limit_wait(cluster: ScriptedServers) -> None:
     for node in cluster.nodes:
         node.max_views = 5
-    async with AsyncClient(cluster.addresses, timeout_s=90) as client:
+    async with AsyncClient(cluster.addresses, timeout=90) as client:
 
         async def count() -> int:
             found = 0
-            async for _ in client.query("d", "SELECT FROM P"):
+            async for _ in client.database("d").query("SELECT FROM P"):
                 found += 1
                 await asyncio.sleep(0.01)
             return found
@@ -109,14 +109,15 @@ async def test_queries_beyond_view_limit_wait(cluster: ScriptedServers) -> None:
 async def test_the_blocking_client_runs_the_same_statements(cluster: ScriptedServers) -> None:
     def use() -> None:
         with Client(cluster.addresses) as client:
-            rows = client.query("d", "SELECT FROM P")
+            database = client.database("d")
+            rows = database.query("SELECT FROM P")
             assert next(rows).version == 1
             rows.close()
-            assert client.command("d", "INSERT INTO P SET a = ?", 1).count == 1
+            assert database.command("INSERT INTO P SET a = ?", [1]).count == 1
             with pytest.raises(InvalidRequest, match="use `command`"):
-                client.query("d", "INSERT INTO P SET a = 1")
+                database.query("INSERT INTO P SET a = 1")
             with pytest.raises(InvalidRequest, match="use `query`"):
-                client.command("d", "SELECT FROM P")
+                database.command("SELECT FROM P")
 
     await asyncio.to_thread(use)
     await wait_until_views_closed(cluster)
@@ -129,16 +130,16 @@ async def test_write_is_refused_if_the_database_was_replaced_after_its_view(
     leader = cluster.nodes[0]
     leader.before["Write"] = [cluster.replace_database]
     with raises_error(reasons.database_replaced):
-        await client.command("d", script)
+        await client.database("d").command(script)
     assert not cluster.applied
-    assert (await client.command("d", script)).count == len(cluster.applied) == 1
+    assert (await client.database("d").command(script)).count == len(cluster.applied) == 1
 
 
 async def test_script_does_not_continue_in_a_replaced_database(cluster: ScriptedServers, client: AsyncClient) -> None:
     for node in cluster.nodes:
         node.after["Get"] = [cluster.replace_database]
     with raises_error(reasons.database_replaced):
-        await client.command("d", "LET a = SELECT FROM #6:1; INSERT INTO P SET friend = $a[0]")
+        await client.database("d").command("LET a = SELECT FROM #6:1; INSERT INTO P SET friend = $a[0]")
     assert not cluster.applied
 
 

@@ -17,7 +17,7 @@ import pytest
 
 from nodes.api.validation import validate_ranges_request
 from nodes.store.engine import Cursor
-from quiesce.client import statements as client_statements
+from quiesce.client.sql import statements as client_statements
 from quiesce.errors import (
     BatchTooLarge,
     InvalidDocument,

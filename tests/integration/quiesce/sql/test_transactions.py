@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from quiesce import indexing, reasons
-from quiesce.client.statements import ClientView
+from quiesce.client.sql.statements import ClientView
 from quiesce.errors import (
     BatchTooLarge,
     DuplicateKey,

@@ -45,7 +45,7 @@ async def export_and_parse(
     """Export, check that the file can be imported, and return its content."""
     chosen = parse_export_options(options) if isinstance(options, str) else options
     out = tmp_path / "out.json"
-    report = await export_database(cluster.async_client, name, out, options=chosen, gzip=False, overwrite=True)
+    report = await export_database(cluster.async_client.raw, name, out, options=chosen, gzip=False, overwrite=True)
     document = json.loads(out.read_text())
     if chosen.info and chosen.clusters and chosen.schema:
         await import_database(cluster.async_client, out, "back")
@@ -115,7 +115,7 @@ async def test_options_select_sections(
     cluster: InProcessCluster, tmp_path: Path, options: str, sections: list[str]
 ) -> None:
     section = PreserveSection(section="manualIndexes", json=b'[{"name":"m","content":[]}]')
-    await cluster.async_client.alter_schema("own", [SchemaChange(preserve=section)])
+    await cluster.async_client.raw.alter_schema("own", [SchemaChange(preserve=section)])
     document, _ = await export_and_parse(cluster, tmp_path, options)
     assert list(document) == sections
 
@@ -125,14 +125,14 @@ async def test_compression_level_and_line_feeds(cluster: InProcessCluster, tmp_p
     for level in (0, 1, 9):
         out = tmp_path / f"{level}.gz"
         await export_database(
-            cluster.async_client, "own", out, options=parse_export_options(f"-compressionLevel={level}")
+            cluster.async_client.raw, "own", out, options=parse_export_options(f"-compressionLevel={level}")
         )
         sizes.append(out.stat().st_size)
     assert sizes == sorted(sizes, reverse=True)
     assert len(set(sizes)) == 3
     out = tmp_path / "lines"
     await export_database(
-        cluster.async_client, "own", out, gzip=False, options=parse_export_options("-useLineFeedForRecords=true")
+        cluster.async_client.raw, "own", out, gzip=False, options=parse_export_options("-useLineFeedForRecords=true")
     )
     assert out.read_text().count("\n") == len(json.loads(out.read_text())["records"]) - 1
 
@@ -272,7 +272,7 @@ async def test_quoted_property_texts_survive_round_trip(tmp_path: Path) -> None:
     cluster = InProcessCluster()
     await import_database(cluster.async_client, EXAMPLE, "x")
     first, second = tmp_path / "first.json", tmp_path / "second.json"
-    report = await export_database(cluster.async_client, "x", first, gzip=False)
+    report = await export_database(cluster.async_client.raw, "x", first, gzip=False)
     [written] = [one for one in json.loads(first.read_text())["schema"]["classes"] if one["name"] == "T"]
     by_name = {one["name"]: one for one in written["properties"]}
     assert by_name["v"]["default-value"] == "sequence('s').next()"
@@ -282,5 +282,5 @@ async def test_quoted_property_texts_survive_round_trip(tmp_path: Path) -> None:
     assert "default-value" not in by_name["lost"]
     assert [one for one in report.notes if "T.lost" in one]
     await import_database(cluster.async_client, first, "y")
-    await export_database(cluster.async_client, "y", second, gzip=False)
+    await export_database(cluster.async_client.raw, "y", second, gzip=False)
     assert compare_exports(EXAMPLE, first).listed == compare_exports(first, second).listed == []

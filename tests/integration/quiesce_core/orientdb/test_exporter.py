@@ -71,7 +71,7 @@ async def test_every_file_survives_the_round_trip(cluster: InProcessCluster, tmp
     for path in SMALL_EXPORTS:
         await import_database(cluster.async_client, path, "first")
         out = tmp_path / f"{path.name}.out.gz"
-        report = await export_database(cluster.async_client, "first", out)
+        report = await export_database(cluster.async_client.raw, "first", out)
         document = json.loads(gzip.decompress(out.read_bytes()))
         assert list(document)[:6] == ["info", "clusters", "schema", "records", "brokenRids", "indexes"]
         assert [one["id"] for one in document["clusters"]] == list(range(len(document["clusters"])))
@@ -84,7 +84,7 @@ async def test_every_file_survives_the_round_trip(cluster: InProcessCluster, tmp
         # And once more: now byte by byte, from another database.
         await import_database(cluster.async_client, out, "second")
         again = tmp_path / "again.gz"
-        await export_database(cluster.async_client, "second", again, overwrite=True)
+        await export_database(cluster.async_client.raw, "second", again, overwrite=True)
         one, other = (json.loads(gzip.decompress(file.read_bytes())) for file in (out, again))
         assert (one["info"].pop("name"), other["info"].pop("name")) == ("first", "second")
         assert one == other
@@ -97,7 +97,7 @@ async def test_template_survives_round_trip(cluster: InProcessCluster, tmp_path:
     path = EXAMPLES / "orient-3.2-template.json"
     await import_database(cluster.async_client, path, "empty32")
     out = tmp_path / "out.json"
-    await export_database(cluster.async_client, "empty32", out, gzip=False)
+    await export_database(cluster.async_client.raw, "empty32", out, gzip=False)
     model, ours = json.loads(path.read_text()), json.loads(out.read_text())
     info, expected = ours.pop("info"), model.pop("info")
     assert list(info) == [*(key for key in expected if key != "engine-build"), "quiesce"]
@@ -122,8 +122,8 @@ async def test_the_same_content_gives_the_same_bytes(
     add_database(cluster, "small", records, [RecordCluster(id=0, name="internal"), RecordCluster(id=4, name="some")])
     for size_bytes, name in ((10_000, "a"), (1 << 20, "b")):
         limit_scan_messages(monkeypatch, size_bytes)
-        await export_database(cluster.async_client, "small", tmp_path / f"{name}.json", gzip=False)
-        await export_database(cluster.async_client, "small", tmp_path / f"{name}.gz")
+        await export_database(cluster.async_client.raw, "small", tmp_path / f"{name}.json", gzip=False)
+        await export_database(cluster.async_client.raw, "small", tmp_path / f"{name}.gz")
     # Whatever messages they came in, compressed or not.
     for kind in ("json", "gz"):
         assert (tmp_path / f"a.{kind}").read_bytes() == (tmp_path / f"b.{kind}").read_bytes()
@@ -135,7 +135,7 @@ async def test_filler_clusters_are_added_on_export_and_dropped_on_import(
 ) -> None:
     add_small_database(cluster)
     out = tmp_path / "out.json"
-    await export_database(cluster.async_client, "small", out, gzip=False)
+    await export_database(cluster.async_client.raw, "small", out, gzip=False)
     names = [one["name"] for one in json.loads(out.read_text())["clusters"]]
     assert names == ["internal", "index", "manindex", "default", "some"]
     await import_database(cluster.async_client, out, "back")
@@ -158,7 +158,7 @@ async def test_export_reports_progress_and_totals(cluster: InProcessCluster, tmp
             seen.append((name, records))
 
     add_small_database(cluster, 3_000)
-    report = await export_database(cluster.async_client, "small", tmp_path / "x.gz", progress=Lines())
+    report = await export_database(cluster.async_client.raw, "small", tmp_path / "x.gz", progress=Lines())
     assert seen == ["started", 3_000, ("internal", 0), ANY, 3_000, ("some", 3_000)]
     assert (report.index, report.records, report.clusters) == (cluster.replica.state.applied[0], 3_000, {"some": 3_000})
     assert report.bytes_out == (tmp_path / "x.gz").stat().st_size
@@ -166,9 +166,9 @@ async def test_export_reports_progress_and_totals(cluster: InProcessCluster, tmp
 
 async def test_an_open_file_gets_the_same_bytes(cluster: InProcessCluster, tmp_path: Path) -> None:
     add_small_database(cluster)
-    await export_database(cluster.async_client, "small", tmp_path / "x.json.gz")
+    await export_database(cluster.async_client.raw, "small", tmp_path / "x.json.gz")
     with (tmp_path / "open").open("wb") as file:
-        report = await export_database(cluster.async_client, "small", file.fileno())
+        report = await export_database(cluster.async_client.raw, "small", file.fileno())
     assert (tmp_path / "open").read_bytes() == (tmp_path / "x.json.gz").read_bytes()
     assert (report.file, report.bytes_out) == (None, (tmp_path / "open").stat().st_size)
 
@@ -182,7 +182,7 @@ async def test_export_to_open_file_is_not_restarted(
     for plain, error in ((False, contextlib.nullcontext()), (True, pytest.raises(Unavailable))):
         cluster.fail["scan_packed_answer"] = [None, None, Unavailable()]
         with (tmp_path / "open").open("wb") as file, error:
-            await export_database(cluster.async_client, "small", file.fileno(), gzip=not plain)
+            await export_database(cluster.async_client.raw, "small", file.fileno(), gzip=not plain)
 
 
 async def test_full_disk_and_closed_pipe_raise_errors(cluster: InProcessCluster) -> None:
@@ -191,9 +191,9 @@ async def test_full_disk_and_closed_pipe_raise_errors(cluster: InProcessCluster)
     reader, pipe = os.pipe()
     os.close(reader)
     with pytest.raises(FileUnusable, match="the disk is full"):
-        await export_database(cluster.async_client, "small", full)
+        await export_database(cluster.async_client.raw, "small", full)
     with pytest.raises(BrokenPipeError):
-        await export_database(cluster.async_client, "small", pipe)
+        await export_database(cluster.async_client.raw, "small", pipe)
     os.close(full)
     os.close(pipe)
 
@@ -203,9 +203,9 @@ async def test_existing_file_needs_overwrite_option(cluster: InProcessCluster, t
     out = tmp_path / "x.json.gz"
     out.write_text("mine")
     with raises_error(reasons.file_exists):
-        await export_database(cluster.async_client, "small", out)
+        await export_database(cluster.async_client.raw, "small", out)
     assert out.read_text() == "mine"
-    await export_database(cluster.async_client, "small", out, overwrite=True)
+    await export_database(cluster.async_client.raw, "small", out, overwrite=True)
     assert list_file_names(tmp_path) == ["x.json.gz"]
     assert len(json.loads(gzip.decompress(out.read_bytes()))["records"]) == 8
 
@@ -243,14 +243,14 @@ async def test_a_failed_export_leaves_no_file(
     cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(UnknownDatabase):
-        await export_database(cluster.async_client, "absent", tmp_path / "x")
+        await export_database(cluster.async_client.raw, "absent", tmp_path / "x")
     with pytest.raises(FileUnusable):
-        await export_database(cluster.async_client, "absent", tmp_path / "no folder" / "x")
+        await export_database(cluster.async_client.raw, "absent", tmp_path / "no folder" / "x")
     limit_scan_messages(monkeypatch, 2_000)
     add_small_database(cluster, 500)
     cluster.fail["scan_packed_answer"] = [None, None, Unavailable(addresses="a", seconds=1, detail="gone")] * 99
     with pytest.raises(Unavailable):
-        await export_database(cluster.async_client, "small", tmp_path / "x")
+        await export_database(cluster.async_client.raw, "small", tmp_path / "x")
     assert list_file_names(tmp_path) == []
 
 
@@ -259,9 +259,9 @@ async def test_broken_scan_restarts_export(
 ) -> None:
     limit_scan_messages(monkeypatch, 2_000)
     add_small_database(cluster, 500)
-    await export_database(cluster.async_client, "small", tmp_path / "whole")
+    await export_database(cluster.async_client.raw, "small", tmp_path / "whole")
     cluster.fail["scan_packed_answer"] = [None, None, Unavailable(addresses="a", seconds=1, detail="gone")] * 2
-    await export_database(cluster.async_client, "small", tmp_path / "broken")
+    await export_database(cluster.async_client.raw, "small", tmp_path / "broken")
     assert (tmp_path / "whole").read_bytes() == (tmp_path / "broken").read_bytes()
 
 
@@ -269,11 +269,11 @@ async def test_record_at_reserved_rid_is_omitted(tmp_path: Path) -> None:
     cluster = InProcessCluster()
     ours = Record(cluster=0, position=1, version=1, kind=DOCUMENT, body=b"{}")
     add_database(cluster, "x", [ours], [RecordCluster(id=0, name="internal")])
-    report = await export_database(cluster.async_client, "x", tmp_path / "x")
+    report = await export_database(cluster.async_client.raw, "x", tmp_path / "x")
     assert report.notes[0] == "record #0:1 is not in the file: OrientDB keeps its own there"
     # Nothing is missed where no records were asked for.
     options = parse_export_options("-includeRecords=false")
-    report = await export_database(cluster.async_client, "x", tmp_path / "none", options=options)
+    report = await export_database(cluster.async_client.raw, "x", tmp_path / "none", options=options)
     assert (report.records, [note for note in report.notes if "#0:1" in note]) == (0, [])
 
 
@@ -286,13 +286,13 @@ async def test_recreated_index_does_not_reuse_imported_json(cluster: InProcessCl
     path.write_text('{"records":[],"indexes":[' + text + "]}")
     await import_database(cluster.async_client, path, "x")
     out = tmp_path / "out.json"
-    await export_database(cluster.async_client, "x", out, gzip=False)
+    await export_database(cluster.async_client.raw, "x", out, gzip=False)
     assert json.loads(out.read_text())["indexes"] == [json.loads(text)]
     definition = cluster.databases["x"].definition
     definition.indexes[0].type = "NOTUNIQUE"
     cluster.drop_database("x")
     cluster.load_database(definition)
-    await export_database(cluster.async_client, "x", out, gzip=False, overwrite=True)
+    await export_database(cluster.async_client.raw, "x", out, gzip=False, overwrite=True)
     assert json.loads(out.read_text())["indexes"] == []
 
 
@@ -378,7 +378,7 @@ async def test_comparison_finds_each_difference(cluster: InProcessCluster, tmp_p
         strict=True,
     )
     for name in ("left", "right"):
-        await export_database(cluster.async_client, name, tmp_path / name)
+        await export_database(cluster.async_client.raw, name, tmp_path / name)
     differences = compare_exports(tmp_path / "left", tmp_path / "right")
     assert differences
     assert differences.equal_records == 1
@@ -530,6 +530,6 @@ def test_unknown_options_are_rejected(text: str) -> None:
 @pytest.mark.parametrize("oversize", [float("inf"), float("nan"), 3.4028234e38])
 async def test_any_oversize_can_be_imported_again(cluster: InProcessCluster, tmp_path: Path, oversize: float) -> None:
     add_small_database(cluster, 0)
-    await cluster.async_client.alter_schema("small", [entries.new_class("A", cluster_ids=[4], oversize=oversize)])
-    await export_database(cluster.async_client, "small", tmp_path / "small.json.gz")
+    await cluster.async_client.raw.alter_schema("small", [entries.new_class("A", cluster_ids=[4], oversize=oversize)])
+    await export_database(cluster.async_client.raw, "small", tmp_path / "small.json.gz")
     await import_database(cluster.async_client, tmp_path / "small.json.gz", "again")

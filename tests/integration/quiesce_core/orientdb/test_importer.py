@@ -109,7 +109,7 @@ async def test_invalid_name_is_rejected_before_file_is_read(cluster: InProcessCl
 
 async def test_unfinished_import_is_discarded_on_request(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = write_export(tmp_path / "x.json", build_record_json(14, 0, code="x"))
-    await cluster.async_client.create_database("x", importing=True)
+    await cluster.async_client.raw.create_database("x", importing=True)
     with raises_error(reasons.unfinished_import, match="--discard-unfinished"):
         await import_database(cluster.async_client, path, "x")
     assert (await import_database(cluster.async_client, path, "x", ImportOptions(discard_unfinished=True))).records == 1
@@ -132,7 +132,7 @@ async def test_unique_index_of_1_6_ignores_null_keys(cluster: InProcessCluster) 
     assert (
         await import_database(cluster.async_client, Path(__file__).with_name("null-keys-1.6.json"), "x")
     ).records == 2
-    await cluster.async_client.write("x", [create({"name": "Edsger"}, class_name="Person")])
+    await cluster.async_client.database("x").write([create({"name": "Edsger"}, class_name="Person")])
 
 
 @pytest.mark.parametrize(
@@ -151,7 +151,7 @@ async def test_composite_index_gets_the_defaults_of_orientdb(
     schema = SCHEMA.replace('"type":"STRING"', '"type":"STRING","collate":"ci"')
     path = write_export(tmp_path / "x.json", sections=(CLUSTERS, schema, indexes))
     await import_database(cluster.async_client, path, "x")
-    [index] = [index for index in (await cluster.async_client.database("x")).indexes if index.name == "i"]
+    [index] = [index for index in (await cluster.async_client.raw.get_definition("x")).indexes if index.name == "i"]
     assert index.nulls_ignored == nulls_ignored
     assert [(field.nulls_ignored, field.collate) for field in index.fields] == [(nulls_ignored, "default")] * 2
 
@@ -435,7 +435,7 @@ async def test_an_empty_database_is_replaced_when_the_import_is_complete(
             assert cluster.databases["x"].definition == before
 
     # The remains of an interrupted import do not stop this one.
-    await cluster.async_client.create_database("x$import", importing=True)
+    await cluster.async_client.raw.create_database("x$import", importing=True)
     path = write_export(tmp_path / "x.json", build_record_json(14, 0))
     report = await import_database(cluster.async_client, path, "x", REPLACE, progress=Seen())
     assert (report.database, list(cluster.databases)) == ("x", ["x"])

@@ -204,7 +204,7 @@ async def test_conflicting_definitions_are_rejected(
     cluster: InProcessCluster, tmp_path: Path, schema: str, says: str
 ) -> None:
     gone = SchemaChange(create_class=ClassDefinition(name="Gone", abstract=True))
-    await cluster.async_client.alter_schema("x", [gone])
+    await cluster.async_client.raw.alter_schema("x", [gone])
     indexes = INDEXES.replace('"className":"A"', '"className":"Z"') if '"Z"' in schema else '"indexes":[]'
     path = write_export(
         tmp_path / "x.json",
@@ -262,7 +262,7 @@ async def test_lost_response_is_not_a_failure(cluster: InProcessCluster, tmp_pat
 
 async def test_unfinished_merge_is_discarded_on_request(cluster: InProcessCluster, tmp_path: Path) -> None:
     path = write_export(tmp_path / "x.json", build_record_json(14, 0, code="n"))
-    await cluster.async_client.alter_schema(
+    await cluster.async_client.raw.alter_schema(
         "x", [SchemaChange(create_cluster=RecordCluster(name="a_1", importing=True))]
     )
     with raises_error(reasons.unfinished_import):
@@ -339,11 +339,13 @@ async def test_records_that_do_not_fit_their_class_are_refused(
 
 @pytest.mark.parametrize("options", ["-excludeAll -includeRecords=true", "-includeSchema=false"])
 async def test_partial_exports_add_up_to_the_database(cluster: InProcessCluster, tmp_path: Path, options: str) -> None:
-    await cluster.async_client.alter_schema("x", [SchemaChange(create_cluster=RecordCluster(id=3, name="default"))])
-    await cluster.async_client.write("x", [entries.update(15, 3, b'{"@class":"B","code":"two"}')])
+    await cluster.async_client.raw.alter_schema("x", [SchemaChange(create_cluster=RecordCluster(id=3, name="default"))])
+    await cluster.async_client.database("x").write([entries.update(15, 3, b'{"@class":"B","code":"two"}')])
     definitions, records = tmp_path / "definitions.json", tmp_path / "records.json"
-    await export_database(cluster.async_client, "x", definitions, options=parse_export_options("-includeRecords=false"))
-    await export_database(cluster.async_client, "x", records, options=parse_export_options(options))
+    await export_database(
+        cluster.async_client.raw, "x", definitions, options=parse_export_options("-includeRecords=false")
+    )
+    await export_database(cluster.async_client.raw, "x", records, options=parse_export_options(options))
     await import_database(cluster.async_client, definitions, "y")
     report = await import_database(cluster.async_client, records, "y", MERGE)
     stored = cluster.databases["y"]

@@ -64,7 +64,7 @@ class Site(InProcessCluster):
         return position, max(cluster.id for cluster in outcome.database.clusters)
 
     def list_names(self) -> list[str]:
-        return [database.name for database in self.run_with_client(lambda client: client.list_databases())]
+        return [database.name for database in self.run_with_client(lambda client: client.raw.list_databases())]
 
     def settle(self, job_id: str, number: int) -> RecoveryReport | None:
         return self.run_with_client(

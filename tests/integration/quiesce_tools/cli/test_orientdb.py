@@ -47,7 +47,7 @@ async def test_export_prints_lines_of_orientdb_manual(tmp_path: Path) -> None:
     err = io.StringIO()
     with ExitStack() as stack:
         shown = ExportProgressPrinter(Output(err=err), stack, "/temp/petshop.export", ExportOptions())
-        await export_database(cluster.async_client, "shop", tmp_path / "x.gz", progress=shown)
+        await export_database(cluster.async_client.raw, "shop", tmp_path / "x.gz", progress=shown)
     said = err.getvalue().splitlines()
     assert said[:6] == [
         "Exporting current database to: /temp/petshop.export...",

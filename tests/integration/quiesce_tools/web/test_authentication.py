@@ -12,6 +12,7 @@ import pytest
 
 from quiesce.client import AsyncClient
 from quiesce.client.admin import AsyncUsers
+from quiesce.client.raw import AsyncRawClient
 from quiesce.limits import HTTP_STRANGER_BYTES
 from quiesce.v1.access_pb2 import ROLE_READER, Token, User
 from quiesce.v1.database_pb2 import Database
@@ -36,7 +37,7 @@ async def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> WebServer:
 
     monkeypatch.setattr(AsyncUsers, "log_in", log_in)
     monkeypatch.setattr(AsyncUsers, "who_am_i", lambda _: asyncio.sleep(0, User(name="ada", roles=[ROLE_READER])))
-    monkeypatch.setattr(AsyncClient, "database", lambda *_: asyncio.sleep(0, Database()))
+    monkeypatch.setattr(AsyncRawClient, "get_definition", lambda *_: asyncio.sleep(0, Database()))
     monkeypatch.setattr(capacity, "HTTP_CONNECTIONS", 16)
     monkeypatch.setattr(authentication, "time", type("StoppedClock", (), {"monotonic": float}))
     return WebServer(AsyncClient("localhost:1", ca=create_authority(tmp_path)), "localhost:1", "localhost:2480")

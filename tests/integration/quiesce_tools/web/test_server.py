@@ -14,6 +14,7 @@ import pytest
 from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.client.admin import AsyncUsers
+from quiesce.client.raw import AsyncRawClient
 from quiesce.errors import FileUnusable, NotAllowed, UnknownDatabase
 from quiesce.limits import HTTP_BODY_BYTES, HTTP_SESSION_S, HTTP_SESSIONS
 from quiesce.v1.database_pb2 import Database
@@ -98,7 +99,7 @@ async def test_response_does_not_reveal_whether_a_database_exists(
     async def no_database(_: AsyncClient, name: str) -> Database:
         raise UnknownDatabase(database=name)
 
-    monkeypatch.setattr(AsyncClient, "database", no_database)
+    monkeypatch.setattr(AsyncRawClient, "get_definition", no_database)
     unknown = await send_request(server, "GET", "/connect/unknown", LOGGED_IN)
     assert (unknown.status, unknown.error) == (401, "401 Unauthorized.")
 
@@ -168,7 +169,7 @@ async def test_the_status_page_has_its_own_session(
 
 
 async def test_internal_error_shows_no_details(server: WebServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(AsyncClient, "list_databases", lambda _: 1 / 0)
+    monkeypatch.setattr(AsyncRawClient, "list_databases", lambda _: 1 / 0)
     answer = await send_request(server, "GET", "/listDatabases")
     assert answer.status == 500
     assert "log of `quiesce web`" in answer.error

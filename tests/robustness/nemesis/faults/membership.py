@@ -48,7 +48,7 @@ class ReplaceNode(Fault):
 
     async def _replace(self, field: FaultContext) -> None:
         addresses = [field.nodes.addresses[node] for node in field.nodes.ids if node != self._new]
-        async with AsyncClient(addresses, timeout_s=5, name="members") as client:
+        async with AsyncClient(addresses, timeout=5, name="members") as client:
             admin = client.admin
             address = field.nodes.addresses[self._new]
             await self._insist("adding", lambda: admin.add_node(self._new, address), field)

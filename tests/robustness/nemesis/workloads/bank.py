@@ -51,9 +51,9 @@ class Bank:
         """Create the database and its accounts."""
         await client.create_database(self.database)
         classes = [ClassDefinition(name="Account"), ClassDefinition(name="Transfer")]
-        await client.alter_schema(self.database, [SchemaChange(create_class=one) for one in classes])
+        await client.raw.alter_schema(self.database, [SchemaChange(create_class=one) for one in classes])
         new = [create({"balance": BALANCE}, class_name="Account") for _ in range(ACCOUNTS)]
-        answer = await client.write(self.database, new)
+        answer = await client.database(self.database).write(new)
         self.accounts = [record.rid for record in answer]
         self.opened = answer.log_index
 

@@ -78,7 +78,7 @@ class KeyPool:
         """
         while len(self._in_use) < _IN_USE:
             value = f"new/{len(self.all)}"
-            answer = await client.write(DATABASE, [create({"value": value}, class_name=CLASS)])
+            answer = await client.database(DATABASE).write([create({"value": value}, class_name=CLASS)])
             key = RegisterKey(answer[0].rid, value, answer.log_index, self._world.recorder)
             self.all.append(key)
             self._in_use.append(key)

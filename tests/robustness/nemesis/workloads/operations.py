@@ -46,9 +46,9 @@ class OperatorWorkload:
     async def prepare(self, client: AsyncClient) -> None:
         await client.create_database(_DATABASE)
         for statement in ("CREATE CLASS Item", "CREATE PROPERTY Item.number INTEGER"):
-            await client.command(_DATABASE, statement)
+            await client.database(_DATABASE).command(statement)
         items = [{"number": number} for number in range(_RECORDS)]
-        await client.command(_DATABASE, "INSERT INTO Item CONTENT :items", items=items)
+        await client.database(_DATABASE).command("INSERT INTO Item CONTENT :items", {"items": items})
 
     async def operate(self, faults: asyncio.Task[None]) -> None:
         """Work until the faults have ended. Then drop what failed imports have left, which no client can read."""
@@ -60,9 +60,9 @@ class OperatorWorkload:
                 await self._run(kind, command)
             if faults.done():
                 break
-        async with AsyncClient(self._world.addresses, timeout_s=60) as client:
-            visible = {database.name for database in await client.list_databases()}
-            for name in {database.name for database in await client.list_databases(all=True)} - visible - {SYSTEM}:
+        async with AsyncClient(self._world.addresses, timeout=60) as client:
+            visible = {database.name for database in await client.raw.list_databases()}
+            for name in {database.name for database in await client.raw.list_databases(all=True)} - visible - {SYSTEM}:
                 recorder.note(f"operator: database {name} is unfinished")
                 await self._run("drop", f"databases drop {name} --yes")
 

@@ -81,9 +81,9 @@ class PaymentWorkload:
         database = f"ledger-{uuid.uuid4().hex[:8]}"
         await client.create_database(database)
         for statement in _SCHEMA:
-            await client.command(database, statement)
+            await client.database(database).command(statement)
         accounts = [{"name": name, "balance": BALANCE} for name in range(ACCOUNTS)]
-        await client.command(database, "INSERT INTO Account CONTENT :accounts", accounts=accounts)
+        await client.database(database).command("INSERT INTO Account CONTENT :accounts", {"accounts": accounts})
         self._ledgers.append(Ledger(database, self._world.recorder))
 
     async def _pay(self, name: str, pay: Callable[..., Awaitable[None]]) -> None:
@@ -117,7 +117,7 @@ class PaymentWorkload:
                 ledger = self._ledgers[-1]
                 acknowledged = ledger.list_acknowledged()
                 try:
-                    async with client.transaction(ledger.database) as tx:
+                    async with client.database(ledger.database).transaction() as tx:
                         rows = [row for target in ("V", "E") async for row in tx.query(f"SELECT FROM {target}")]
                 except NotApplied as error:
                     recorder.count("sql audit", "failed")
@@ -192,21 +192,18 @@ async def _run_backup(backups: AsyncBackups, database: str) -> Job:
 
 
 async def _pay_by_script(client: AsyncClient, database: str, **parameters: int) -> None:
-    await client.command(database, _SCRIPT, **parameters)
+    await client.database(database).command(_SCRIPT, parameters)
 
 
 async def _pay_in_block(
     client: AsyncClient, database: str, *, payer: int, payee: int, amount: int, number: int
 ) -> None:
-    async with client.transaction(database) as tx:
-        accounts = {row["name"]: row async for row in tx.query("SELECT FROM Account WHERE name IN ?", [payer, payee])}
+    async with client.database(database).transaction() as tx:
+        accounts = {row["name"]: row async for row in tx.query("SELECT FROM Account WHERE name IN ?", [[payer, payee]])}
         # The program computes the balances, so only the version checks of the commit prevent a lost update.
         for name, change in ((payer, -amount), (payee, amount)):
-            await tx.command("UPDATE ? SET balance = ?", accounts[name], accounts[name]["balance"] + change)
+            await tx.command("UPDATE ? SET balance = ?", [accounts[name], accounts[name]["balance"] + change])
         await tx.command(
             "CREATE EDGE Payment FROM ? TO ? SET number = ?, amount = ?",
-            accounts[payer],
-            accounts[payee],
-            number,
-            amount,
+            [accounts[payer], accounts[payee], number, amount],
         )

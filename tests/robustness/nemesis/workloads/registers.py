@@ -35,7 +35,7 @@ class RegisterWorkload:
 
     async def prepare(self, client: AsyncClient) -> None:
         await client.create_database(DATABASE)
-        await client.alter_schema(DATABASE, [SchemaChange(create_class=ClassDefinition(name=CLASS))])
+        await client.raw.alter_schema(DATABASE, [SchemaChange(create_class=ClassDefinition(name=CLASS))])
         await self._ring.fill(client)
 
     def clients(self) -> Iterator[Coroutine[Any, Any, None]]:

@@ -131,7 +131,7 @@ class BankWorkload:
 
 
 async def _all(client: AsyncClient, database: str) -> list[ScanResponse]:
-    return [ScanResponse.FromString(batch) async for batch in client.scan_packed(database)]
+    return [ScanResponse.FromString(batch) async for batch in client.raw.scan_packed(database)]
 
 
 async def _transfer(bank: Bank, way: WorkloadClient, rng: Random) -> tuple[str, int]:

@@ -76,7 +76,7 @@ class UniqueKeyWorkload:
             algorithm="CELL_BTREE",
         )
         made = ClassDefinition(name="Number", properties=[number])
-        await client.alter_schema(DATABASE, [SchemaChange(create_class=made), SchemaChange(create_index=unique)])
+        await client.raw.alter_schema(DATABASE, [SchemaChange(create_class=made), SchemaChange(create_index=unique)])
 
     def clients(self) -> Iterator[Coroutine[Any, Any, None]]:
         for way, count in _CLIENTS.items():

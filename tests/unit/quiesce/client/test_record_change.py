@@ -1,4 +1,4 @@
-"""client.change: what is written, and what is not, when other writes come in between and answers are lost."""
+"""Database.change: what is written, and what is not, when other writes come in between and answers are lost."""
 
 from __future__ import annotations
 
@@ -23,19 +23,20 @@ class SingleRecordClient:
     """A client of a cluster with one record. `troubles` happen to its writes, one after the other."""
 
     def __init__(self, **fields: object) -> None:
+        self.name = "d"
         self.timeout_s = 10.0
         self.record: Record | None = Record(
             ADA, 1, RecordKind.DOCUMENT, encode_document({"@class": "Person", **fields})
         )
         self.troubles: list[Trouble] = []
 
-    async def get(self, _database: str, ids: Iterable[RID], *, timeout_s: float) -> GetResult:
+    async def get(self, ids: Iterable[RID], *, timeout: float) -> GetResult:
         assert list(ids) == [ADA]
-        assert 0 < timeout_s <= self.timeout_s
+        assert 0 < timeout <= self.timeout_s
         return GetResult(1, [] if self.record is None else [self.record])
 
-    async def write(self, _database: str, operations: Sequence[Operation], *, timeout_s: float) -> WriteResult:
-        assert 0 < timeout_s <= self.timeout_s
+    async def write(self, operations: Sequence[Operation], *, timeout: float) -> WriteResult:
+        assert 0 < timeout <= self.timeout_s
         if self.troubles:
             self.troubles.pop(0)(self)
         [operation] = operations
@@ -71,7 +72,7 @@ def do_nothing(_cluster: SingleRecordClient) -> None:
 
 
 async def change(cluster: SingleRecordClient, function: Callable[[Document], Any]) -> Record:
-    step = RecordChange(cluster, "d", ADA, function, None)  # type: ignore[arg-type]
+    step = RecordChange(cluster, ADA, function, cluster.timeout_s)  # type: ignore[arg-type]
     while step.record is None:
         await step.write_if_unchanged(step.function(await step.read_document()))
     return step.record
@@ -142,7 +143,7 @@ async def test_a_lost_write_that_may_be_applied_is_not_repeated(later: Trouble) 
         calls += 1
         return count(document)
 
-    step = RecordChange(cluster, "d", ADA, counting, None)  # type: ignore[arg-type]
+    step = RecordChange(cluster, ADA, counting, cluster.timeout_s)  # type: ignore[arg-type]
     await step.write_if_unchanged(step.function(await step.read_document()))
     later(cluster)
     with pytest.raises(OutcomeUnknown):
@@ -161,7 +162,7 @@ async def test_conflicts_end_with_the_timeout() -> None:
 @in_virtual_time
 async def test_a_slow_function_writes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = SingleRecordClient(count=1)
-    step = RecordChange(cluster, "d", ADA, count, None)  # type: ignore[arg-type]
+    step = RecordChange(cluster, ADA, count, cluster.timeout_s)  # type: ignore[arg-type]
     document = await step.read_document()
     later_s = time.monotonic() + 10
     monkeypatch.setattr(time, "monotonic", lambda: later_s)

@@ -19,33 +19,36 @@ ADA = RID(9, 1)
 @pytest.fixture(scope="module")
 def client() -> Client:
     """A client that never finds a node: wrong arguments are refused before a request is sent."""
-    return Client("127.0.0.1:1", timeout_s=0.1)
+    return Client("127.0.0.1:1", timeout=0.1)
 
 
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (lambda c: c.get("", [ADA]), "`database` must be the name of a database, not the str ''"),
-        (lambda c: c.get("d", ADA), "`ids` must be a list of RIDs, not the RID #9:1"),
-        (lambda c: c.get("d", ["#9:1"]), r"`ids\[0\]` must be a RID, such as .*, not the str '#9:1'"),
-        (lambda c: c.get("d", [RID(9, True)]), r"`ids\[0\]` must be a RID with a position between 0 and"),
+        (lambda c: c.database("").get([ADA]), "`database` must be the name of a database, not the str ''"),
+        (lambda c: c.database("d").get(ADA), "`ids` must be a list of RIDs, not the RID #9:1"),
+        (lambda c: c.database("d").get(["#9:1"]), r"`ids\[0\]` must be a RID, such as .*, not the str '#9:1'"),
+        (lambda c: c.database("d").get([RID(9, True)]), r"`ids\[0\]` must be a RID with a position between 0 and"),
         (
-            lambda c: c.get("d", [RID(1 << 20, 1)]),
+            lambda c: c.database("d").get([RID(1 << 20, 1)]),
             r"`ids\[0\]` must be a RID with a record cluster between 0 and 32767",
         ),
-        (lambda c: c.get("d", [ADA], min_index=-1), "`min_index` must be a whole number from 0 .* not the int -1"),
-        (lambda c: c.get("d", [ADA], timeout_s="1"), "`timeout_s` must be a number of seconds above 0"),
-        (lambda c: c.scan("d", limit=1.5), "`limit` must be a whole number .* not the float 1.5"),
-        (lambda c: c.scan("d", cluster=1 << 70), "`cluster` must be a whole number"),
-        (lambda c: c.scan("d" * 5000), "`database` must be .* at most 4096 characters, not the str 'd{59}…"),
-        (lambda c: c.lookup("d", "i", ["Ada"]), r"`keys\[0\]` must be a list of values"),
-        (lambda c: c.query("d", ""), "`statement` must be the text of a statement"),
-        (lambda c: c.command(None, "DELETE FROM V"), "`database` must be the name of a database, not None"),
-        (lambda c: c.write("d", [{"name": "Ada"}]), r"`operations\[0\]` must be an operation"),
-        (lambda c: c.change("d", ADA, {"name": "Ada"}), "`function` must be a function"),
-        (lambda c: c.create_class("d", "C", properties=["a"]), "`properties` must be a dict"),
-        (lambda c: c.create_index("d", "C", "name"), "`fields` must be a list of names of fields"),
-        (lambda c: c.alter_schema("d", ["CREATE CLASS C"]), "`changes` must be"),
+        (
+            lambda c: c.database("d").get([ADA], min_index=-1),
+            "`min_index` must be a whole number from 0 .* not the int -1",
+        ),
+        (lambda c: c.database("d").get([ADA], timeout="1"), "`timeout` must be a number of seconds above 0"),
+        (lambda c: c.database("d").scan(limit=1.5), "`limit` must be a whole number .* not the float 1.5"),
+        (lambda c: c.database("d").scan(cluster=1 << 70), "`cluster` must be a whole number"),
+        (lambda c: c.database("d" * 5000), "`database` must be .* at most 4096 characters, not the str 'd{59}…"),
+        (lambda c: c.database("d").lookup("i", ["Ada"]), r"`keys\[0\]` must be a list of values"),
+        (lambda c: c.database("d").query(""), "`statement` must be the text of a statement"),
+        (lambda c: c.database(None).command("DELETE FROM V"), "`database` must be the name of a database, not None"),
+        (lambda c: c.database("d").write([{"name": "Ada"}]), r"`operations\[0\]` must be an operation"),
+        (lambda c: c.database("d").change(ADA, {"name": "Ada"}), "`function` must be a function"),
+        (lambda c: c.database("d").create_class("C", properties=["a"]), "`properties` must be a dict"),
+        (lambda c: c.database("d").create_index("C", "name"), "`fields` must be a list of names of fields"),
+        (lambda c: c.raw.alter_schema("d", ["CREATE CLASS C"]), "`changes` must be"),
         (lambda c: c.admin.remove_node("node 2"), "`node_id` must be a whole number .* not the str 'node 2'"),
         (lambda _: create("Ada", class_name="P"), "`document` must be a dict"),
         (lambda _: create({}, class_name="P", position="1"), "`position` must be a whole number"),

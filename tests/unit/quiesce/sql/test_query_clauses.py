@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from quiesce import reasons
-from quiesce.client.statements import ClientView
+from quiesce.client.sql.statements import ClientView
 from quiesce.errors import ErrorKind, InvalidRequest, InvalidStatement, StatementNotSupported, UnfitValue
 from quiesce.sql.expressions import evaluation
 from quiesce.sql.formatting import format_select

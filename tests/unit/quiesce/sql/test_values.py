@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from quiesce.client.statements import ClientView
+from quiesce.client.sql.statements import ClientView
 from quiesce.errors import InvalidRequest, InvalidStatement, ReadTooLarge, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, Instant, LinkBag, Long, Short
 from quiesce.sql.expressions.aggregates import Aggregate

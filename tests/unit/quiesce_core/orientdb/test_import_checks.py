@@ -326,7 +326,7 @@ async def test_export_counts_omitted_records(tmp_path: Path) -> None:
     names = {0: "internal", 1: "index", 4: "notes", 5: "drafts"}
     add_database(cluster, "x", records, [RecordCluster(id=number, name=name) for number, name in names.items()])
     options = ExportOptions(exclude_clusters=frozenset({"drafts"}))
-    report = await export_database(cluster.async_client, "x", tmp_path / "x.json.gz", options=options)
+    report = await export_database(cluster.async_client.raw, "x", tmp_path / "x.json.gz", options=options)
     assert report.left_out == {"internal": 2, "drafts": 1}
     assert [note for note in report.notes if "no import takes" in note] == [
         "no import takes the records of the cluster `internal`, because it is OrientDB's own",

@@ -497,7 +497,7 @@ async def test_links_are_remapped_in_export_for_another_version(tmp_path: Path, 
     cluster, path = InProcessCluster(), tmp_path / "x.json"
     await import_database(cluster.async_client, CASES / "links-cluster4-1.7.json", "x")
     options = ExportOptions(engine=ENGINES["2.2"], security=security)
-    await export_database(cluster.async_client, "x", path, options=options, gzip=False)
+    await export_database(cluster.async_client.raw, "x", path, options=options, gzip=False)
     [target, record] = [one for one in json.loads(path.read_text())["records"] if one.get("@class") == "A"]
     rid = target["@rid"]
     # Clusters 4 and 5 are those of roles and users there.

@@ -30,11 +30,14 @@ class SlowCluster:
         self._applier = asyncio.Lock()
         self._random = Random(1)
 
-    async def write(self, _database: str, _operations: object, *, timeout_s: float) -> None:
-        async with asyncio.timeout(timeout_s):
+    def database(self, _name: str) -> SlowCluster:
+        return self
+
+    async def write(self, _operations: object, *, timeout: float) -> None:
+        async with asyncio.timeout(timeout):
             while True:
                 with suppress_errors(reasons.user_throttled):
-                    return await self._pacer.propose("", self._apply, size=1, timeout_s=timeout_s, alone=False)
+                    return await self._pacer.propose("", self._apply, size=1, timeout_s=timeout, alone=False)
                 await asyncio.sleep(self._random.uniform(0.5, 0.75))
 
     async def _apply(self, _timeout_s: float) -> None:

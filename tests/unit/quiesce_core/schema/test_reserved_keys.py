@@ -181,7 +181,7 @@ def database_with(body: bytes, kind: record_pb2.RecordKind.ValueType = DOCUMENT)
 
 async def copy_by_export(cluster: InProcessCluster, path: Path) -> tuple[bytes, ExportReport]:
     """Export the database `source` and import it. Return the body of its record after that."""
-    report = await export_database(cluster.async_client, "source", path, gzip=False)
+    report = await export_database(cluster.async_client.raw, "source", path, gzip=False)
     await import_database(cluster.async_client, path, "copy")
     return cluster.databases["copy"].records[4, 0].body, report
 
@@ -212,7 +212,7 @@ async def run_readers(body: bytes, folder: Path) -> bytes:
     await import_database(None, folder / "export.json", "copy", ImportOptions(dry_run=True))
     # Record cluster 4 gets another id in both of these, so all links are rewritten.
     await import_database(cluster.async_client, folder / "export.json", "copy", ImportOptions(merge=True))
-    await export_database(cluster.async_client, "source", folder / "old.json", options=OLD_ENGINE)
+    await export_database(cluster.async_client.raw, "source", folder / "old.json", options=OLD_ENGINE)
     await import_database(None, folder / "old.json", "old", ImportOptions(dry_run=True))
     return copied
 
@@ -265,7 +265,7 @@ async def test_a_record_whose_escapes_exceed_the_size_limit_is_imported(
 async def test_a_flat_record_that_is_no_longer_text_is_exported_as_a_blob(tmp_path: Path) -> None:
     cluster = database_with(b"\xff", BLOB)
     section = PreserveSection(section="flatRecords", json=b'["#4:0"]')
-    await cluster.async_client.alter_schema("source", [SchemaChange(preserve=section)])
+    await cluster.async_client.raw.alter_schema("source", [SchemaChange(preserve=section)])
     assert (await copy_by_export(cluster, tmp_path / "export.json"))[0] == b"\xff"
 
 

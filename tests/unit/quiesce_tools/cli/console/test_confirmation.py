@@ -32,7 +32,11 @@ SHOP = Database(
 class FakeClient:
     """A client whose cluster has one database."""
 
-    def database(self, name: str) -> Database:
+    @property
+    def raw(self) -> FakeClient:
+        return self
+
+    def get_definition(self, name: str) -> Database:
         if name != SHOP.name:
             raise errors.UnknownDatabase(database=name)
         return SHOP

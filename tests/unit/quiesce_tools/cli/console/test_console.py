@@ -136,7 +136,11 @@ class FakeClient:
     def close(self) -> None:
         self.closed = True
 
-    def database(self, name: str) -> Database:
+    @property
+    def raw(self) -> FakeClient:
+        return self
+
+    def get_definition(self, name: str) -> Database:
         if name not in self._databases:
             raise UnknownDatabase(database=name)
         return Database(name=name)
@@ -146,7 +150,7 @@ class FakeClient:
         return Database(name=name)
 
     def drop_database(self, name: str) -> None:
-        self.database(name)
+        self.get_definition(name)
         self._databases.remove(name)
 
     def list_databases(self) -> list[Database]:

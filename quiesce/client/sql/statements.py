@@ -22,7 +22,7 @@ from quiesce import reasons
 from quiesce.client.calls import CallDispatcher, RetryState, is_outcome_ambiguous
 from quiesce.client.connections import Connection, Request, Response
 from quiesce.client.results import WriteResult
-from quiesce.client.single_reads import KnownDefinition, SingleRead, ViewNeeded, may_need_one_read
+from quiesce.client.sql.single_reads import KnownDefinition, SingleRead, ViewNeeded, may_need_one_read
 from quiesce.errors import ClusterReplaced, QuiesceError, ServerOverloaded, is_error
 from quiesce.indexing import KeyInterval
 from quiesce.limits import INDEX_PAGE_ENTRIES, INDEX_RANGES, MESSAGE_BYTES
@@ -68,9 +68,9 @@ class CoroutineRunner(Protocol):
 
 
 class StatementClient(Protocol):
-    """The part of AsyncClient that a statement uses."""
+    """The part of AsyncRawClient that a statement uses."""
 
-    _definitions: dict[str, KnownDefinition]
+    definitions: dict[str, KnownDefinition]
 
     async def write(
         self,
@@ -87,12 +87,11 @@ class StatementClient(Protocol):
     async def alter_schema(self, name: str, changes: Sequence[SchemaChange]) -> Database:
         """Apply all changes to the schema of a database, or none."""
 
-    async def database(self, name: str) -> Database:
-        """Return the definition of a database."""
+    async def open_view(self, database: str) -> NodeView:
+        """Open the current state of a database."""
 
-    async def _open_view(self, database: str) -> NodeView: ...
-
-    async def _read_without_view(self, select_method: Any, request: Any) -> Any: ...
+    async def read_without_view(self, select_method: Any, request: Any) -> Any:
+        """Send the only read of a query."""
 
 
 def execute_query(
@@ -103,15 +102,15 @@ def execute_query(
     values: Sequence[Any] = (),
     named_values: Mapping[str, Any] | None = None,
 ) -> Generator[Row]:
-    """Parse a query, and return its rows. AsyncClient.query describes the arguments and errors."""
+    """Parse a query, and return its rows. AsyncDatabase.query describes the arguments and errors."""
     access, select = ClientDatabase(client, loop, database), parse_argument(statement, values, named_values)
     rows_of_view = run_query(access, select)
-    definition = client._definitions.get(database)  # noqa: SLF001  one library
+    definition = client.definitions.get(database)
     if definition is None or not isinstance(select, Select) or not may_need_one_read(select):
         return rows_of_view
 
     def try_single_read() -> Generator[Row]:
-        read = SingleRead(definition, client._read_without_view)  # noqa: SLF001
+        read = SingleRead(definition, client.read_without_view)
         view = ClientView(definition.schema, read, loop)
         rows: Iterable[Row]
         try:
@@ -131,12 +130,25 @@ def execute_command(
     values: Sequence[Any] = (),
     named_values: Mapping[str, Any] | None = None,
 ) -> CommandResult:
-    """Parse and run a statement that changes something, or a script. AsyncClient.command has the details."""
+    """Parse and run a statement that changes something, or a script. AsyncDatabase.command has the details."""
     if isinstance(statement, str) and is_script(statement):
         statements = parse_script(statement, Parameters(values, named_values))
         check_script(statements)
         return run_script(ClientDatabase(client, loop, database), statements)
     return run_command(ClientDatabase(client, loop, database), parse_argument(statement, values, named_values))
+
+
+def split_parameters(parameters: arguments.SqlParameters | None) -> tuple[Sequence[Any], Mapping[str, Any]]:
+    """Return the values of `?` and the values of `:name` in the argument `parameters` of a client."""
+    if parameters is None:
+        return (), {}
+    if isinstance(parameters, Mapping):
+        return (), parameters
+    # A set has no order, and the others are single values, although Python can iterate over them.
+    if isinstance(parameters, str | bytes | bytearray | RID | set | frozenset) or not isinstance(parameters, Iterable):
+        expected = 'a list for `?`, such as ["Ada"], or a dict for `:name`, such as {"name": "Ada"}'
+        raise arguments.build_argument_error("parameters", expected, parameters)
+    return list(parameters), {}
 
 
 def parse_argument(statement: object, values: Sequence[Any], named_values: Mapping[str, Any] | None) -> object:
@@ -296,7 +308,7 @@ class ClientDatabase:
     @contextmanager
     def open_view(self) -> Iterator[ClientView]:
         """Open the current state for reading."""
-        node_view = self._loop.run(self._client._open_view(self._name))  # noqa: SLF001  one library
+        node_view = self._loop.run(self._client.open_view(self._name))
         self._open_views.add(node_view)
         try:
             if self._cluster_id not in ("", node_view.cluster_id):

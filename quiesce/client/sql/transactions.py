@@ -6,12 +6,20 @@ import asyncio
 import threading
 from collections.abc import AsyncGenerator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Self, TypeVar
+from typing import Self, TypeVar
 
 from quiesce import reasons
-from quiesce.client.statements import ClientDatabase, CoroutineRunner, StatementClient, StatementThread, parse_argument
+from quiesce.client.sql.statements import (
+    ClientDatabase,
+    CoroutineRunner,
+    StatementClient,
+    StatementThread,
+    parse_argument,
+    split_parameters,
+)
 from quiesce.errors import InvalidRequest
 from quiesce.records import RID
+from quiesce.records.arguments import SqlParameters
 from quiesce.sql.execution import CommandResult, WriteStatement
 from quiesce.sql.rows import Row
 from quiesce.sql.scripts import ScriptSession
@@ -48,14 +56,14 @@ class Transaction:
                 self._session.execute(Commit())
             self._session.close()
 
-    def query(self, statement: str | Select, /, *values: Any, **parameters: Any) -> Iterator[Row]:
-        """Run a SELECT, and return its rows, at most 100,000. The arguments are those of `Client.query`."""
-        select = parse_argument(statement, values, parameters)
+    def query(self, statement: str | Select, parameters: SqlParameters | None = None) -> Iterator[Row]:
+        """Run a SELECT, and return its rows, at most 100,000. The arguments are those of `Database.query`."""
+        select = parse_argument(statement, *split_parameters(parameters))
         if not isinstance(select, Select):
             raise InvalidRequest(detail="`query` takes a SELECT; use `command` for statements that change something")
         return iter(self._execute(select).rows)
 
-    def command(self, statement: str | WriteStatement, /, *values: Any, **parameters: Any) -> CommandResult:
+    def command(self, statement: str | WriteStatement, parameters: SqlParameters | None = None) -> CommandResult:
         """Run a statement that changes records, or LET. If it fails, it has no effect, and the transaction continues.
 
         The new records in the result have temporary ids. The commit gives these rows their final ids and fields.
@@ -64,7 +72,7 @@ class Transaction:
             InvalidTransaction: the statement changes the schema.
             BatchTooLarge: the transaction would change more than 10,000 records or 16 MiB.
         """
-        change = parse_argument(statement, values, parameters)
+        change = parse_argument(statement, *split_parameters(parameters))
         if not isinstance(change, WriteStatement | Let):
             raise InvalidRequest(
                 detail="`command` takes a statement that changes records. Use `query` for a SELECT; the end of the "
@@ -115,14 +123,16 @@ class AsyncTransaction:
         finally:
             self._close()
 
-    async def query(self, statement: str | Select, /, *values: Any, **parameters: Any) -> AsyncGenerator[Row, None]:
+    async def query(
+        self, statement: str | Select, parameters: SqlParameters | None = None
+    ) -> AsyncGenerator[Row, None]:
         """Yield the rows of a SELECT, as described in Transaction.query."""
-        for row in await self._run_in_thread(lambda: self._transaction.query(statement, *values, **parameters)):
+        for row in await self._run_in_thread(lambda: self._transaction.query(statement, parameters)):
             yield row
 
-    async def command(self, statement: str | WriteStatement, /, *values: Any, **parameters: Any) -> CommandResult:
+    async def command(self, statement: str | WriteStatement, parameters: SqlParameters | None = None) -> CommandResult:
         """Run a statement that changes records, as described in Transaction.command."""
-        return await self._run_in_thread(lambda: self._transaction.command(statement, *values, **parameters))
+        return await self._run_in_thread(lambda: self._transaction.command(statement, parameters))
 
     async def rollback(self) -> None:
         """Discard all changes, and end the transaction."""

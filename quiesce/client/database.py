@@ -1,0 +1,401 @@
+"""The handle of one database: its records, SQL, transactions and schema."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from quiesce.client import schema
+from quiesce.client.raw import AsyncRawClient, to_read_consistency
+from quiesce.client.record_change import ChangeFunction, RecordChange
+from quiesce.client.results import AsyncScan, GetResult, LookupResult, WriteResult
+from quiesce.client.watch import WatchEvent, build_watch_request, stream_events
+from quiesce.limits import MESSAGE_BYTES
+from quiesce.records import RID, Record, arguments, encode_key
+from quiesce.records.arguments import Duration, SqlParameters
+from quiesce.records.changes import WatchToken
+from quiesce.rpc.method import Idempotency
+from quiesce.v1 import record_pb2
+from quiesce.v1.database_pb2 import SchemaChange
+from quiesce.v1.record_pb2 import Operation
+
+if TYPE_CHECKING:
+    from quiesce.client.sql.transactions import AsyncTransaction
+    from quiesce.sql.execution import CommandResult, WriteStatement
+    from quiesce.sql.rows import Row
+    from quiesce.sql.syntax import Select
+
+
+class AsyncDatabase:
+    """One database of a cluster."""
+
+    def __init__(self, raw: AsyncRawClient, name: str) -> None:
+        self._raw = raw
+        self.name = arguments.check_database_name(name)
+
+    def __repr__(self) -> str:
+        return f"AsyncDatabase({self.name!r})"
+
+    # --- records
+
+    async def get(
+        self,
+        ids: Iterable[RID],
+        *,
+        stale: bool = False,
+        min_index: int = 0,
+        timeout: Duration | None = None,
+    ) -> GetResult:
+        """Read records, all as of one log index. Records that do not exist are missing in the answer.
+
+        Args:
+            ids: the records, 10,000 at most.
+            stale: accept the current state of any serving node, which may lack the latest writes.
+            min_index: the answer must include at least the log up to this index, such as the index of a write or of
+                another read.
+            timeout: the time for this call (default: the client's timeout).
+        """
+        request = arguments.build_message(
+            record_pb2.GetRequest,
+            database=self.name,
+            ids=[
+                arguments.check_record_id(f"ids[{index}]", rid).to_proto()
+                for index, rid in enumerate(arguments.check_list("ids", ids, "RIDs"))
+            ],
+            consistency=to_read_consistency(stale),
+            min_index=min_index,
+            max_response_bytes=MESSAGE_BYTES,
+        )
+        attempts = self._raw.calls.new_retry_state(
+            "the read", Idempotency.READ_ONLY, self._raw.resolve_timeout(timeout)
+        )
+        if not stale:
+            await self._raw.writes.wait_until_settled(attempts)
+        response = await self._raw.calls.call_with_retries(lambda node: node.get, request, attempts)
+        return GetResult(response.index, map(Record.from_proto, response.records))
+
+    async def lookup(
+        self,
+        index_name: str,
+        keys: Sequence[Sequence[Any]],
+        *,
+        limit: int = 0,
+        stale: bool = False,
+        min_index: int = 0,
+        timeout: Duration | None = None,
+    ) -> LookupResult:
+        """Find records by the keys of an index.
+
+        Args:
+            index_name: the name of the index.
+            keys: each key is a sequence with one value for each field of the index.
+            limit: the maximum number of records for each key; 0: the server's limit.
+            stale: accept the current state of any serving node, which may lack the latest writes.
+            min_index: as in `get`.
+            timeout: the time for this call (default: the client's timeout).
+
+        Returns:
+            The records found for each key, in the order of the keys.
+        """
+        request = arguments.build_message(
+            record_pb2.LookupRequest,
+            database=self.name,
+            index_name=arguments.check_text("index_name", index_name, "the name of an index"),
+            keys=[
+                encode_key(arguments.check_index_key(f"keys[{index}]", key))
+                for index, key in enumerate(arguments.check_list("keys", keys, 'keys, such as [["Ada"]]'))
+            ],
+            consistency=to_read_consistency(stale),
+            limit=limit,
+            min_index=min_index,
+            max_response_bytes=MESSAGE_BYTES,
+        )
+        attempts = self._raw.calls.new_retry_state(
+            "the lookup", Idempotency.READ_ONLY, self._raw.resolve_timeout(timeout)
+        )
+        if not stale:
+            await self._raw.writes.wait_until_settled(attempts)
+        response = await self._raw.calls.call_with_retries(lambda node: node.lookup, request, attempts)
+        return LookupResult(response)
+
+    def scan(
+        self,
+        *,
+        class_name: str | None = None,
+        cluster: int | None = None,
+        stale: bool = False,
+        min_index: int = 0,
+        after: RID | None = None,
+        limit: int = 0,
+        resume: bool = False,
+        timeout: Duration | None = None,
+    ) -> AsyncScan:
+        """Read the records of a class with its subclasses, of a record cluster, or of the whole database, one by one.
+
+        The records are ordered by their ids, and all are as of one log index: `log_index` of the returned iterator.
+
+        Args:
+            class_name: the name of a class. Without it and `cluster`, the scan covers the whole database.
+            cluster: the id of a record cluster.
+            stale: accept the current state of any serving node, which may lack the latest writes.
+            min_index: as in `get`.
+            after: continue after this record.
+            limit: the maximum number of records; 0: no limit.
+            resume: if the node fails during the scan, continue on another node, which may return a later state.
+                Without this, a scan that breaks after its first records raises NoAnswer.
+            timeout: the time to wait for each part of the answer (default: the client's timeout).
+        """
+        return AsyncScan(
+            self._raw.scan_packed(
+                self.name,
+                class_name=class_name,
+                cluster=cluster,
+                stale=stale,
+                min_index=min_index,
+                after=after,
+                limit=limit,
+                resume=resume,
+                timeout_s=self._raw.resolve_timeout(timeout),
+            )
+        )
+
+    async def write(
+        self,
+        operations: Sequence[Operation],
+        *,
+        timeout: Duration | None = None,
+    ) -> WriteResult:
+        """Apply operations (of `quiesce.records`) as one transaction: all of them, or none.
+
+        Up to 1,024 writes may run at the same time; further writes wait. The cluster decides the order of concurrent
+        writes.
+
+        Args:
+            operations: 10,000 at most, for example `[create({"name": "Ada"}, class_name="Person")]`.
+            timeout: the time for the whole call (default: the client's timeout).
+
+        Returns:
+            The id and the version of each operation's record, in order, and the log index of the write as `log_index`.
+
+        Raises:
+            StaleVersion, DuplicateKey, ConstraintViolated, UnknownRecord, ...: nothing was applied.
+            OutcomeUnknown: it may or may not have been applied.
+        """
+        return await self._raw.write(self.name, operations, timeout_s=self._raw.resolve_timeout(timeout))
+
+    async def change(self, rid: RID, function: ChangeFunction, *, timeout: Duration | None = None) -> Record:
+        """Change a record with a function, without losing the changes of other clients.
+
+        The function gets the fields of the record as a dict, and returns all new fields. If another client changes the
+        record in the meantime, the client reads it again, and calls the function again. So the function must not have
+        effects of its own. Nothing is written if it returns None or leaves the fields as they are.
+
+        Args:
+            rid: the record.
+            function: for example `lambda person: {**person, "born": 1815}`.
+            timeout: the time for the whole call (default: the client's timeout).
+
+        Returns:
+            The record after the change.
+
+        Raises:
+            UnknownRecord: the record does not exist, or was deleted in the meantime.
+            StaleVersion: other clients have changed the record again and again, until the timeout.
+            NotApplied: nothing was written, for one of these or other reasons.
+            OutcomeUnknown: the change may or may not have been applied. It was not applied twice.
+        """
+        change = RecordChange(self, rid, function, self._raw.resolve_timeout(timeout))
+        while change.record is None:
+            await change.write_if_unchanged(change.function(await change.read_document()))
+        return change.record
+
+    def watch(
+        self, *, after: WatchToken | str | None = None, progress: bool = False
+    ) -> AsyncGenerator[WatchEvent, None]:
+        """Yield the committed transactions of a database: in order, each once, and none is left out.
+
+        The change log must be on. If a node fails, the watch continues on another one. To follow a database from a
+        known state, scan it, and pass `watch_token` of the scan as `after`. Repeat both if an event has `rescan`.
+
+        Args:
+            after: the `token` of an event, or its text. The default is the moment at which the iteration begins.
+            progress: also yield an event at the start, and about each second without changes. Store its token, so that
+                the token of a quiet database does not become too old.
+
+        Raises:
+            ChangeLogOff: no policy has turned the change log on.
+            ChangesTrimmed: the changes after the token are no longer in the change log.
+            ClusterReplaced: a standby was promoted. Scan again, because the token is not valid on the new primary.
+            WrongCluster: the token is from another cluster, for example from before a restore.
+            UnknownDatabase: no database has the name, and all its changes were yielded.
+        """
+        request = build_watch_request(self.name, after)
+        return stream_events(self._raw.calls, request, progress=progress)
+
+    # --- SQL and transactions
+
+    async def query(
+        self, statement: str | Select, parameters: SqlParameters | None = None
+    ) -> AsyncGenerator[Row, None]:
+        """Run a SELECT of OrientDB's SQL, and yield its rows.
+
+        The query runs in this process, in a worker thread. All rows, with the links and subqueries that they are
+        computed from, are as of one log index. docs/sql.md describes the dialect.
+
+        Args:
+            statement: the text of the query.
+            parameters: a sequence with the values of `?`, or a mapping with the values of `:name`.
+
+        Raises:
+            InvalidStatement, WrongParameters, UnknownClass, ...: the query cannot be answered.
+            OutOfService, NoAnswer, ScanStalled: the node was stopped, was drained by an operator, failed, or waited too
+                long for the next read, after it had delivered rows. Before the first row, the client repeats the query.
+        """
+        # The SQL engine takes long to import.
+        from quiesce.client.sql.statements import StatementThread, execute_query, split_parameters
+
+        thread = StatementThread()
+        async with contextlib.aclosing(
+            thread.stream_rows(
+                lambda: execute_query(self._raw, thread, self.name, statement, *split_parameters(parameters))
+            )
+        ) as rows:
+            async for row in rows:
+                yield row
+
+    async def command(self, statement: str | WriteStatement, parameters: SqlParameters | None = None) -> CommandResult:
+        """Run a statement that changes records or the schema: INSERT, UPDATE, DELETE, CREATE CLASS, ...
+
+        The arguments are those of `query`. docs/sql.md says what is atomic. A text that begins with BEGIN or LET is a
+        script, such as `BEGIN; ...; COMMIT RETRY 10`. The rows of RETURN are `rows` of the result.
+
+        Raises:
+            InvalidStatement, WrongParameters, UnfitValue, DuplicateKey, ...: nothing was changed.
+            PartlyApplied: the statement failed after it had changed some records.
+            OutcomeUnknown: it may or may not have been applied.
+        """
+        from quiesce.client.sql.statements import StatementThread, execute_command, split_parameters
+
+        thread = StatementThread()
+        return await thread.run_statement(
+            lambda: execute_command(self._raw, thread, self.name, statement, *split_parameters(parameters))
+        )
+
+    def transaction(self) -> AsyncTransaction:
+        """Return a transaction of SQL statements, for `async with`. AsyncTransaction describes it."""
+        from quiesce.client.sql.transactions import AsyncTransaction
+
+        return AsyncTransaction(self._raw, self.name)
+
+    # --- the schema
+
+    async def describe(self) -> schema.DatabaseInfo:
+        """Return the classes and indexes of the database, with the numbers of records."""
+        return schema.build_database_info(await self._raw.get_definition(self.name))
+
+    async def create_class(
+        self,
+        name: str,
+        *,
+        extends: str | Sequence[str] = (),
+        abstract: bool = False,
+        properties: Mapping[str, str] | None = None,
+    ) -> None:
+        """Create a class. If the class exists with this definition, nothing changes.
+
+        Args:
+            name: the name of the new class.
+            extends: the super-class, or a list of them. "V" is the class of vertices, and "E" that of edges.
+            abstract: the class has no records of its own.
+            properties: the types of its properties, such as `{"name": "STRING"}`. Records may have other fields too.
+
+        Raises:
+            InvalidSchemaChange: there is a different class with this name, or a super-class or type does not exist.
+            OutcomeUnknown: the answer was lost. The call can be repeated safely.
+        """
+        await self._raw.ensure_schema_change(
+            self.name, schema.build_class_change(name, extends, abstract=abstract, properties=properties or {}), None
+        )
+
+    async def create_property(
+        self,
+        class_name: str,
+        name: str,
+        type: str,  # noqa: A002  named as in OrientDB
+        *,
+        linked_class: str = "",
+        mandatory: bool = False,
+        not_null: bool = False,
+    ) -> None:
+        """Declare a property of a class. If the class has this property already, nothing changes.
+
+        Args:
+            class_name: the class.
+            name: the name of the property.
+            type: OrientDB's name of the type, such as "STRING", "INTEGER", "DATE", "LINK" or "EMBEDDEDLIST".
+            linked_class: the class of the records that a LINK, LINKLIST, LINKSET or LINKMAP leads to.
+            mandatory: records must have the field. Existing records are not checked.
+            not_null: the field must not be null.
+
+        Raises:
+            UnknownClass: there is no such class.
+            InvalidSchemaChange: the class has a different property with this name, or the type does not exist.
+            OutcomeUnknown: the answer was lost. The call can be repeated safely.
+        """
+        change = schema.build_property_change(
+            class_name, name, type, linked_class=linked_class, mandatory=mandatory, not_null=not_null
+        )
+        await self._raw.ensure_schema_change(self.name, change, None)
+
+    async def create_index(
+        self,
+        class_name: str,
+        fields: Sequence[str],
+        *,
+        unique: bool = False,
+        name: str = "",
+        timeout: Duration | None = None,
+    ) -> str:
+        """Create an index on fields of a class and its sub-classes. If this index exists already, nothing changes.
+
+        Args:
+            class_name: the class.
+            fields: the names of the fields.
+            unique: two records must not have the same key.
+            name: the name of the index (default: class and fields, such as `Person.name`).
+            timeout: the time for the change, and then for any progress. An index over many records takes some time.
+
+        Returns:
+            The name of the index, for `lookup`.
+
+        Raises:
+            UnknownClass: there is no such class.
+            DuplicateKey: the index would be unique, but two records have the same key.
+            InvalidSchemaChange: there is a different index with this name.
+            OutcomeUnknown: the answer was lost, or the index is still being built. The call can be repeated safely.
+        """
+        change = schema.build_index_change(class_name, fields, name, unique=unique)
+        await self._raw.ensure_schema_change(self.name, change, self._raw.resolve_timeout(timeout))
+        return change.create_index.name
+
+    async def drop_class(self, name: str) -> None:
+        """Remove a class with all its records and indexes. Links to these records remain.
+
+        Raises:
+            UnknownClass: there is no such class.
+            InvalidSchemaChange: the class has sub-classes.
+            OutcomeUnknown: the answer was lost. The class may be removed some seconds later.
+        """
+        name = arguments.check_text("name", name, "the name of a class")
+        await self._raw.alter_schema(self.name, [SchemaChange(drop_class=name)])
+
+    async def drop_index(self, name: str) -> None:
+        """Remove an index. The records stay.
+
+        Raises:
+            InvalidSchemaChange: there is no such index.
+            OutcomeUnknown: the answer was lost. The index may be removed some seconds later.
+        """
+        name = arguments.check_text("name", name, "the name of an index")
+        await self._raw.alter_schema(self.name, [SchemaChange(drop_index=name)])

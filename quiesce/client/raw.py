@@ -1,0 +1,311 @@
+"""Access to databases in terms of the protocol, for the SQL engine and for Quiesce's own tools."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+import uuid
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from quiesce import reasons
+from quiesce.client import schema
+from quiesce.client.calls import LOST_ATTEMPT, CallDispatcher, fetch_pages
+from quiesce.client.results import WriteResult, scan_batches
+from quiesce.client.writes import SessionWriter, check_batch
+from quiesce.errors import (
+    FailedAfterChange,
+    InvalidRequest,
+    InvalidSchemaChange,
+    OutcomeUnknown,
+    wrap_errors_after_change,
+)
+from quiesce.limits import MESSAGE_BYTES
+from quiesce.records import RID, arguments
+from quiesce.records.arguments import Duration
+from quiesce.rpc import methods_pb2 as rpc
+from quiesce.rpc.method import Idempotency
+from quiesce.v1 import database_pb2, record_pb2
+from quiesce.v1.database_pb2 import SchemaChange
+from quiesce.v1.record_pb2 import Operation, ScanIndexResponse
+
+if TYPE_CHECKING:
+    from quiesce.client.sql.single_reads import KnownDefinition
+    from quiesce.client.sql.statements import NodeView
+
+Response = TypeVar("Response")
+
+_INDEX_BUILD_POLL_S = 0.2
+_OPERATIONS_HINT = "operations, such as [create(...)]"
+
+# The number of databases whose definitions a client keeps.
+_KNOWN_DEFINITIONS = 8
+
+
+class AsyncRawClient:
+    """The calls that take or return protocol messages. Imports, exports and recoveries use them as `client.raw`.
+
+    This class is not part of the public API. Applications use AsyncDatabase, which is built on it.
+    """
+
+    def __init__(self, calls: CallDispatcher, writes: SessionWriter) -> None:
+        self.calls = calls
+        self.writes = writes
+        # For queries without a view, by the name of the database. The oldest comes first.
+        self.definitions: dict[str, KnownDefinition] = {}
+
+    def resolve_timeout(self, timeout: Duration | None) -> float:
+        """Return the seconds for a call with the argument `timeout`."""
+        return self.calls.timeout_s if timeout is None else arguments.to_seconds("timeout", timeout)
+
+    async def list_databases(self, *, all: bool = False) -> list[database_pb2.Database]:  # noqa: A002  named like the command's option
+        """Return the databases. With `all`, include unfinished imports and the database `system`."""
+        call = rpc.Databases.List(all=all, max_response_bytes=MESSAGE_BYTES)
+        return [database for page in await fetch_pages(self.calls.call_any_node, call) for database in page.databases]
+
+    async def get_definition(self, name: str) -> database_pb2.Database:
+        """Return the record clusters, classes and indexes of a database."""
+        arguments.check_text("name", name, "the name of a database")
+        return await self.calls.call_any_node(rpc.Databases.Get(name=name, max_response_bytes=MESSAGE_BYTES))
+
+    async def create_database(
+        self, name: str, *, importing: bool = False, request_id: str = ""
+    ) -> database_pb2.Database:
+        """Create a database. With `importing`, the database stays hidden until `publish_database`.
+
+        The database keeps `request_id` (default: a random one). A second call with the same id returns the database.
+
+        Raises:
+            DatabaseExists: there is a database with this name.
+            OutcomeUnknown: the answer was lost. If a second call raises DatabaseExists, the first one was applied.
+        """
+        arguments.check_text("name", name, "the name of a database")
+        call = rpc.Databases.Create(name=name, importing=importing, request_id=request_id or uuid.uuid4().hex)
+        return await self.calls.call_leader(call, may_move=True)
+
+    async def publish_database(self, name: str, *, replaces: str = "") -> database_pb2.Database:
+        """Make an imported database visible. With `replaces`, it takes the name and place of an empty database."""
+        arguments.check_text("name", name, "the name of a database")
+        call = rpc.Databases.Publish(name=name, replaces=replaces, max_response_bytes=MESSAGE_BYTES)
+        return await self.calls.call_leader(call)
+
+    async def write(
+        self,
+        database: str,
+        operations: Sequence[Operation],
+        *,
+        cluster_id: str = "",
+        database_id: int = 0,
+        statement_id: int = 0,
+        undoes: Sequence[int] = (),
+        statement_continues: bool = False,
+        timeout_s: float | None = None,
+    ) -> WriteResult:
+        """Apply operations as `AsyncDatabase.write` does, as a part of a larger statement.
+
+        Args:
+            database: the name of the database.
+            operations: 10,000 at most.
+            cluster_id: the client's `cluster_id` when the records were read. If the client has moved to a new primary
+                since then, the write fails with ClusterReplaced (default: the write follows the primary).
+            database_id: the `id` of the database whose records were read. If another database has the name now, the
+                write fails with DatabaseReplaced (default: any database of this name).
+            statement_id: writes with the same id are one statement for `quiesce history` and `quiesce undo`. Take it
+                from `quiesce.records.changes.generate_statement_id` (default: the write is a statement of its own).
+            undoes: for `quiesce undo`, the statements that this statement reverts. It needs the right `restore`.
+            statement_continues: the statement has further writes. A failover that loses them names the statement.
+            timeout_s: seconds for the whole call (default: the client's timeout).
+        """
+        operations = arguments.check_list("operations", operations, _OPERATIONS_HINT)
+        check_batch(operations)
+        database = arguments.check_database_name(database)
+        return WriteResult.from_proto(
+            await self.writes.write(
+                database,
+                operations,
+                timeout_s,
+                cluster_id=cluster_id,
+                database_id=database_id,
+                statement_id=statement_id,
+                undoes=undoes,
+                statement_continues=statement_continues,
+            )
+        )
+
+    def scan_packed(
+        self,
+        database: str,
+        *,
+        class_name: str | None = None,
+        cluster: int | None = None,
+        stale: bool = False,
+        min_index: int = 0,
+        after: RID | None = None,
+        limit: int = 0,
+        resume: bool = False,
+        timeout_s: float | None = None,
+    ) -> AsyncGenerator[bytes, None]:
+        """Stream a scan in batches, each as a serialized ScanResponse. `AsyncDatabase.scan` has the arguments.
+
+        This is for Quiesce's own readers, which handle whole batches, or create no object for each record.
+        """
+        if class_name is not None and cluster is not None:
+            raise InvalidRequest(detail="a scan takes `class_name` or `cluster`, not both")
+        request = arguments.build_message(
+            record_pb2.ScanRequest,
+            database=arguments.check_database_name(database),
+            consistency=to_read_consistency(stale),
+            after=None if after is None else arguments.check_record_id("after", after).to_proto(),
+            limit=limit,
+            min_index=min_index,
+            max_response_bytes=MESSAGE_BYTES,
+        )
+        if class_name is not None:
+            request.class_name = arguments.check_text("class_name", class_name, "the name of a class")
+        elif cluster is not None:
+            request.MergeFrom(arguments.build_message(record_pb2.ScanRequest, cluster=cluster))
+        else:
+            request.whole_database = True
+        batches = scan_batches(self.calls, request, resume=resume, timeout_s=timeout_s)
+        return batches if stale else self._scan_after_pending_writes(batches, timeout_s)
+
+    async def scan_index(
+        self, database: str, index_name: str, *, stale: bool = False, min_index: int = 0, timeout_s: float | None = None
+    ) -> AsyncIterator[ScanIndexResponse]:
+        """Stream the entries of an index in batches, ordered by key, as of one log index."""
+        request = arguments.build_message(
+            record_pb2.ScanIndexRequest,
+            database=arguments.check_database_name(database),
+            index_name=arguments.check_text("index_name", index_name, "the name of an index"),
+            consistency=to_read_consistency(stale),
+            min_index=min_index,
+        )
+        attempts = self.calls.new_retry_state("the scan of the index", Idempotency.READ_ONLY, timeout_s)
+        if not stale:
+            await self.writes.wait_until_settled(attempts)
+        batches = self.calls.stream_with_retries(lambda node: node.records.ScanIndex, request, attempts)
+        try:
+            async for batch in batches:
+                yield batch
+        finally:
+            await batches.aclose()
+
+    async def alter_schema(
+        self, name: str, changes: Sequence[SchemaChange], *, timeout_s: float | None = None
+    ) -> database_pb2.Database:
+        """Apply all changes to the schema of a database, or none, and wait until new indexes are built.
+
+        An index over more than 2,000 records is built after the other changes are applied. If it cannot be built, the
+        other changes remain.
+
+        Args:
+            name: the name of the database.
+            changes: the changes, in this order.
+            timeout_s: seconds for the changes, and then for any progress of a new index.
+
+        Raises:
+            InvalidSchemaChange, UnknownClass, DuplicateKey, ...: nothing was changed.
+            FailedAfterChange: a large index was not built, and the other changes remain.
+            OutcomeUnknown: the answer was lost. The changes may be applied some seconds later.
+        """
+        call = rpc.Databases.AlterSchema(
+            database=arguments.check_text("name", name, "the name of a database"),
+            changes=arguments.check_list("changes", changes, "SchemaChange messages"),
+            max_response_bytes=MESSAGE_BYTES,
+        )
+        database = await self.calls.call_leader(call, timeout_s, may_move=True)
+        with wrap_errors_after_change(
+            "The schema was changed, except for an index", has_changed=len(call.request.changes) > 1
+        ):
+            return await self._wait_for_index_builds(database, changes, timeout_s)
+
+    async def ensure_schema_change(self, database: str, change: SchemaChange, timeout_s: float | None) -> None:
+        """Apply a change of `quiesce.client.schema`, unless it is applied already."""
+        call = rpc.Databases.AlterSchema(
+            database=arguments.check_database_name(database), changes=[change], max_response_bytes=MESSAGE_BYTES
+        )
+        # A second attempt is refused. The definition then shows whether the change is applied.
+        call.idempotency = Idempotency.IDEMPOTENT
+        try:
+            definition = await self.calls.call_leader(call, timeout_s, may_move=True)
+        except (InvalidSchemaChange, FailedAfterChange) as error:
+            retried = isinstance(error, FailedAfterChange)
+            if retried and not isinstance(error.__cause__, InvalidSchemaChange):
+                raise
+            with wrap_errors_after_change(LOST_ATTEMPT, has_changed=retried):
+                definition = await self.get_definition(database)
+            if not schema.is_applied(change, definition):
+                raise
+        await self._wait_for_index_builds(definition, [change], timeout_s)
+
+    async def open_view(self, database: str) -> NodeView:
+        """Open the current state of a database for the reads of a statement."""
+        from quiesce.client.sql.single_reads import KnownDefinition
+        from quiesce.client.sql.statements import NodeView
+
+        await self.writes.wait_until_settled(self.calls.new_retry_state("the query", Idempotency.READ_ONLY))
+        view = await NodeView.open(self.calls, database)
+        known = self.definitions.pop(database, None)
+        if digest := view.definition_digest:
+            if known is None or known.digest != digest:
+                known = KnownDefinition.from_view(view.database, digest)
+            self.definitions[database] = known
+        if len(self.definitions) > _KNOWN_DEFINITIONS:
+            del self.definitions[next(iter(self.definitions))]
+        return view
+
+    async def read_without_view(self, select_method: Any, request: Any) -> Any:
+        """Send the only read of a query."""
+        attempts = self.calls.new_retry_state("the query", Idempotency.READ_ONLY)
+        await self.writes.wait_until_settled(attempts)
+        return await self.calls.call_with_retries(select_method, request, attempts)
+
+    async def _scan_after_pending_writes(
+        self, batches: AsyncGenerator[Response, None], timeout_s: float | None
+    ) -> AsyncGenerator[Response, None]:
+        """Start a scan after all earlier writes of this client are settled."""
+        async with contextlib.aclosing(batches):
+            await self.writes.wait_until_settled(
+                self.calls.new_retry_state("the scan", Idempotency.READ_ONLY, timeout_s)
+            )
+            async for batch in batches:
+                yield batch
+
+    async def _wait_for_index_builds(
+        self, database: database_pb2.Database, changes: Iterable[SchemaChange], timeout_s: float | None
+    ) -> database_pb2.Database:
+        """Wait until the new indexes of a database are built. Drop an index that cannot be built."""
+        index_names = {change.create_index.name for change in changes if change.HasField("create_index")}
+        stall_timeout_s = self.calls.timeout_s if timeout_s is None else timeout_s
+        last_count, last_progress_s = -1, time.monotonic()
+        while building := [
+            index for index in database.indexes if index.name in index_names and index.HasField("build")
+        ]:
+            for index in building:
+                if index.build.failure:
+                    with wrap_errors_after_change(
+                        f"Index `{index.name}` was created, cannot be built, and must be dropped"
+                    ):
+                        await self.alter_schema(database.name, [SchemaChange(drop_index=index.name)])
+                    raise reasons.build_error_from_reason(index.build.failure, dict(index.build.fields))
+            progress_count = sum(index.build.records + index.build.entries for index in building)
+            if progress_count != last_count:
+                last_count, last_progress_s = progress_count, time.monotonic()
+            elif time.monotonic() - last_progress_s > stall_timeout_s:
+                detail = (
+                    f"index `{building[0].name}` is still being built, and made no progress for {stall_timeout_s:g} s"
+                )
+                raise OutcomeUnknown(detail=detail)
+            await asyncio.sleep(_INDEX_BUILD_POLL_S)
+            with wrap_errors_after_change(f"Index `{building[0].name}` was created, and is being built"):
+                database = await self.get_definition(database.name)
+            if dropped_names := {index.name for index in building} - {index.name for index in database.indexes}:
+                detail = f"index `{min(dropped_names)}` was dropped while it was being built"
+                raise InvalidSchemaChange(database=database.name, detail=detail)
+        return database
+
+
+def to_read_consistency(stale: bool) -> record_pb2.ReadConsistency.ValueType:
+    """Return the protocol's value for the argument `stale`."""
+    return record_pb2.READ_CONSISTENCY_STALE if stale else record_pb2.READ_CONSISTENCY_LINEARIZABLE
