@@ -64,7 +64,8 @@ def describe_statement_loss(statement: Statement, session: ConsoleSession) -> st
             return describe_statement_loss(source, session)
         case DropDatabase(address) if address is not None and address.cluster:
             with Client(address.cluster, timeout=LONG_TIMEOUT_S, **find_credentials(address.cluster)) as client:
-                return f"{describe_database_loss(client.raw.get_definition(address.name))} Its cluster is {address.cluster}."
+                loss = describe_database_loss(client.raw.get_definition(address.name))
+                return f"{loss} Its cluster is {address.cluster}."
         case DropDatabase(address):
             database = session.client.raw.get_definition(address.name if address else session.database_name)
             return f"{describe_database_loss(database)} Its cluster is {session.cluster}."

@@ -328,7 +328,12 @@ def test_library_sends_no_new_call_to_the_drained_node(
             for _ in cluster.members:
                 web.fetch(f"document/{SHOP}/6:0")
             assert count_client_calls(cluster, node) == before
-        until(lambda: active.get(SHOP, [RID(6, 0)]) and count_client_calls(cluster, node) > before, 10, "it gets calls")
+        shop = active.database(SHOP)
+        until(
+            lambda: active.database(SHOP).get([RID(6, 0)]) and count_client_calls(cluster, node) > before,
+            10,
+            "it gets calls",
+        )
 
 
 def wait_for_long_read(cluster: Cluster, client: Client) -> int:

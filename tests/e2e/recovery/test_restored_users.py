@@ -100,7 +100,7 @@ def test_a_revocation_ends_one_token_and_a_restore_undoes_it(
                 False,
             ]
         with Client(restored.addresses, token=kept) as web:
-            web.write(DATABASE, [create(person(10), class_name="Person")])
+            web.database(DATABASE).write([create(person(10), class_name="Person")])
             with pytest.raises(NotAllowed):
                 web.create_database("other")
             assert is_accepted(restored.members[1], authority, web.users.log_in("ada", PASSWORD).token)

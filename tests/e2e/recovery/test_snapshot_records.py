@@ -80,7 +80,7 @@ def test_generated_queries_give_the_rows_of_a_restored_cluster(tmp_path: Path) -
                     for text in (generator.query() for _ in range(QUERY_COUNT // len(SEEDS))):
                         rows = run_or_refuse(served.query, text)
                         assert rows == run_or_refuse(partial(query_point_database, direct), text), text
-                        expected = run_or_refuse(partial(restored.query, name), text)
+                        expected = run_or_refuse(restored.database(name).query, text)
                         # An index may skip the record whose value makes a scan fail.
                         is_excused = rows is UnfitValue and isinstance(expected, list)
                         assert rows == expected or is_excused, text

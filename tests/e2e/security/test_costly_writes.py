@@ -85,7 +85,7 @@ def test_expectations_on_a_large_record_harm_no_other_user(bystanders: Bystander
     with pytest.raises(BatchTooLarge, match="units of work"):
         flooder.database("mine").write([expect(large)] * BATCH_OPERATIONS)
     # These are small enough to share a call, and a log entry.
-    send = partial(flooder.write, "mine", [expect(large)] * 100, timeout_s=15)
+    send = partial(flooder.database("mine").write, [expect(large)] * 100, timeout=15)
     with flood(send, callers=64) as results, bystanders.unharmed():
         until(lambda: results["BatchTooLarge"] >= 3, 120, "the flood has begun")
 
@@ -94,7 +94,7 @@ def test_expectations_on_a_large_record_harm_no_other_user(bystanders: Bystander
 def test_flood_of_costly_writes_harms_no_other_user(bystanders: Bystanders, flooder: Client) -> None:
     document = {"@class": "Tagged", "tags": [str(number) for number in range(100_000)]}
     [(tagged, _)] = flooder.database("mine").write([create(document)])
-    send = partial(flooder.write, "mine", [update(tagged, document)], timeout_s=15)
+    send = partial(flooder.database("mine").write, [update(tagged, document)], timeout=15)
     with flood(send, callers=16) as results, bystanders.unharmed():
         until(lambda: results["ok"] >= 3, 120, "the flood has begun")
 

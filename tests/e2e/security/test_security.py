@@ -111,9 +111,9 @@ def test_a_user_keeps_its_limits_through_a_restart(cluster: Cluster) -> None:
         assert not silent
         assert has_creation(entries)
     with Client(cluster.addresses, token=token) as web:
-        assert list(web.scan("shop", class_name="Person")) == []
+        assert list(web.database("shop").scan(class_name="Person")) == []
         with pytest.raises(NotAllowed, match="write"):
-            web.write("shop", [create({"name": "Ada"}, class_name="Person")])
+            web.database("shop").write([create({"name": "Ada"}, class_name="Person")])
 
 
 def test_password_guessing_is_throttled(cluster: Cluster) -> None:

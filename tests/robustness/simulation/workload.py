@@ -105,7 +105,7 @@ class Workload:
             # An earlier attempt that timed out may have been applied, too. Ignore its additional records.
             records = list(itertools.islice(itertools.chain(*scan_cluster(view, DATABASE, cluster)), count))
             if len(records) < count:
-                self.clients[0].database(_write([operation])).write(lambda _: self._make_records())
+                self.clients[0].write(_write([operation]), lambda _: self._make_records())
                 return
             rids += [(record.cluster, record.position) for record in records]
         self._ready_index = view.index
@@ -161,7 +161,7 @@ class Workload:
             self._settled(operations, began, outcome)
 
         if session:
-            client.database(command).write(ended)
+            client.write(command, ended)
         else:
             client.request(command, ended, again=False)
 

@@ -47,7 +47,7 @@ class StoreClient:
             node.calls, AsyncMock(), replica.state, Mock(), node.scheduler, get_limit_bytes=Mock(), stall_s=60
         )
 
-    def database(self, _name: str) -> StoreClient:
+    def database(self, _name: str) -> "StoreClient":
         return self
 
     def scan(self, **target: Any) -> Scan:

@@ -214,7 +214,7 @@ def test_a_drop_that_cannot_tell_the_clusters_apart_drops_nothing(
     def gone(_: str) -> Database:
         raise NoLeader
 
-    monkeypatch.setattr(console.session.client, "database", gone)
+    monkeypatch.setattr(console.session.client, "get_definition", gone)
     with pytest.raises(NoLeader):
         console.run("DROP DATABASE remote:there:2/shop")
     assert FakeClient.clusters == {"here:1": {"shop"}, "there:2": {"shop"}}
