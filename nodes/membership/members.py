@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 
 import structlog
@@ -106,11 +107,9 @@ class ClusterMembers:
         if not request.node_id:
             return await self._add_without_id(request.address, timeout_s)
         new_node = Membership.Node(node_id=request.node_id, address=request.address, learner=True)
-        current = self._state.membership
-        if current is not None and new_node in current.nodes:
-            # The answer to an earlier attempt was lost.
-            return self.build_member_list()
-        return await self._propose_membership_change(MembershipChange(add=new_node), timeout_s)
+        with self._succeed_if_done(lambda current: new_node in current.nodes):
+            await self._propose_membership_change(MembershipChange(add=new_node), timeout_s)
+        return self.build_member_list()
 
     async def _add_without_id(self, address: str, timeout_s: float) -> node_pb2.MemberList:
         """Add a node that has no data. After a crash between the two changes, the next call only adds it."""
@@ -138,18 +137,14 @@ class ClusterMembers:
         """
         self._leadership.get_voters_as_leader()
 
-        def list_remaining_changes() -> list[MembershipChange]:
-            return membership.plan_replacement(self._state.membership, request.node_id, request.address)
+        def list_remaining_changes(current: Membership | None) -> list[MembershipChange]:
+            return membership.plan_replacement(current, request.node_id, request.address)
 
-        while changes := list_remaining_changes():
-            try:
+        while changes := list_remaining_changes(self._state.membership):
+            with self._succeed_if_done(lambda current: changes[0] not in list_remaining_changes(current)):
                 if changes[0].HasField("remove"):
                     await self._check_replacement(request.node_id, "Stop it first")
                 await self._propose_membership_change(changes[0], timeout_s)
-            except QuiesceError:
-                # An earlier attempt of the same caller may have made this change meanwhile.
-                if changes[0] in list_remaining_changes():
-                    raise
             hit_failpoint("node.replace.changed_members")
         return self.build_member_list()
 
@@ -160,22 +155,17 @@ class ClusterMembers:
             NotLeader, NoLeader, MembershipChanging: nothing has changed. The call may succeed later or on another node.
             UnknownNode, MembershipChangeRefused: the node cannot become a voter, or not yet.
         """
-        voters, change = self._leadership.get_voters_as_leader(), MembershipChange(promote=node_id)
-        if node_id in voters:
-            return self.build_member_list()
-        membership.apply_change(self._state.membership, change)
+        self._leadership.get_voters_as_leader()
+        change = MembershipChange(promote=node_id)
 
         def check_promotable(progress: Mapping[int, PeerProgress], _is_last_attempt: bool) -> None:
             check_learner_caught_up(node_id, progress.get(node_id), self._consensus.get_status().last_index)
             check_majority_reachable(self._list_voters_after(change), progress)
 
-        try:
+        with self._succeed_if_done(lambda current: node_id in membership.list_voter_ids(current)):
+            membership.apply_change(self._state.membership, change)
             await self._retry_check(check_promotable)
             await self._propose_membership_change(change, timeout_s)
-        except QuiesceError:
-            # The node and an operator may ask for its vote at the same time.
-            if node_id not in membership.list_voter_ids(self._state.membership or Membership()):
-                raise
         return self.build_member_list()
 
     async def remove(self, node_id: int, timeout_s: float, *, force: bool = False) -> node_pb2.MemberList:
@@ -186,15 +176,16 @@ class ClusterMembers:
             UnknownNode, MembershipChangeRefused: the node cannot be removed, or only with `force`.
         """
         self._leadership.get_voters_as_leader()
-        current, change = self._state.membership, MembershipChange(remove=node_id)
-        if current is not None and node_id in current.removed:
-            return self.build_member_list()
-        membership.apply_change(current, change)
-        if current is not None and node_id in membership.list_voter_ids(current):
-            await self._check_removal(change, force=force)
-        if node_id == self._node_id:
-            await self._transfer_leadership(timeout_s)
-        return await self._propose_membership_change(change, timeout_s)
+        change = MembershipChange(remove=node_id)
+        before = self._state.membership
+        with self._succeed_if_done(lambda current: node_id in current.removed):
+            membership.apply_change(before, change)
+            if before is not None and node_id in membership.list_voter_ids(before):
+                await self._check_removal(change, force=force)
+            if node_id == self._node_id:
+                await self._transfer_leadership(timeout_s)
+            await self._propose_membership_change(change, timeout_s)
+        return self.build_member_list()
 
     async def change_address(self, request: node_pb2.ChangeNodeAddressRequest, timeout_s: float) -> node_pb2.MemberList:
         """Change the address of a node.
@@ -235,6 +226,20 @@ class ClusterMembers:
             _log.info("the level of the cluster has risen", to=level.level)
         except QuiesceError as error:
             _log.info("the level of the cluster has not risen yet", error=str(error))
+
+    @contextmanager
+    def _succeed_if_done(self, is_done: Callable[[Membership], bool]) -> Iterator[None]:
+        """Suppress the refusal of a change if the membership shows that another call has made the same change.
+
+        The other call is an earlier attempt whose answer was lost, or comes from the node itself. It can take effect
+        at any moment, because another thread applies the log. A check before the change would therefore be a race.
+        """
+        try:
+            yield
+        except QuiesceError:
+            current = self._state.membership
+            if current is None or not is_done(current):
+                raise
 
     async def _propose_membership_change(self, change: MembershipChange, timeout_s: float) -> node_pb2.MemberList:
         # Check this first, so that a change that the state machine would refuse does not get into the log.

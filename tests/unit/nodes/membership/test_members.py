@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 import pytest
@@ -13,7 +13,7 @@ from nodes.raft import ConsensusStatus, PeerProgress
 from nodes.state import membership
 from quiesce import reasons
 from quiesce.errors import NoLeader, NotLeader
-from quiesce.v1.node_pb2 import AddNodeRequest, ClusterLevel
+from quiesce.v1.node_pb2 import AddNodeRequest, ClusterLevel, MemberList, ReplaceNodeRequest
 from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange, Outcome
 from quiesce_core.snapshot.lineage import Lineage
 from tests.support.errors import raises_error
@@ -228,3 +228,34 @@ async def test_a_replacement_continues_after_the_leader_failed_in_the_middle() -
     assert membership.list_voter_ids(leader.membership) == [1, 2]
     leader.refuses = False
     assert await leader.add_without_id("h:3") == [1, 2, 4]
+
+
+MemberCall = Callable[[ClusterMembers], Awaitable[MemberList]]
+CHANGES: dict[str, MemberCall] = {
+    "add": lambda members: members.add(AddNodeRequest(node_id=5, address="h:5"), 2),
+    "promote": lambda members: members.promote(4, 2),
+    "remove": lambda members: members.remove(3, 2),
+    "replace": lambda members: members.replace_node(ReplaceNodeRequest(node_id=3), 2),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+@in_virtual_time
+async def test_concurrent_calls_for_the_same_change_both_succeed(change: MemberCall) -> None:
+    leader = FakeLeader(3, dead=[3], learners=[4])
+    first, second = await asyncio.gather(change(leader.members), change(leader.members))
+    assert first.members == second.members
+
+
+@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+@in_virtual_time
+async def test_repeated_change_succeeds_before_consensus_has_seen_it(
+    change: MemberCall, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader = FakeLeader(3, dead=[3], learners=[4])
+    outdated_status = leader.get_status()
+    await change(leader.members)
+    expected = leader.membership
+    monkeypatch.setattr(leader, "get_status", lambda: outdated_status)
+    await change(leader.members)
+    assert leader.membership == expected
