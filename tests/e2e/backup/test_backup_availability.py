@@ -328,7 +328,6 @@ def test_library_sends_no_new_call_to_the_drained_node(
             for _ in cluster.members:
                 web.fetch(f"document/{SHOP}/6:0")
             assert count_client_calls(cluster, node) == before
-        shop = active.database(SHOP)
         until(
             lambda: active.database(SHOP).get([RID(6, 0)]) and count_client_calls(cluster, node) > before,
             10,

@@ -251,7 +251,7 @@ def test_checkpoint_is_exactly_at_log_position(tmp_path: Path) -> None:
     assert taken == [(epoch, 4)]
     with CheckpointReader(tmp_path / "checkpoints" / str(epoch)) as reader:
         assert reader.applied == (4, 1)
-        [database] = reader.raw.list_databases()
+        [database] = reader.list_databases()
         bodies = [record.body for record in read_page_records(reader, database.id, 3, 0)]
         assert bodies == [b'{"n":1}', b'{"n":2}', b'{"n":3}']
         assert list(reader.iter_page_stamps(database.id)) == [(3, 0, 4)]
@@ -323,7 +323,7 @@ def test_every_voter_keeps_verification_checkpoint_until_lease_ends(tmp_path: Pa
     for replica in replicas[:2]:
         with CheckpointReader(replica.state.checkpoints.get_path(3)) as reader:
             assert reader.applied == (4, 1)
-            assert [database.name for database in reader.raw.list_databases()] == ["people"]
+            assert [database.name for database in reader.list_databases()] == ["people"]
         # A renewal is not its end, nor is a restart.
         replica.apply_ok(renew(3, 60_000))
         replica.reopen()

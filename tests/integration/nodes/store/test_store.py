@@ -110,7 +110,7 @@ def test_closed_view_refuses_reads(people: Replica, monkeypatch: pytest.MonkeyPa
         view.get("people", [RecordId(cluster=6)])
     other = people.state.store.open_view()
     people.state.close()
-    assert len(other.database("people").get([RecordId(cluster=6)]).records) == 1
+    assert len(other.get("people", [RecordId(cluster=6)]).records) == 1
     other.close()
     with raises_error(reasons.store_closed):
         people.state.store.open_view()
@@ -237,7 +237,7 @@ def test_a_damaged_block_is_never_served(people: Replica) -> None:
             view.get("people", [RecordId(cluster=3, position=n) for n in range(100)])
     people.state.close()
     with CheckpointReader(people.directory / "store" / "store-1", strict_wal=False) as reader:
-        [database] = reader.raw.list_databases()
+        [database] = reader.list_databases()
         with pytest.raises(DamagedStore, match="checksum"):
             list(reader.iter_page_segments(database.id, 3, 0))
 
@@ -276,7 +276,7 @@ from pathlib import Path
 from nodes.store import CheckpointReader
 directory = Path({str(tmp_path / "cp")!r})
 with CheckpointReader(directory) as reader, CheckpointReader(directory) as two:
-    [database] = reader.raw.list_databases()
+    [database] = reader.list_databases()
     print(reader.applied[0], database.clusters[6].records, list(reader.iter_page_stamps(database.id)))
     print([(page, records) for page in (0, 1) for _, records in two.iter_page_segments(database.id, 6, page)])
 """
@@ -291,7 +291,7 @@ with CheckpointReader(directory) as reader, CheckpointReader(directory) as two:
 
 def count_records(checkpoint: Path) -> int:
     with CheckpointReader(checkpoint) as reader:
-        [database] = reader.raw.list_databases()
+        [database] = reader.list_databases()
         found = sum(records for _, records in reader.iter_page_segments(database.id, 6, 0))
         assert found == database.clusters[6].records
         return found
@@ -370,7 +370,7 @@ def test_loaded_store_equals_applied_store(people: Replica, tmp_path: Path) -> N
     loader = StoreLoader(tmp_path / "new" / "store")
     told: list[int] = []
     with CheckpointReader(tmp_path / "cp") as reader:
-        for database in reader.raw.list_databases():
+        for database in reader.list_databases():
             assert loader.add_database(database) == database.id
             for cluster in database.clusters:
                 for page in range(3):
