@@ -78,8 +78,8 @@ class CallDispatcher:
         attempt_timeout_s: float,
         follow_primary: bool,
     ) -> None:
-        self.timeout_s = arguments.to_seconds("timeout_s", timeout_s)
-        self._attempt_timeout_s = arguments.to_seconds("attempt_timeout_s", attempt_timeout_s)
+        self.timeout_s = timeout_s
+        self._attempt_timeout_s = attempt_timeout_s
         # It has no state, so forked workers do not all choose the same nodes and pauses.
         self._random = SystemRandom()
         self.connections = ConnectionPool(credentials)

@@ -17,6 +17,7 @@ import pytest
 
 from scripts.harness.cluster import Cluster
 from scripts.harness.paths import ROOT
+from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.people import DATABASE, make_database
 from tests.support.e2e.pythons import python_with_quiesce
 
@@ -39,6 +40,10 @@ def database(cluster: Cluster) -> None:
     with cluster.client() as client:
         make_database(client, 2_000)
         client.database(DATABASE).create_class("Note")
+        # A watch needs the change log, which the coordinator keeps on only for continuous backup.
+        policy = ("nightly", "--every", "1d", "--continuous", "7d", "--coordinator", cluster.coordinator_address)
+        subprocess.run([sys.executable, "-m", "quiesce_tools", "policies", "create", *policy], check=True)
+        connect_daemon_calls(client).set_change_log(enabled=True)
 
 
 def run_program(cluster: Cluster, name: str, python: str = sys.executable) -> tuple[int, str]:
