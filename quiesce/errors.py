@@ -1,7 +1,7 @@
 """The errors that programs handle: their messages, gRPC statuses and exit codes.
 
-The docstring of a class is its message; names in braces are its fields. All other errors are rows in
-`quiesce.reasons`, and each row raises one of these classes. `docs/errors.md` is generated from both modules.
+The `template` of a class is its message; names in braces are its fields. All other errors are rows in
+`quiesce.reasons`, and each row raises one of these classes. Messages are never docstrings, which `python -OO` removes.
 """
 
 from __future__ import annotations
@@ -101,7 +101,17 @@ FINAL_OUTCOME_FIELD = "final_outcome"
 
 
 class QuiesceError(Exception):
-    """The base class of all errors. `reason` identifies the exact error, and `fields` has its values."""
+    """The base class of all errors. `reason` identifies the exact error, and `fields` has its values.
+
+    Errors can be copied and pickled, so the workers of a process pool can raise them.
+
+    Example:
+        >>> try:
+        ...     client.create_database("shop")
+        ... except QuiesceError as error:
+        ...     print(error.reason, error.fields["database"])
+        DATABASE_EXISTS shop
+    """
 
     # What the command prints, and what travels in google.rpc.ErrorInfo.
     name: str = "QuiesceError"
@@ -130,9 +140,9 @@ class QuiesceError(Exception):
                 setattr(cls, name, value)
         cls.name = cls.__name__
         cls.reason = "".join("_" + c if c.isupper() and i else c for i, c in enumerate(cls.name)).upper()
-        cls.template = " ".join((cls.__doc__ or "").split())
-        # A subclass in an application must not replace the error of the same name.
-        ERROR_KINDS.setdefault(cls.reason, cls)
+        # A subclass in an application is no part of the protocol, and must not replace the error of the same name.
+        if cls.__module__ == __name__:
+            ERROR_KINDS[cls.reason] = cls
 
     def __init__(self, row: Reason[..., QuiesceError] | None = None, /, **fields: object) -> None:
         # The row or the class that has built this error.
@@ -145,6 +155,10 @@ class QuiesceError(Exception):
         self.fields = {name: str(value) for name, value in fields.items() if value is not None}
         super().__init__(self.message())
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        # By default, pickle and copy would pass the message to the constructor, which takes fields.
+        return _allocate_error, (type(self), self.args), vars(self)
+
     def message(self) -> str:
         """Return the message with the fields filled in."""
         return _Message().vformat(self.template, (), self.fields)
@@ -156,6 +170,11 @@ class QuiesceError(Exception):
     def replace_in_fields(self, old: str, new: str) -> QuiesceError:
         """Return a copy with a text replaced, for example a temporary path that means nothing to the user."""
         return self.kind(**{name: text.replace(old, new) for name, text in self.fields.items()})
+
+
+def _allocate_error(error_class: type[QuiesceError], args: tuple[object, ...]) -> QuiesceError:
+    """Return an error without running its constructor. The caller, pickle or copy, then restores the attributes."""
+    return error_class.__new__(error_class, *args)
 
 
 _Fields = ParamSpec("_Fields")
@@ -180,6 +199,12 @@ class Reason(Generic[_Fields, _Error_co]):
     def __call__(self, *_args: _Fields.args, **fields: _Fields.kwargs) -> _Error_co:
         """Return an error with this reason."""
         return self.error_class(self, **fields)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # Rows are compared by identity, so they are pickled by name, like classes.
+        import pkgutil
+
+        return pkgutil.resolve_name, (f"quiesce.reasons:{self.reason.lower()}",)
 
 
 ErrorKind: TypeAlias = "type[QuiesceError] | Reason[..., QuiesceError]"
@@ -220,68 +245,99 @@ class _Message(string.Formatter):
 
 
 class NotApplied(QuiesceError, status=Status.FAILED_PRECONDITION):
-    """Nothing of the request was applied, and it will not be applied later: {detail}."""
+    """The base class of errors which guarantee that the request changed nothing, and will change nothing later."""
+
+    template = "Nothing of the request was applied, and it will not be applied later: {detail}."
 
 
 # --- users and their rights
 
 
 class NotAuthenticated(NotApplied, status=Status.UNAUTHENTICATED):
-    """The cluster does not know who calls: {detail}. Log in with `quiesce users login`, or set QUIESCE_TOKEN to a
-    token.
-    """
+    """Authentication failed: the token is missing, invalid, expired or revoked."""
+
+    template = (
+        "The cluster does not know who calls: {detail}. Log in with `quiesce users login`, or set QUIESCE_TOKEN to a "
+        "token."
+    )
 
 
 class NotAllowed(NotApplied, status=Status.PERMISSION_DENIED):
-    """User `{user}` lacks the right {right}. An administrator can change the roles of the user: see
-    `quiesce users update --help`.
-    """
+    """Permission denied: the roles of the user do not include the necessary right."""
+
+    template = (
+        "User `{user}` lacks the right {right}. An administrator can change the roles of the user: see `quiesce users "
+        "update --help`."
+    )
 
 
 # --- reaching a cluster
 
 
 class Unavailable(QuiesceError, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, retryable=True):
-    """No answer from {addresses} within {seconds:duration}: {detail}. Check that the cluster is running and that the
-    address is correct.
-    """
+    """No server could be reached."""
+
+    template = (
+        "No answer from {addresses} within {seconds:duration}: {detail}. Check that the cluster is running and that "
+        "the address is correct."
+    )
 
     # True: there was no connection, so the request certainly did not reach a node.
     never_sent: bool = False
 
 
 class DeadlineExceeded(QuiesceError, status=Status.DEADLINE_EXCEEDED, scope=Scope.CLUSTER):
-    """{operation} did not finish within {seconds:duration}. The operation may or may not have taken effect."""
+    """The timeout expired before the operation finished."""
+
+    template = "{operation} did not finish within {seconds:duration}. The operation may or may not have taken effect."
 
 
 class NoAnswer(Unavailable, DeadlineExceeded, NotApplied):
-    """No answer from {addresses} within {seconds:duration}: {detail}. Nothing was changed, and nothing will be
-    changed later. Check that the cluster is running and that the address is correct.
-    """
+    """No server answered within the timeout, and the request certainly changed nothing."""
+
+    template = (
+        "No answer from {addresses} within {seconds:duration}: {detail}. Nothing was changed, and nothing will be "
+        "changed later. Check that the cluster is running and that the address is correct."
+    )
 
 
 class NotLeader(NotApplied, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, retryable=True):
-    """Node {node_id} is not the leader. The leader is {leader_address}."""
+    """A request that needs the leader reached a follower. The client retries it on the leader."""
+
+    template = "Node {node_id} is not the leader. The leader is {leader_address}."
 
 
 class OutOfService(NotApplied, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, retryable=True):
-    """Node {node_id} is not serving clients ({detail}). Ask {others}."""
+    """A node does not serve clients, for example because it is drained. The client retries on another node."""
+
+    template = "Node {node_id} is not serving clients ({detail}). Ask {others}."
 
 
 class NoLeader(NotApplied, status=Status.UNAVAILABLE, scope=Scope.CLUSTER, retryable=True):
-    """The cluster has no leader. Check that a majority of its nodes is running and that these nodes can reach each
-    other.
-    """
+    """The cluster is electing a leader, or has lost its quorum."""
+
+    template = (
+        "The cluster has no leader. Check that a majority of its nodes is running and that these nodes can reach each "
+        "other."
+    )
 
 
 class OutcomeUnknown(QuiesceError, status=Status.UNKNOWN, scope=Scope.CLUSTER):
-    """The response was lost ({detail}). The change may or may not have been applied. Check the result before you repeat
-    the request. After a write, read with the same client: the read waits until the write can no longer take effect.
-    """
+    """The client could not find out whether a change was applied. Check the result before you retry."""
+
+    template = (
+        "The response was lost ({detail}). The change may or may not have been applied. Check the result before you "
+        "repeat the request. After a write, read with the same client: the read waits until the write can no longer "
+        "take effect."
+    )
 
 
 class FailedAfterChange(OutcomeUnknown):
-    """{change}. A later step failed with this error: "{cause}" Check the result before you repeat the request."""
+    """An operation of several steps failed after one of them had changed something."""
+
+    template = (
+        '{change}. A later step failed with this error: "{cause}" Check the result before you repeat the request.'
+    )
 
 
 def denies_change(error: QuiesceError) -> bool:
@@ -309,84 +365,126 @@ def wrap_errors_after_change(change: str, *, has_changed: bool = True) -> Iterat
 
 
 class WrongCluster(NotApplied, status=Status.FAILED_PRECONDITION, scope=Scope.CLUSTER):
-    """This is cluster {actual}, not {expected}. The address belongs to another cluster, or the cluster was restored
-    from a snapshot or installed again. To use this cluster, restart the coordinator or program that expects the
-    other one.
-    """
+    """The server belongs to a different cluster than the one that this client has used before."""
+
+    template = (
+        "This is cluster {actual}, not {expected}. The address belongs to another cluster, or the cluster was "
+        "restored from a snapshot or installed again. To use this cluster, restart the coordinator or program that "
+        "expects the other one."
+    )
 
 
 class ClusterReplaced(NotApplied, status=Status.FAILED_PRECONDITION, scope=Scope.CLUSTER):
-    """This cluster is out of date, because cluster {successor_id} is the primary now. Repeat the request there, and
-    begin a watch again with a scan. A client that has the addresses of both sites finds the new primary by itself.
-    """
+    """The cluster is no longer the primary, because its standby was promoted."""
+
+    template = (
+        "This cluster is out of date, because cluster {successor_id} is the primary now. Repeat the request there, "
+        "and begin a watch again with a scan. A client that has the addresses of both sites finds the new primary by "
+        "itself."
+    )
 
 
 class InvalidRequest(NotApplied, status=Status.INVALID_ARGUMENT):
-    """The request is not valid: {detail}."""
+    """An argument of the call is not valid."""
+
+    template = "The request is not valid: {detail}."
 
 
 # --- data
 
 
 class UnknownDatabase(NotApplied, status=Status.NOT_FOUND):
-    """There is no database `{database}`. `quiesce databases` lists all databases."""
+    """The database does not exist."""
+
+    template = "There is no database `{database}`. `quiesce databases` lists all databases."
 
 
 class DatabaseExists(NotApplied, status=Status.ALREADY_EXISTS):
-    """Database `{database}` already exists. Choose another name, or drop the database first."""
+    """A database with this name already exists."""
+
+    template = "Database `{database}` already exists. Choose another name, or drop the database first."
 
 
 class UnknownClass(NotApplied, status=Status.NOT_FOUND):
-    """There is no class `{class_name}` in database `{database}`. `quiesce databases show {database:shell}` lists
-    them.
-    """
+    """The database has no class with this name."""
+
+    template = (
+        "There is no class `{class_name}` in database `{database}`. `quiesce databases show {database:shell}` lists "
+        "them."
+    )
 
 
 class UnknownRecord(NotApplied, status=Status.NOT_FOUND):
-    """There is no record {rid} in database `{database}`."""
+    """The record does not exist, or has been deleted."""
+
+    template = "There is no record {rid} in database `{database}`."
 
 
 class StaleVersion(NotApplied, status=Status.ABORTED):
-    """Record {rid} is at version {actual}, not {expected}: another request changed it. Read the record again."""
+    """A record was modified concurrently. Read it again, and retry."""
+
+    template = "Record {rid} is at version {actual}, not {expected}: another request changed it. Read the record again."
 
 
 class DuplicateKey(NotApplied, status=Status.ALREADY_EXISTS):
-    """Key {key} of the unique index `{index}` belongs to record {rid}, so it cannot belong to {other}. Nothing of the
-    batch was applied.
-    """
+    """A write would violate a unique index. `fields["rid"]` is the id of the record that has the key."""
+
+    template = (
+        "Key {key} of the unique index `{index}` belongs to record {rid}, so it cannot belong to {other}. Nothing of "
+        "the batch was applied."
+    )
 
 
 class BatchTooLarge(NotApplied, status=Status.INVALID_ARGUMENT, exit_code=ExitCode.LIMIT):
-    """The batch has {size} {unit}, and the limit is {limit} {unit}. Split the batch or the transaction."""
+    """A write or a transaction has too many operations or bytes."""
+
+    template = "The batch has {size} {unit}, and the limit is {limit} {unit}. Split the batch or the transaction."
 
 
 class InvalidDocument(NotApplied, status=Status.INVALID_ARGUMENT):
-    """The document for {where} is not valid: {detail}."""
+    """A document contains a field name or a value that cannot be stored."""
+
+    template = "The document for {where} is not valid: {detail}."
 
 
 class ConstraintViolated(NotApplied, status=Status.INVALID_ARGUMENT):
-    """Property `{property}` of class `{class_name}`: {detail}. Nothing of the batch was applied."""
+    """A value violates the type or a constraint of its property."""
+
+    template = "Property `{property}` of class `{class_name}`: {detail}. Nothing of the batch was applied."
 
 
 class InvalidSchemaChange(NotApplied, status=Status.FAILED_PRECONDITION):
-    """The schema of database `{database}` cannot be changed: {detail}."""
+    """A schema change conflicts with the existing schema or records."""
+
+    template = "The schema of database `{database}` cannot be changed: {detail}."
 
 
 class ReadTooLarge(NotApplied, status=Status.RESOURCE_EXHAUSTED):
-    """The response with {records} records is larger than {limit} bytes. Request fewer records at once, or scan them."""
+    """The requested records do not fit into one response."""
+
+    template = (
+        "The response with {records} records is larger than {limit} bytes. Request fewer records at once, or scan them."
+    )
 
 
 class ChangesTrimmed(NotApplied, status=Status.OUT_OF_RANGE, exit_code=ExitCode.NOT_FOUND):
-    """The changes after position {position} are no longer in the change log, which begins after {complete_after}. Scan
-    the database again, and watch from the token of the scan.
-    """
+    """A watch cannot resume, because the change log no longer reaches back to its position."""
+
+    template = (
+        "The changes after position {position} are no longer in the change log, which begins after {complete_after}. "
+        "Scan the database again, and watch from the token of the scan."
+    )
 
 
 # --- drained replicas, snapshots, repositories
 
 
 class LeaseInUse(QuiesceError, status=Status.FAILED_PRECONDITION):
-    """Node {node_id} is drained for {owner} ({reason}) until {expires}. Only one node can be drained at a time."""
+    """Another backup is running, or another node is already drained."""
+
+    template = (
+        "Node {node_id} is drained for {owner} ({reason}) until {expires}. Only one node can be drained at a time."
+    )
 
     def message(self) -> str:
         """Return the message. If a running backup is the cause, name its job: it may not have drained any node."""
@@ -402,138 +500,201 @@ def build_lease_in_use_error(node_id: int, owner: str, reason: str, expires_ms: 
 
 
 class ClusterDegraded(QuiesceError, status=Status.FAILED_PRECONDITION):
-    """No node can be drained now: {detail}. Correct this first, then try again."""
+    """The cluster cannot spare a node for draining."""
+
+    template = "No node can be drained now: {detail}. Correct this first, then try again."
 
 
 class LeaseLost(QuiesceError, status=Status.ABORTED):
-    """The lease with epoch {epoch} has ended. Work that was done under this lease is not valid."""
+    """The lease of a drained node has expired, or was released."""
+
+    template = "The lease with epoch {epoch} has ended. Work that was done under this lease is not valid."
 
 
 class UnknownSnapshot(QuiesceError, status=Status.NOT_FOUND):
-    """There is no snapshot {snapshot_id} in repository {repository}. `quiesce snapshots` lists all snapshots."""
+    """The repository has no snapshot with this id."""
+
+    template = "There is no snapshot {snapshot_id} in repository {repository}. `quiesce snapshots` lists all snapshots."
 
 
 class DamagedObject(QuiesceError, status=Status.DATA_LOSS):
-    """Object {object} in repository {repository} is damaged: {detail}. Restore another snapshot, or use another copy of
-    this snapshot.
-    """
+    """An object in a repository is missing or corrupt."""
+
+    template = (
+        "Object {object} in repository {repository} is damaged: {detail}. Restore another snapshot, or use another "
+        "copy of this snapshot."
+    )
 
 
 class ObjectArchived(DamagedObject, status=Status.FAILED_PRECONDITION):
-    """Object {object} in repository {repository} cannot be read now: {detail}."""
+    """An object is in an archive storage class, and must be retrieved before it can be read."""
+
+    template = "Object {object} in repository {repository} cannot be read now: {detail}."
 
 
 class ArchiveDiverged(QuiesceError, status=Status.FAILED_PRECONDITION):
-    """The archive in repository {repository} has changes that the cluster lacks, because the cluster was set back to an
-    earlier state. Backups have stopped. To get those changes back, restore from that repository with `--at end`. To
-    continue with the present data, run `quiesce snapshots accept-loss`. Both lineages stay restorable.
-    """
+    """The cluster was rolled back, so its archive contains changes that the cluster has lost."""
+
+    template = (
+        "The archive in repository {repository} has changes that the cluster lacks, because the cluster was set back "
+        "to an earlier state. Backups have stopped. To get those changes back, restore from that repository with "
+        "`--at end`. To continue with the present data, run `quiesce snapshots accept-loss`. Both lineages stay "
+        "restorable."
+    )
 
 
 class RepositoryUnusable(QuiesceError, status=Status.FAILED_PRECONDITION):
-    """Repository {repository} cannot be used: {detail}."""
+    """A repository cannot be read or written."""
+
+    template = "Repository {repository} cannot be used: {detail}."
 
 
 class RepositoryStalled(RepositoryUnusable, status=Status.FAILED_PRECONDITION):
-    """Repository {repository} has not answered for {seconds:duration}. Repair its mount or its server. If it answers
-    again and this error stays, restart the coordinator.
-    """
+    """Calls to a repository hang."""
+
+    template = (
+        "Repository {repository} has not answered for {seconds:duration}. Repair its mount or its server. If it "
+        "answers again and this error stays, restart the coordinator."
+    )
 
 
 class RepositoryUnreachable(RepositoryUnusable, status=Status.FAILED_PRECONDITION):
-    """Repository {repository} is not available: {detail}."""
+    """The server or the mount of a repository is unreachable."""
+
+    template = "Repository {repository} is not available: {detail}."
 
 
 class RepositoryMissing(RepositoryUnusable, status=Status.NOT_FOUND):
-    """Repository {repository} does not exist: {detail}."""
+    """There is no repository at this address."""
+
+    template = "Repository {repository} does not exist: {detail}."
 
 
 class RepositoryFull(QuiesceError, status=Status.RESOURCE_EXHAUSTED):
-    """Repository {repository} is full: {detail}. Free some space, then try again. To delete backups, keep fewer
-    snapshots or shorten the recovery window, and then forget and prune: docs/guide/retention.md.
-    """
+    """A repository has run out of free space."""
+
+    template = (
+        "Repository {repository} is full: {detail}. Free some space, then try again. To delete backups, keep fewer "
+        "snapshots or shorten the recovery window, and then run `quiesce snapshots forget` and `quiesce snapshots "
+        "prune`."
+    )
 
 
 class RepositoryBusy(QuiesceError, status=Status.RESOURCE_EXHAUSTED, exit_code=ExitCode.UNAVAILABLE, retryable=True):
-    """The coordinator cannot use repository {repository} now: {running} earlier calls to it have not ended.
-    Try again after {retry_ms} ms. If the error stays, check whether its file system responds.
-    """
+    """Too many calls to a repository are still running."""
+
+    template = (
+        "The coordinator cannot use repository {repository} now: {running} earlier calls to it have not ended. Try "
+        "again after {retry_ms} ms. If the error stays, check whether its file system responds."
+    )
 
 
 # --- files in OrientDB's format
 
 
 class FileUnusable(QuiesceError, status=Status.INVALID_ARGUMENT):
-    """{file} cannot be used: {detail}."""
+    """A file cannot be read or written."""
+
+    template = "{file} cannot be used: {detail}."
 
 
 class ServerOverloaded(
     NotApplied, status=Status.RESOURCE_EXHAUSTED, exit_code=ExitCode.UNAVAILABLE, scope=Scope.CLUSTER, retryable=True
 ):
-    """The server at {address} is overloaded: {detail}. Try again after {retry_ms} ms."""
+    """A server refused the request to protect itself. The client retries until its timeout expires."""
+
+    template = "The server at {address} is overloaded: {detail}. Try again after {retry_ms} ms."
 
 
 # --- a node's own disk and start
 
 
 class DiskFailed(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
-    """{operation} on {path} failed: {detail}. The node stops, because its data may be incomplete. Check the disk before
-    you start the node again.
-    """
+    """A node got an I/O error from its disk."""
+
+    template = (
+        "{operation} on {path} failed: {detail}. The node stops, because its data may be incomplete. Check the disk "
+        "before you start the node again."
+    )
 
 
 class DamagedStore(QuiesceError, status=Status.DATA_LOSS, scope=Scope.NODE):
-    """The store in {path} is damaged: {detail}. A node with a healthy majority repairs its store by itself.
-    If it cannot, replace the node: see `quiesce nodes replace --help`, and docs/runbooks/node-lost.md.
-    In a container, see docs/guide/kubernetes.md#a-volume-is-lost instead.
-    """
+    """The data on the disk of a node is corrupt."""
+
+    template = (
+        "The store in {path} is damaged: {detail}. A node with a healthy majority repairs its store by itself. If it "
+        "cannot, replace the node: see `quiesce nodes replace --help`. In a container, check that `quiesce nodes` "
+        "shows a leader, and then start the container with an empty volume instead."
+    )
 
 
 class InvalidConfiguration(QuiesceError, status=Status.INVALID_ARGUMENT, scope=Scope.NODE):
-    """The configuration is not valid: {detail}."""
+    """A setting is missing or not valid."""
+
+    template = "The configuration is not valid: {detail}."
 
 
 # --- coordinators
 
 
 class CoordinatorNotLeader(QuiesceError, status=Status.UNAVAILABLE, retryable=True):
-    """The coordinator at {address} is not the leader. The leader is {leader_address}. Coordinators choose a leader only
-    while a majority of the nodes runs: see `quiesce nodes`.
-    """
+    """A request reached a coordinator that is not the leader. The client retries it."""
+
+    template = (
+        "The coordinator at {address} is not the leader. The leader is {leader_address}. Coordinators choose a leader "
+        "only while a majority of the nodes runs: see `quiesce nodes`."
+    )
 
 
 class JobTakenOver(QuiesceError, status=Status.ABORTED):
-    """Another coordinator has taken over job {job_id}. `quiesce jobs show {job_id}` shows its progress."""
+    """A job continues on another coordinator after a failover."""
+
+    template = "Another coordinator has taken over job {job_id}. `quiesce jobs show {job_id}` shows its progress."
 
 
 class UnsupportedAddress(QuiesceError, status=Status.INVALID_ARGUMENT):
-    """`{address}` is not a valid address: {detail}. Use a path or file:///path. A repository can also be in a bucket:
-    s3://bucket/prefix, gs://bucket/prefix or az://container/prefix?account=name.
-    """
+    """The address of a repository or a file is not valid."""
+
+    template = (
+        "`{address}` is not a valid address: {detail}. Use a path or file:///path. A repository can also be in a "
+        "bucket: s3://bucket/prefix, gs://bucket/prefix or az://container/prefix?account=name."
+    )
 
 
 # --- statements
 
 
 class InvalidStatement(NotApplied, status=Status.INVALID_ARGUMENT):
-    """Line {line}, column {column}: found `{found}`; expected {expected}."""
+    """An SQL statement has a syntax error."""
+
+    template = "Line {line}, column {column}: found `{found}`; expected {expected}."
 
 
 class StatementNotSupported(NotApplied, status=Status.UNIMPLEMENTED):
-    """{what} is not supported{instead}."""
+    """A statement uses a feature of OrientDB's SQL that Quiesce does not support."""
+
+    template = "{what} is not supported{instead}."
 
 
 class TransactionAborted(NotApplied, status=Status.ABORTED):
-    """The view of the transaction has ended: {cause}. Nothing of the transaction was applied. Roll it back, and begin
-    again.
-    """
+    """A transaction has lost its consistent view, and must be run again from its beginning."""
+
+    template = (
+        "The view of the transaction has ended: {cause}. Nothing of the transaction was applied. Roll it back, and "
+        "begin again."
+    )
 
 
 class UnfitValue(NotApplied, status=Status.INVALID_ARGUMENT):
-    """{detail}."""
+    """A value in an SQL statement has the wrong type, or is out of range."""
+
+    template = "{detail}."
 
 
 class PartlyApplied(QuiesceError, status=Status.ABORTED, exit_code=ExitCode.UNKNOWN_OUTCOME):
-    """The statement changed {applied} records and then stopped: {cause}. Each record is changed completely or not at
-    all. Run the statement again only if it may be applied twice to a record.
-    """
+    """A statement that runs in several batches failed after some of them were applied."""
+
+    template = (
+        "The statement changed {applied} records and then stopped: {cause}. Each record is changed completely or not "
+        "at all. Run the statement again only if it may be applied twice to a record."
+    )

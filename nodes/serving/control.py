@@ -44,7 +44,7 @@ _LEADERSHIP_TRANSFER_INTERVAL_S = 0.5
 _CONSENSUS_TIMEOUT_S = 2.0
 # Stands for the epoch of a lease while this node is drained because it has diverged.
 _DIVERGED_EPOCH = -1
-_DIVERGED_REASON = "it has diverged from the other replicas: see docs/runbooks/node-damaged.md"
+_DIVERGED_REASON = "it has diverged from the other replicas: see `quiesce status`"
 _log = structlog.get_logger("serving")
 
 

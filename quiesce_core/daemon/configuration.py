@@ -202,7 +202,7 @@ def resolve_certificates_directory(values: Mapping[str, Any]) -> Path | None:
         certificates = Path(from_environment)
     if certificates is None and not is_loopback(values["listen"].partition("@")[0]) and not values["insecure"]:
         detail = f"certificates: it is missing, and {values['listen']} is not an address of this machine alone"
-        raise InvalidConfiguration(detail=f"{detail}. See docs/guide/security.md, or set `insecure`")
+        raise InvalidConfiguration(detail=f"{detail}. See `quiesce certs --help`, or set `insecure`")
     return certificates
 
 

@@ -43,7 +43,7 @@ SPACE_METHODS = {"strip", "lstrip", "rstrip", "split", "rsplit"}
 EXEMPT = {
     "quiesce/unicode.py": "only for ASCII",
     "quiesce/errors.py": "only for the names and docstrings of its classes",
-    "quiesce/reasons.py": "only for the names and docstrings of its rows",
+    "quiesce/reasons/declaration.py": "only for the names of rows",
     "quiesce/text.py": "apply only formats numbers and times with it",
     "quiesce/audit.py": "apply only hashes entries with it",
     "quiesce_core/snapshot/pages.py": "only for the text of an error about a damaged object",

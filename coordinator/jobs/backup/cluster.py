@@ -168,7 +168,7 @@ def _build_replica_status(
         detail = f"is {ServingState.Name(response.serving).removeprefix('SERVING_STATE_')}"
     diverged = member.node_id in leader.diverged_nodes
     if diverged:
-        serving, detail = False, "has diverged (docs/runbooks/node-damaged.md)"
+        serving, detail = False, "has diverged"
     match_index = leader.commit_index if is_leader or not member.HasField("match_index") else member.match_index
     tags = _find_own_member(response)
     status = response if isinstance(response, NodeStatus) else NodeStatus()

@@ -74,7 +74,7 @@ _REMEDIES = {
     "SignatureDoesNotMatch": "{server} says that the secret key is wrong. Correct it in {source}",
     "RequestTimeout": "{server} answers 400 RequestTimeout, because the upload paused for too long. Check the network",
     "AccessDenied": "{server} denies this to the credentials from {source}. "
-    "Give them the rights that docs/guide/repositories.md lists",
+    "Give them the rights to list, get, put and delete objects, and in a locked bucket to get and put their retention",
     "AuthenticationFailed": "{server} refuses the credentials from {source}. Check them, and the clock of this machine",
     "ExpiredToken": "{server} says that the credentials from {source} have expired. Renew them",
     "InvalidToken": "{server} refuses the session token from {source}. Renew it, or remove it",

@@ -1,7 +1,13 @@
 """quiesce.errors: what every class must keep."""
 
+import copy
+import pickle
 import re
 import string
+import subprocess
+import sys
+
+import pytest
 
 from quiesce import errors, reasons
 from quiesce.errors import (
@@ -53,7 +59,7 @@ def test_every_row_has_a_remedy() -> None:
     for row in rows:
         # `{detail}` is no remedy, because nothing makes each caller put one there.
         words = re.sub(r"\{.*?\}", "", row.remedy).strip(" .")
-        assert words or "{remedy}" in row.remedy, f"{row.name} needs a second paragraph that says what to do"
+        assert words or "{remedy}" in row.remedy, f"{row.name} needs a remedy that says what to do"
         assert row.template.endswith(row.remedy)
 
 
@@ -103,3 +109,41 @@ def test_rows_of_one_class_are_told_apart() -> None:
         raise error
     with raises_error(reasons.unknown_user), suppress_errors(reasons.user_exists):
         raise error
+
+
+class OutOfStock(NotApplied):
+    """An application's own error, with its own constructor."""
+
+    def __init__(self, product: str) -> None:
+        super().__init__(detail=f"{product} is out of stock")
+
+
+def build_all_errors() -> list[QuiesceError]:
+    return [kind(**{name: f"the {name}" for name in field_names(kind)}) for kind in list_error_kinds()]
+
+
+def pickle_and_load(error: QuiesceError) -> object:
+    return pickle.loads(pickle.dumps(error))  # noqa: S301
+
+
+@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy, pickle_and_load])
+def test_every_error_can_be_copied_and_pickled(duplicate) -> None:
+    from_newer_server = reasons.build_error_from_reason("MOON_IN_THE_WAY", {}, retryable=True)
+    for error in [*build_all_errors(), from_newer_server, OutOfStock("tea")]:
+        error.add_note("while loading line 7")
+        copied = duplicate(error)
+        assert type(copied) is type(error)
+        assert copied.kind is error.kind
+        assert (copied.reason, copied.fields, copied.retryable) == (error.reason, error.fields, error.retryable)
+        assert (str(copied), copied.__notes__) == (str(error), ["while loading line 7"])
+
+
+def test_messages_are_the_same_in_a_new_process_without_docstrings() -> None:
+    program = "import pickle, sys\nfor error in pickle.load(sys.stdin.buffer): print(error.kind(**error.fields))"
+    sent = build_all_errors()
+    output = subprocess.check_output([sys.executable, "-OO", "-c", program], input=pickle.dumps(sent))
+    assert output.decode().splitlines() == [str(error) for error in sent]
+
+
+def test_every_error_has_its_own_message() -> None:
+    assert [kind.name for kind in list_error_kinds() if "template" not in vars(kind)] == []

@@ -305,8 +305,8 @@ def _refuse_finished_directory(directory: Path) -> None:
     if {DEFAULT_KIT_FILE, CERTIFICATES_DIRECTORY} <= names and _UNFINISHED_MARKER not in names:
         raise FileUnusable(
             file=directory,
-            detail="it is not empty, because `quiesce init` has already finished there. Install these files as "
-            "docs/guide/production.md describes, or choose a new directory with --directory",
+            detail="it is not empty, because `quiesce init` has already finished there. Install these files on "
+            "their hosts, or choose a new directory with --directory",
         )
 
 
@@ -450,7 +450,10 @@ def _format_unusable_repository(entry: KitRepository, error: QuiesceError, direc
         f"There is nothing at {entry.address}." if isinstance(error, RepositoryMissing) else error.message()
     )
     if isinstance(error, RepositoryMissing) and entry.lock_days:
-        sentences.append("Deleted snapshots are hidden until their locks end: see docs/runbooks/ransomware.md.")
+        sentences.append("Deleted snapshots are hidden until their locks end.")
+        sentences.append(
+            "To read them, add the parameter `bucket-time` to the address, with a time before the deletion."
+        )
     if entry.encrypted:
         option = "--repository " if entry.name == DEFAULT_REPOSITORY else f"--repositories {entry.name}="
         sentences.append(

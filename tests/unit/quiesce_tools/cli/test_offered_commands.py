@@ -48,6 +48,9 @@ def iter_offered_commands() -> Iterator[tuple[str, str]]:
     """Yield each command with its origin."""
     texts = [(kind.name, re.sub(r"\{[\w:]+\}", _VALUE, kind.template)) for kind in reasons.list_error_kinds()]
     for path in (path for package in _PACKAGES for path in (ROOT / package).rglob("*.py")):
+        # Their templates are in the list already, with the fields replaced.
+        if path == ROOT / "quiesce" / "errors.py" or path.parent == ROOT / "quiesce" / "reasons":
+            continue
         if re.search(r"(`|: |\")quiesce [a-z]", source := path.read_text()):
             texts += [(str(path.relative_to(ROOT)), text) for text in iter_texts(ast.parse(source))]
     for origin, text in texts:
