@@ -575,8 +575,7 @@ class RepositoryFull(QuiesceError, status=Status.RESOURCE_EXHAUSTED):
 
     template = (
         "Repository {repository} is full: {detail}. Free some space, then try again. To delete backups, keep fewer "
-        "snapshots or shorten the recovery window, and then run `quiesce snapshots forget` and `quiesce snapshots "
-        "prune`."
+        "snapshots or shorten the recovery window, and then forget and prune: see `quiesce snapshots --help`."
     )
 
 

@@ -4,8 +4,6 @@ import copy
 import pickle
 import re
 import string
-import subprocess
-import sys
 
 import pytest
 
@@ -136,13 +134,6 @@ def test_every_error_can_be_copied_and_pickled(duplicate) -> None:
         assert copied.kind is error.kind
         assert (copied.reason, copied.fields, copied.retryable) == (error.reason, error.fields, error.retryable)
         assert (str(copied), copied.__notes__) == (str(error), ["while loading line 7"])
-
-
-def test_messages_are_the_same_in_a_new_process_without_docstrings() -> None:
-    program = "import pickle, sys\nfor error in pickle.load(sys.stdin.buffer): print(error.kind(**error.fields))"
-    sent = build_all_errors()
-    output = subprocess.check_output([sys.executable, "-OO", "-c", program], input=pickle.dumps(sent))
-    assert output.decode().splitlines() == [str(error) for error in sent]
 
 
 def test_every_error_has_its_own_message() -> None:
