@@ -64,7 +64,7 @@ class ExampleSite:
         self.shop.command("CREATE PROPERTY Person.name STRING")
         self.shop.command("CREATE INDEX Person.name ON Person (name) UNIQUE")
         people = [{"name": "Ada", "born": 1815}, {"name": "Grace", "born": 1906}]
-        self.shop.write([create("Person", person) for person in people])
+        self.shop.write([create(person, class_name="Person") for person in people])
         self._initial_shop = self._read_shop()
         self._snapshot_id = ""
 
