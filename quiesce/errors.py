@@ -398,7 +398,7 @@ class ClientClosed(QuiesceError, status=Status.FAILED_PRECONDITION):
 
 class UnsafeFork(NotApplied, status=Status.FAILED_PRECONDITION):
     """This process cannot use gRPC, because it was forked while process {parent_pid} was using it. Before the fork,
-    finish all calls, iterators and transactions, and close asynchronous clients and other `grpc.aio` channels. Or start
+    finish all calls, iterators and transactions, and close asynchronous clients and other gRPC channels. Or start
     workers with `multiprocessing.get_context("spawn")`, or load the application after the fork (no `--preload`).
     """
 

@@ -11,18 +11,23 @@ stopped, the parent continues undisturbed, and the child refuses to touch gRPC.
 from __future__ import annotations
 
 import atexit
+import contextlib
 import gc
 import os
 import threading
 import time
 import weakref
+from pathlib import Path
 from typing import Protocol
 
 from quiesce.errors import UnsafeFork
 
 # How long a fork waits for the calls of other threads.
 _CALL_WAIT_S = 1.0
+# How long it then waits for the threads of gRPC's core. They never end if another library has a channel.
+_SHUTDOWN_WAIT_S = 1.0
 _POLL_INTERVAL_S = 0.002
+_CORE_THREAD_NAMES = frozenset((b"grpc_global_tim", b"event_engine", b"lifeguard"))
 
 
 class GrpcUser(Protocol):
@@ -73,8 +78,12 @@ class ProcessState:
         self.fork_lock.acquire()
         if self.is_grpc_inherited():
             return
-        if self._wait_until_idle():
+        if self._owner_pid is not None:
+            if not self._wait_until_idle():
+                return
             self._stop_grpc()
+            if self._users or _is_poller_running() or not _wait_for_core_shutdown():
+                return
         # Cleared before the check, so that the id stays set if another thread adds a user at this moment.
         self._owner_pid = None
         if self._users or _is_poller_running():
@@ -137,6 +146,19 @@ class ProcessState:
 def _is_poller_running() -> bool:
     """Return whether `grpc.aio` runs, for us or for another library. Its thread is the only sign that grpcio gives."""
     return any(thread.name.endswith("(_poll_wrapper)") for thread in threading.enumerate())
+
+
+def _wait_for_core_shutdown() -> bool:
+    """Return whether the native threads of gRPC have ended. Only Linux shows them; elsewhere, assume that they have."""
+    deadline_s = time.monotonic() + _SHUTDOWN_WAIT_S
+    while time.monotonic() < deadline_s:
+        # A thread may end while its name is read.
+        with contextlib.suppress(OSError):
+            names = {file.read_bytes().strip() for file in Path("/proc/self/task").glob("*/comm")}
+            if names.isdisjoint(_CORE_THREAD_NAMES):
+                return True
+        time.sleep(_POLL_INTERVAL_S)
+    return False
 
 
 class _LastExitHandler:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import threading
+from collections.abc import Iterator
 from pathlib import Path
 
 import grpc.aio
@@ -14,6 +16,33 @@ from quiesce.rpc.credentials import Credentials, check_connection_allowed, resol
 from quiesce.rpc.tls import DNS_NAME, TrustedAuthorities
 
 _FLUSH_TIMEOUT_S = 1.0
+# gRPC reads these settings once, when it first starts, and has no API for them.
+_unapplied_defaults = {
+    # gRPC's fork handlers do not support `grpc.aio`. They can block the parent (grpc/grpc#31885), and they restart
+    # threads in the child that crash it, even if it never uses gRPC. `quiesce.client.lifecycle` replaces them.
+    "GRPC_ENABLE_FORK_SUPPORT": "0",
+    # Otherwise gRPC prints "Got goaway" when a server closes a connection.
+    "GRPC_VERBOSITY": "ERROR",
+}
+_defaults_lock = threading.Lock()
+
+
+@contextlib.contextmanager
+def _apply_grpc_defaults() -> Iterator[None]:
+    """Show gRPC our defaults while the first channel is created, unless the application has set its own values.
+
+    They are in the C library's environment only for that moment. `os.environ` and later subprocesses never have them.
+    """
+    with _defaults_lock:
+        names = [name for name in _unapplied_defaults if name not in os.environ]
+        for name in names:
+            os.putenv(name, _unapplied_defaults[name])
+        try:
+            yield
+            _unapplied_defaults.clear()
+        finally:
+            for name in names:
+                os.unsetenv(name)
 
 
 def open_channel(
@@ -46,10 +75,13 @@ def open_channel(
     # `https_proxy` is meant for buckets and webhooks. Only `grpc_proxy` applies to the cluster.
     options.append(("grpc.enable_http_proxy", int(bool(os.environ.get("grpc_proxy")))))  # noqa: SIM112 - gRPC's name
     if not credentials["ca"]:
-        return grpc.aio.insecure_channel(address, options=options)
+        with _apply_grpc_defaults():
+            return grpc.aio.insecure_channel(address, options=options)
     authorities = authorities or TrustedAuthorities(Path(credentials["ca"]))
     options.append(("grpc.ssl_target_name_override", DNS_NAME))
-    return grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(authorities.load_certificates()), options)
+    certificates = authorities.load_certificates()
+    with _apply_grpc_defaults():
+        return grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(certificates), options)
 
 
 async def wait_for_pending_results() -> None:

@@ -199,9 +199,15 @@ class StatementThread:
                 while batch := await self._run_in_thread(lambda: _fetch_row_batch(rows)):
                     for row in batch:
                         yield row
-            finally:
+            except GeneratorExit:
+                # No step is running. Do not await here: at its end, `asyncio.run` closes this generator and the one
+                # that wraps it concurrently, and logs an error if one of them is suspended.
+                rows.close()
+                raise
+            except BaseException:
                 # If a step was cancelled, the thread ends it first.
                 await asyncio.shield(self._submit_step(rows.close))
+                raise
         finally:
             self._executor.shutdown(wait=False)
 

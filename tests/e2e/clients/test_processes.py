@@ -30,9 +30,11 @@ EXIT_PROGRAMS = (
     "exit_after_asyncio_run",
     "exit_with_paused_loop",
 )
+# Python 3.12 and later warn about each fork of a process with threads.
+PYTHON_OPTIONS = ("-X", "faulthandler", "-W", "ignore:This process:DeprecationWarning")
 LONG_RUN_PROGRAMS = int(os.environ.get("EXIT_TEST_PROGRAMS", "1000"))
 LONG_RUN_MARKS = (pytest.mark.long, pytest.mark.timeout(3_600))
-HANG_S = 20
+HANG_S = 50
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -50,7 +52,7 @@ def run_program(cluster: Cluster, name: str, python: str = sys.executable) -> tu
     """Return the exit code and the output of a program. It runs with gRPC's defaults, unlike the tests."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("GRPC_")}
     with subprocess.Popen(
-        [python, "-X", "faulthandler", PROGRAMS_FILE, name, cluster.addresses, cluster.coordinator_address],
+        [python, *PYTHON_OPTIONS, PROGRAMS_FILE, name, cluster.addresses, cluster.coordinator_address],
         env=environment | {"PYTHONPATH": str(ROOT)},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -74,6 +76,9 @@ def run_program(cluster: Cluster, name: str, python: str = sys.executable) -> tu
         "fork_after_close",
         "fork_after_asyncio_run",
         "fork_process_pool",
+        "fork_beside_calling_thread",
+        "unsafe_fork_in_transaction",
+        "unsafe_fork_in_event_loop",
         "start_subprocesses",
         "drop_clients",
         "close_during_calls",
@@ -83,13 +88,6 @@ def run_program(cluster: Cluster, name: str, python: str = sys.executable) -> tu
 def test_program_succeeds_silently(cluster: Cluster, name: str) -> None:
     code, output = run_program(cluster, name)
     assert (code, output) == (0, ""), output
-
-
-@pytest.mark.parametrize("name", ["unsafe_fork_in_transaction", "unsafe_fork_in_event_loop"])
-def test_unsafe_fork_fails_in_the_child_and_spares_the_parent(cluster: Cluster, name: str) -> None:
-    code, output = run_program(cluster, name)
-    assert code == 0, output
-    assert "Traceback" not in output
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 
 ENVIRONMENT = dict(os.environ)
 # Registered before the import, so that it runs after any handler of the client.
@@ -112,6 +112,7 @@ def fork_after_calls() -> None:
         gc.freeze()
         _run_in_child(_write_and_read, _use_new_client, coordinator.backups.list)
     assert os.environ == ENVIRONMENT
+    assert b"GRPC_" not in subprocess.check_output(["env"])
 
 
 def fork_after_close() -> None:
@@ -133,6 +134,18 @@ def fork_process_pool() -> None:
     with multiprocessing.get_context("fork").Pool(2, maxtasksperchild=2) as pool:
         pool.map(_write_and_read, range(6), chunksize=1)
     _write_and_read()
+
+
+def fork_beside_calling_thread() -> None:
+    def write_or_refuse() -> None:
+        # On a busy machine, the other thread's call may take too long.
+        with suppress(errors.UnsafeFork):
+            _write_and_read()
+
+    _write_and_read()
+    _repeat_in_daemon_thread(lambda: people.write([quiesce.create({}, class_name="Note")]))
+    for _ in range(3):
+        _run_in_child(write_or_refuse)
 
 
 def start_subprocesses() -> None:

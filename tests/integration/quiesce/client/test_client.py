@@ -24,6 +24,7 @@ from quiesce.client.loop_thread import LoopThread, run_coroutine
 from quiesce.client.results import WriteResult
 from quiesce.errors import (
     BatchTooLarge,
+    ClientClosed,
     CoordinatorNotLeader,
     DeadlineExceeded,
     InvalidRequest,
@@ -410,7 +411,7 @@ async def test_the_blocking_client_is_used_by_many_threads(cluster: ScriptedServ
                 client.database("d").write([])
         assert set(threading.enumerate()) <= threads
         client.close()
-        with pytest.raises(RuntimeError):
+        with pytest.raises(ClientClosed):
             client.database("d").get([])
 
     await asyncio.to_thread(work)

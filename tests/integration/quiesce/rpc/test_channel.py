@@ -16,6 +16,8 @@ APPLICATION = """
 import asyncio, grpc, quiesce.rpc
 
 async def main():
+    # As in an application, a client starts gRPC.
+    await quiesce.rpc.open_channel("127.0.0.1:1").close()
     server = grpc.aio.server(options=[("grpc.max_connection_idle_ms", 1_000)])
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
