@@ -108,7 +108,7 @@ class Load:
 
     def _note(self, answer: WriteResult, bodies: Sequence[bytes | None]) -> None:
         for (rid, version), body in zip(answer, bodies, strict=True):
-            self.acknowledged.append(Acknowledged(time.time(), answer.log_index, *rid, version, body))
+            self.acknowledged.append(Acknowledged(time.time(), answer.log_index, *rid.parts, version, body))
 
     def pick(self) -> tuple[str, Callable[[], Awaitable[None]]]:
         """Return what the next request is."""

@@ -50,7 +50,7 @@ def encode_hook(value: object) -> object:
             return _convert_message(value)
         case QuiesceError():
             return value.message()
-        case Path():
+        case Path() | str():
             return str(value)
         case Mapping():
             return dict(value)

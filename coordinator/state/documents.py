@@ -27,7 +27,7 @@ from quiesce.errors import (
     UnknownRecord,
     wrap_errors_after_change,
 )
-from quiesce.records import RID, Record
+from quiesce.records import RID, RawRecord
 from quiesce.v1.record_pb2 import Operation
 from quiesce_core.schema.system import SYSTEM, build_document_class_changes
 from quiesce_core.server.daemon_client import DaemonClient
@@ -210,13 +210,13 @@ class DocumentStore(Generic[Value]):
         """Write the only document of a class. Raises StaleVersion or DuplicateKey if another process does the same."""
         await self.put(next(iter(await self.load_all()), None), value)
 
-    async def _read_records(self) -> list[Record]:
+    async def _read_records(self) -> list[RawRecord]:
         try:
             return [record async for record in self._client.scan(SYSTEM, class_name=self._class.name)]
         except (UnknownDatabase, UnknownClass):
             return []
 
-    def _decode_record(self, record: Record) -> Value:
+    def _decode_record(self, record: RawRecord) -> Value:
         return self._class.decode(record.document())
 
     def _encode_document(self, value: Value) -> dict[str, Any]:
@@ -233,7 +233,7 @@ class ConfirmedDocumentStore(DocumentStore[Value]):
         super().__init__(client, document_class)
         self._admin = client.admin
 
-    async def _read_records(self) -> list[Record]:
+    async def _read_records(self) -> list[RawRecord]:
         # The client sends its scans to the nodes in turn.
         for _ in range(MAX_COMPARISONS):
             scanned_records = await super()._read_records()

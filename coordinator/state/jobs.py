@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError
 from coordinator.state.documents import DocumentClass, DocumentStore, StoredDocument
 from quiesce.client import AsyncClient
 from quiesce.errors import StaleVersion, UnknownRecord
-from quiesce.records import RID, Record
+from quiesce.records import RID, RawRecord
 from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL, JOB_KIND_RECOVERY, JOB_STATE_RUNNING, Job, JobKind
 from quiesce_core.server.shares import interleave_by_owner
 
@@ -77,7 +77,7 @@ class JobStore(DocumentStore[Job]):
             with contextlib.suppress(StaleVersion, UnknownRecord):
                 await self.remove(entry)
 
-    def _decode_record(self, record: Record) -> Job:
+    def _decode_record(self, record: RawRecord) -> Job:
         body_hash = hash(record.body)
         if record.rid not in self._decoded or self._decoded[record.rid][0] != body_hash:
             self._decoded[record.rid] = body_hash, super()._decode_record(record)

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, NoReturn
 from quiesce.errors import QuiesceError
 from quiesce.records.schema import Schema
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
-from quiesce.sql.rows import Row
+from quiesce.sql.rows import SqlRow
 from quiesce.sql.syntax import ClassTarget, FunctionCall, MemberAccess, MethodCall, Select
 from quiesce.sql.variables import walk_syntax_tree
 from quiesce.unicode import to_lower_case
@@ -70,7 +70,7 @@ class SingleRead:
         self._has_sent = self._is_confirmed = False
         self._call_error: QuiesceError | None = None
 
-    def collect_rows(self, run_query: Callable[[], Iterable[Row]]) -> list[Row]:
+    def collect_rows(self, run_query: Callable[[], Iterable[SqlRow]]) -> list[SqlRow]:
         """Return all rows of a query that reads through this object.
 
         Raises:

@@ -26,16 +26,16 @@ from quiesce.client.single_reads import KnownDefinition, SingleRead, ViewNeeded,
 from quiesce.errors import ClusterReplaced, QuiesceError, ServerOverloaded, is_error
 from quiesce.indexing import KeyInterval
 from quiesce.limits import INDEX_PAGE_ENTRIES, INDEX_RANGES, MESSAGE_BYTES
-from quiesce.records import RID, Record, arguments, encode_key
+from quiesce.records import RID, RawRecord, arguments, encode_key
 from quiesce.records.schema import Schema
 from quiesce.rpc.method import Idempotency
 from quiesce.sql.database_access import DatabaseView, IndexPage
-from quiesce.sql.execution import CommandResult, WriteStatement, run_command, run_query
+from quiesce.sql.execution import StatementResult, WriteStatement, run_command, run_query
 from quiesce.sql.parsing.parameters import Parameters
 from quiesce.sql.parsing.parser import is_script, parse_script, parse_statement
 from quiesce.sql.reads.queries import QueryExecutor
 from quiesce.sql.record_writes import RecordWrite, build_operations
-from quiesce.sql.rows import Row
+from quiesce.sql.rows import SqlRow
 from quiesce.sql.scripts import check_script, run_script
 from quiesce.sql.syntax import Select
 from quiesce.v1 import record_pb2
@@ -102,7 +102,7 @@ def execute_query(
     statement: str | Select,
     values: Sequence[Any] = (),
     named_values: Mapping[str, Any] | None = None,
-) -> Generator[Row]:
+) -> Generator[SqlRow]:
     """Parse a query, and return its rows. AsyncClient.query describes the arguments and errors."""
     access, select = ClientDatabase(client, loop, database), parse_argument(statement, values, named_values)
     rows_of_view = run_query(access, select)
@@ -110,10 +110,10 @@ def execute_query(
     if definition is None or not isinstance(select, Select) or not may_need_one_read(select):
         return rows_of_view
 
-    def try_single_read() -> Generator[Row]:
+    def try_single_read() -> Generator[SqlRow]:
         read = SingleRead(definition, client._read_without_view)  # noqa: SLF001
         view = ClientView(definition.schema, read, loop)
-        rows: Iterable[Row]
+        rows: Iterable[SqlRow]
         try:
             rows = read.collect_rows(lambda: QueryExecutor(view).execute_select(select))
         except ViewNeeded:
@@ -130,7 +130,7 @@ def execute_command(
     statement: str | WriteStatement,
     values: Sequence[Any] = (),
     named_values: Mapping[str, Any] | None = None,
-) -> CommandResult:
+) -> StatementResult:
     """Parse and run a statement that changes something, or a script. AsyncClient.command has the details."""
     if isinstance(statement, str) and is_script(statement):
         statements = parse_script(statement, Parameters(values, named_values))
@@ -365,7 +365,7 @@ class ClientView(DatabaseView):
 
     def scan(
         self, *, class_name: str | None = None, cluster: int | None = None, limit: int = 0
-    ) -> Iterator[list[Record]]:
+    ) -> Iterator[list[RawRecord]]:
         """Yield records as described in DatabaseView.scan."""
         request = record_pb2.ScanRequest(limit=limit, max_response_bytes=MESSAGE_BYTES)
         if class_name is not None:
@@ -373,9 +373,9 @@ class ClientView(DatabaseView):
         if cluster is not None:
             request.cluster = cluster
         for response in self._iterate_responses(lambda node: node.records.Scan, request):
-            yield list(map(Record.from_proto, response.records))
+            yield list(map(RawRecord.from_proto, response.records))
 
-    def fetch_batch(self, rids: Sequence[RID]) -> list[Record]:
+    def fetch_batch(self, rids: Sequence[RID]) -> list[RawRecord]:
         """Return the records that exist, with one request to the node. Raises ReadTooLarge."""
         # OrientDB uses `#-1:-1` for a link without a target.
         ids = [rid.to_proto() for rid in rids if rid.cluster >= 0 and rid.position >= 0]
@@ -383,9 +383,9 @@ class ClientView(DatabaseView):
             return []
         request = record_pb2.GetRequest(ids=ids, max_response_bytes=MESSAGE_BYTES)
         response = self._loop.run(self._view.call_unary(lambda node: node.records.Get, request))
-        return list(map(Record.from_proto, response.records))
+        return list(map(RawRecord.from_proto, response.records))
 
-    def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> list[Record] | None:
+    def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> list[RawRecord] | None:
         """Return records as described in DatabaseView.look_up."""
         request = record_pb2.LookupRequest(
             index_name=index,
@@ -397,7 +397,7 @@ class ClientView(DatabaseView):
         response = self._loop.run(self._view.call_unary(lambda node: node.records.Lookup, request))
         if any(match.truncated for match in response.matches):
             return None
-        records = (Record.from_proto(record) for match in response.matches for record in match.records)
+        records = (RawRecord.from_proto(record) for match in response.matches for record in match.records)
         return list({record.rid: record for record in records}.values())
 
     def read_ranges(
@@ -422,7 +422,7 @@ class ClientView(DatabaseView):
                 has_more = bool(request.after)
                 yield IndexPage(
                     [(entry.key, RID.from_proto(entry.id)) for entry in response.entries],
-                    list(map(Record.from_proto, response.records)),
+                    list(map(RawRecord.from_proto, response.records)),
                     is_last=not has_more and not groups,
                 )
 

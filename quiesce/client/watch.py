@@ -63,7 +63,7 @@ class WatchEvent:
 
 def build_watch_request(database: str, after: WatchToken | str | None) -> WatchRequest:
     """Return the request for a watch. Raises InvalidRequest."""
-    unchecked: object = WatchToken.parse(after) if isinstance(after, str) else after
+    unchecked: object = WatchToken(after) if isinstance(after, str) else after
     if not isinstance(unchecked, WatchToken | None):
         raise arguments.build_argument_error("after", "the token of an event or of a scan", after)
     return WatchRequest(database=database, after=None if unchecked is None else unchecked.to_message())

@@ -1,13 +1,15 @@
 """Records: ids, documents with OrientDB's types, and the operations of a write.
 
-Start with `Record` and the operations in `record.py`. The body of a record is the JSON of OrientDB's export, so every
+Start with `Record` and `operations.py`. The body of a record is the JSON of OrientDB's export, so every
 type must survive `encode_document` and `decode_document`. `schema.py` has the model of a schema. Nothing here reads
 or writes a database.
 """
 
 from quiesce.records.decoding import decode_document
 from quiesce.records.encoding import encode_columns, encode_document, encode_key
-from quiesce.records.record import Record, RecordKind, create, create_blob, delete, expect, expect_free_key, update
+from quiesce.records.json_text import to_json
+from quiesce.records.record import RawRecord, Record, RecordKind, Row
+from quiesce.records.operations import create, create_blob, delete, expect, expect_free_key, update
 from quiesce.records.types import (
     RID,
     Byte,
@@ -37,8 +39,10 @@ __all__ = [
     "LinkMap",
     "LinkSet",
     "Long",
+    "RawRecord",
     "Record",
     "RecordKind",
+    "Row",
     "Short",
     "create",
     "create_blob",
@@ -49,5 +53,6 @@ __all__ = [
     "encode_key",
     "expect",
     "expect_free_key",
+    "to_json",
     "update",
 ]

@@ -108,22 +108,22 @@ def to_seconds(name: str, value: Duration) -> float:
     return value
 
 
-def check_record_id(name: str, value: RID) -> RID:
-    """Check the id of a record."""
-    if not isinstance(value, RID):
-        raise build_argument_error(name, 'a RID, such as `record.rid` or `RID.parse("#12:3")`', value)
-    cluster, position = value
-    # True and False are integers in Python, but not in the protocol.
-    if not (type(cluster) is int and 0 <= cluster <= MAX_CLUSTER_ID):
+def check_record_id(name: str, value: RID | str) -> RID:
+    """Check the id of a record, which may be a plain string."""
+    try:
+        rid = value if isinstance(value, RID) else RID(value)
+    except InvalidRequest:
+        raise build_argument_error(name, 'a record id, such as `record.rid` or "#12:3"', value) from None
+    if not 0 <= rid.cluster <= MAX_CLUSTER_ID:
         raise build_argument_error(name, f"a RID with a record cluster between 0 and {MAX_CLUSTER_ID}", value)
-    if not (type(position) is int and 0 <= position <= MAX_POSITION):
+    if not 0 <= rid.position <= MAX_POSITION:
         raise build_argument_error(name, f"a RID with a position between 0 and {MAX_POSITION}", value)
-    return value
+    return rid
 
 
 def check_list(name: str, value: Iterable[Item], description: str) -> Sequence[Item]:
     """Check a list or another collection. A single text, dict or RID is not one, although Python can iterate it."""
-    if isinstance(value, str | bytes | Mapping | RID) or not isinstance(value, Iterable):
+    if isinstance(value, str | bytes | Mapping) or not isinstance(value, Iterable):
         raise build_argument_error(name, f"a list of {description}", value)
     return value if isinstance(value, Sequence) else list(value)
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 import secrets
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 from quiesce import reasons
 from quiesce.errors import InvalidRequest
 from quiesce.limits import HISTORY_NAMES
 from quiesce.text import clock_ms
+from quiesce.records.identifiers import StructuredId
 from quiesce.v1 import change_pb2
 
 # The number of the position after all commands of a log entry.
@@ -75,23 +76,40 @@ class ChangePosition(NamedTuple):
         return str(self.log_index) if self.number == END_OF_ENTRY else f"{self.log_index}.{self.number}"
 
 
-class WatchToken(NamedTuple):
-    """A position in the log of one cluster. A watch continues after it. Store it as `str(token)`."""
+class WatchToken(StructuredId[tuple[str, ChangePosition]]):
+    """A position in the log of one cluster, as the string `CLUSTER_ID:POSITION`. A watch continues after it.
 
-    cluster_id: str
-    position: ChangePosition
+    Raises:
+        InvalidRequest: the text is not a token.
 
-    @classmethod
-    def parse(cls, text: str) -> WatchToken:
-        """Return the token for the text `CLUSTER_ID:POSITION`.
+    Example:
+        >>> quiesce.records.changes.WatchToken("4f2a:1234.5").position.log_index
+        1234
+    """
 
-        Raises:
-            InvalidRequest: the text is no token.
-        """
-        cluster_id, _, position = text.rpartition(":")
-        if not cluster_id:
-            raise InvalidRequest(detail=f"`{text}` is not a valid token, which has the form CLUSTER_ID:POSITION")
-        return cls(cluster_id, ChangePosition.parse(position))
+    __slots__ = ()
+
+    def __new__(cls, text: str, position: ChangePosition | None = None, /) -> Self:
+        """Parse a token, or join the id of a cluster and a position."""
+        cluster_id = text
+        if position is None:
+            cluster_id, _, position_text = text.rpartition(":")
+            if not cluster_id:
+                raise InvalidRequest(detail=f"`{text}` is not a valid token, which has the form CLUSTER_ID:POSITION")
+            position = ChangePosition.parse(position_text)
+        token = str.__new__(cls, f"{cluster_id}:{position}")
+        token.parts = (cluster_id, position)
+        return token
+
+    @property
+    def cluster_id(self) -> str:
+        """The id of the cluster."""
+        return self.parts[0]
+
+    @property
+    def position(self) -> ChangePosition:
+        """The position in the cluster's log."""
+        return self.parts[1]
 
     @classmethod
     def from_message(cls, message: change_pb2.WatchToken) -> WatchToken:
@@ -102,9 +120,6 @@ class WatchToken(NamedTuple):
         """Return the token as a message."""
         return change_pb2.WatchToken(cluster_id=self.cluster_id, position=self.position.to_message())
 
-    def __str__(self) -> str:
-        """Return the text that `parse` reads."""
-        return f"{self.cluster_id}:{self.position}"
 
 
 def generate_statement_id() -> int:

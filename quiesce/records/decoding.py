@@ -235,11 +235,11 @@ def _decode_custom(text: bytes) -> Custom:
 
 
 def _decode_link(text: bytes) -> RID:
-    return RID.parse(_decode_string(text))
+    return RID(_decode_string(text))
 
 
 def _decode_links(text: bytes) -> list[RID | None]:
-    return [None if item is None else RID.parse(item) for item in _decode_string_list(text)]
+    return [None if item is None else RID(item) for item in _decode_string_list(text)]
 
 
 def _decode_link_set(text: bytes) -> LinkSet:
@@ -247,7 +247,7 @@ def _decode_link_set(text: bytes) -> LinkSet:
 
 
 def _decode_link_map(text: bytes) -> LinkMap:
-    return LinkMap((key, None if item is None else RID.parse(item)) for key, item in _decode_string_map(text).items())
+    return LinkMap((key, None if item is None else RID(item)) for key, item in _decode_string_map(text).items())
 
 
 def _decode_embedded_set(text: bytes) -> set[Any] | EmbeddedSet:

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from quiesce.errors import InvalidDocument
+from quiesce.records.normalization import NAIVE_TIME_REMEDY, normalize_value
 from quiesce.records.shapes import SHAPE_SEPARATOR, format_list_shape, format_map_shape
 from quiesce.records.types import (
     RID,
@@ -27,6 +28,7 @@ from quiesce.records.types import (
     LinkSet,
     Long,
     Short,
+    is_string,
 )
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -93,7 +95,7 @@ def encode_key(values: Sequence[Any]) -> bytes:
 
 def _encode_fields(document: Mapping[str, Any], encode_name: Callable[[str], bytes] | None = None) -> Iterable[bytes]:
     if (class_name := document.get("@class")) is not None:
-        if not isinstance(class_name, str):
+        if not is_string(class_name):
             raise _UnencodableValue("@class is not text")
         yield b'"@class":' + _encode_string(class_name)
     types: list[str] = []
@@ -130,7 +132,8 @@ def _encode_field_name(name: object) -> bytes:
 
 def _encode_string(value: str) -> bytes:
     try:
-        return _encode_json(value)
+        # msgspec refuses subclasses of str, such as a RID that is the key of a map.
+        return _encode_json(value if type(value) is str else str.__str__(value))
     except UnicodeEncodeError:
         raise _UnencodableValue("it holds half of a surrogate pair, which is no character") from None
 
@@ -138,10 +141,15 @@ def _encode_string(value: str) -> bytes:
 def _encode_value(value: Any) -> _EncodedValue:
     encode = _ENCODERS.get(type(value))
     if encode is None:
+        value = normalize_value(value)
         encode = next(
-            (_ENCODERS[base] for base in type(value).__mro__[1:] if base in _ENCODERS), _reject_unsupported_type
+            (_ENCODERS[base] for base in type(value).__mro__ if base in _ENCODERS), _reject_unsupported_type
         )
     return encode(value)
+
+
+def _normalize_items(items: Iterable[Any]) -> list[Any]:
+    return [item if type(item) in _ENCODERS else normalize_value(item) for item in items]
 
 
 def _reject_unsupported_type(value: Any) -> _EncodedValue:
@@ -204,7 +212,7 @@ def _encode_decimal(value: Decimal) -> bytes:
 
 def _encode_datetime(value: datetime) -> bytes:
     if value.tzinfo is None:
-        raise _UnencodableValue("the datetime names no time zone, so it is no point in time")
+        raise _UnencodableValue(f"the datetime names no time zone; {NAIVE_TIME_REMEDY}")
     return b"%d" % ((value - EPOCH) // MILLISECOND)
 
 
@@ -217,7 +225,12 @@ def _encode_binary(value: bytes) -> bytes:
 
 
 def _encode_link(value: RID | None) -> bytes:
-    return b"null" if value is None else b'"#%d:%d"' % value
+    link = value if type(value) is RID else normalize_value(value)
+    if link is None:
+        return b"null"
+    if not isinstance(link, RID):
+        raise _UnencodableValue(f"a link must be a RID or a record, not a {type(value).__name__}")
+    return b'"%b"' % link.encode()
 
 
 def _encode_links(value: Iterable[RID | None]) -> bytes:
@@ -233,6 +246,7 @@ def _encode_link_map(value: Mapping[str, RID | None]) -> bytes:
 
 
 def _encode_list(value: Sequence[Any]) -> _EncodedValue:
+    value = _normalize_items(value)
     if value and all(type(item) is RID for item in value):
         return _encode_links(value), "z", "z"
     texts, shapes = _encode_items(value)
@@ -240,7 +254,7 @@ def _encode_list(value: Sequence[Any]) -> _EncodedValue:
 
 
 def _encode_set(value: Iterable[Any]) -> _EncodedValue:
-    items = list(value)
+    items = _normalize_items(value)
     if items and all(type(item) is RID for item in items):
         return _encode_link_set(items), "n", "n"
     # Sorted, so that equal sets have equal bytes.
@@ -261,14 +275,14 @@ def _join_set_items(encoded_items: list[tuple[bytes, str | None]]) -> _EncodedVa
 
 
 def _encode_map(value: Mapping[str, Any]) -> _EncodedValue:
-    if value and all(type(item) is RID for item in value.values()):
+    if value and all(type(item) is RID for item in _normalize_items(value.values())):
         return _encode_link_map(value), "m", "m"
     entries: list[bytes] = []
     shapes: dict[str, str | None] = {}
     for key, item in value.items():
         try:
             name = _encode_map_key(key)
-            text, shapes[key] = _encode_collection_item(item)
+            text, shapes[key if type(key) is str else normalize_value(key)] = _encode_collection_item(item)
         except _UnencodableValue as error:
             error.path.append(f"[{key!r}]")
             raise
@@ -297,6 +311,7 @@ def _encode_collection_item(value: Any) -> tuple[bytes, str | None]:
 
 
 def _encode_map_key(key: object) -> bytes:
+    key = key if type(key) is str else normalize_value(key)
     if not isinstance(key, str):
         raise _UnencodableValue("the keys of a map must be text")
     if key == "@type":

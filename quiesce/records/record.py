@@ -1,20 +1,22 @@
-"""A record that was read from a cluster, and the operations of a write, one for each record."""
+"""Rows and records as applications get them, and the undecoded form of a record."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Any, cast
+from typing import Any, Self, cast
 
 from quiesce.errors import InvalidRequest
-from quiesce.records import arguments
 from quiesce.records.decoding import decode_document
-from quiesce.records.encoding import encode_document, encode_key
-from quiesce.records.temporary_ids import is_valid_temporary_id
-from quiesce.records.types import RID, Document
+from quiesce.records.encoding import encode_document
+from quiesce.records.types import RID, Document, build_pydantic_hook
 from quiesce.v1 import record_pb2
-from quiesce.v1.record_pb2 import Operation
+
+# The keys of a `Record` that the cluster assigns. They are not part of the body.
+_ASSIGNED_KEYS = ("@rid", "@version")
+# The `@type` of a blob in OrientDB's JSON.
+_BLOB_TYPE = "b"
 
 
 class RecordKind(IntEnum):
@@ -25,12 +27,10 @@ class RecordKind(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Record(Mapping[str, Any]):
-    """A record as it was read: its id, its version, and its fields.
+class RawRecord(Mapping[str, Any]):
+    """A record as it is stored (docs/formats/record.md). Its body is decoded only when a field is read.
 
-    `record["name"]` reads a field, and `record.get("name")` returns None if there is none. `document()` returns all
-    fields as a dict that can be changed. `@class` is the name of the class. `body` is the record as stored
-    (docs/formats/record.md), and the content of a blob, which has no fields.
+    The servers and the SQL engine use it in their loops. Applications get a `Record`.
     """
 
     rid: RID
@@ -41,7 +41,7 @@ class Record(Mapping[str, Any]):
     _fields: Document | None = field(default=None, init=False, repr=False, compare=False)
 
     @classmethod
-    def from_proto(cls, message: record_pb2.Record) -> Record:
+    def from_proto(cls, message: record_pb2.Record) -> RawRecord:
         """Convert from the protocol message."""
         return cls(RID(message.cluster, message.position), message.version, RecordKind(message.kind), message.body)
 
@@ -52,8 +52,7 @@ class Record(Mapping[str, Any]):
             InvalidRequest: the record is a blob; its bytes are `body`.
             InvalidDocument: the body is damaged.
         """
-        if self.kind is RecordKind.BLOB:
-            raise InvalidRequest(detail=f"record {self.rid} is a blob and has no fields; its content is `record.body`")
+        _check_has_fields(self)
         return decode_document(self.body, where=str(self.rid))
 
     def __getitem__(self, name: str) -> Any:
@@ -75,109 +74,126 @@ class Record(Mapping[str, Any]):
         return cast("Document", self._fields)
 
 
-_DOCUMENT = record_pb2.RECORD_KIND_DOCUMENT
+class Row(dict[str, Any]):
+    """A row of a query: a `dict` of its columns. A row that is a whole record is a `Record`.
 
-
-def create(
-    document: Mapping[str, Any] | bytes,
-    *,
-    class_name: str | None = None,
-    cluster: int | None = None,
-    position: int | None = None,
-    temporary_id: RID | None = None,
-) -> Operation:
-    """Return an operation that creates a document.
-
-    Args:
-        document: its fields, or its encoded body. An encoded body contains `@class` if the document has a class.
-        class_name: its class. Without `cluster`, the record is stored in the default record cluster of the class.
-        cluster: the id of the record cluster to store it in.
-        position: the position that the record must get, so that the batch can link to it. If the position is not free,
-            the batch is refused with PositionTaken.
-        temporary_id: an id with a position below -1, such as `RID(-1, -2)`. The documents of the batch use it to link
-            to the record, and the cluster replaces it by the record's id.
-
-    Raises:
-        InvalidDocument: a field's name or value cannot be written.
-        InvalidRequest: neither class nor record cluster is given, or the class differs from the document's own.
+    Example:
+        >>> [row] = shop.query("SELECT name, born FROM Person WHERE born < 1900")
+        >>> row
+        {'name': 'Ada', 'born': 1815}
     """
-    if class_name is not None:
-        arguments.check_text("class_name", class_name, "the name of a class")
-    document = arguments.check_record_content("document", document)
-    if isinstance(document, bytes):
-        body = document
-    else:
-        document_class = document.get("@class")
-        if class_name is not None and document_class is not None and document_class != class_name:
-            raise InvalidRequest(detail=f"a document of class {document_class} cannot be created in class {class_name}")
-        class_name = class_name or document_class
-        body = encode_document({"@class": class_name, **document} if class_name is not None else document)
-    if cluster is None and class_name is None:
-        raise InvalidRequest(detail="a new record needs a class or a record cluster: pass `class_name`")
-    destination: dict[str, Any] = {"class_name": class_name} if cluster is None else {"cluster": cluster}
-    if temporary_id is not None:
-        if not is_valid_temporary_id(str(temporary_id)):
-            expected = "a RID with a position below -1, such as `RID(-1, -2)`"
-            raise arguments.build_argument_error("temporary_id", expected, temporary_id)
-        destination["temporary_id"] = str(temporary_id)
-    return arguments.build_operation("create", kind=_DOCUMENT, body=body, position=position, **destination)
+
+    __slots__ = ()
+    __get_pydantic_core_schema__ = build_pydantic_hook(dict[str, Any])
+
+    @property
+    def rid(self) -> RID | None:
+        """The column `@rid`, or None if the row has no such column."""
+        return self.get("@rid")
+
+    @property
+    def version(self) -> int | None:
+        """The column `@version`, or None if the row has no such column."""
+        return self.get("@version")
+
+    @property
+    def class_name(self) -> str | None:
+        """The value of `@class`, or None if there is none."""
+        return self.get("@class")
 
 
-def create_blob(content: bytes, *, cluster: int, position: int | None = None) -> Operation:
-    """Return an operation that creates a blob in a record cluster; `position` as in `create`."""
-    kind = record_pb2.RECORD_KIND_BLOB
-    return arguments.build_operation("create", cluster=cluster, kind=kind, body=content, position=position)
+class Record(Row):
+    """A record: a `dict` with the keys `@rid`, `@version` and `@class`, followed by its fields.
 
+    Changing the dict does not change the database; pass it to `update` for that. As the value of a field or of an SQL
+    parameter, a record stands for a link to it. A blob has `"@type": "b"`, and its bytes under the key `value`.
 
-def update(rid: RID, document: Mapping[str, Any] | bytes, *, expected_version: int | None = None) -> Operation:
-    """Return an operation that replaces a record's whole content.
-
-    Args:
-        rid: the record.
-        document: all its fields, with `@class` if it has a class. Bytes are a blob's content, or a document's encoded
-            body.
-        expected_version: refuse with StaleVersion unless the record has this version.
-
-    Raises:
-        InvalidDocument: a field's name or value cannot be written.
+    Example:
+        >>> ada["name"], ada.class_name, ada.version
+        ('Ada', 'Person', 1)
+        >>> ada["@rid"] == ada.rid
+        True
     """
-    rid, document = arguments.check_record_id("rid", rid), arguments.check_record_content("document", document)
-    body = document if isinstance(document, bytes) else encode_document(document, where=str(rid))
-    return arguments.build_operation(
-        "update", cluster=rid.cluster, position=rid.position, body=body, expected_version=expected_version
-    )
+
+    # The body that a node has sent. SQL does not keep it.
+    _body: bytes | None = None
+
+    @classmethod
+    def from_fields(cls, rid: RID, version: int, kind: RecordKind, fields: Mapping[str, Any]) -> Self:
+        """Build a record from decoded fields."""
+        record = cls({"@rid": rid, "@version": version})
+        if kind is RecordKind.BLOB:
+            record["@type"] = _BLOB_TYPE
+        record.update(fields)
+        return record
+
+    @classmethod
+    def from_body(cls, rid: RID, version: int, kind: RecordKind, body: bytes) -> Self:
+        """Decode a stored record. Raises InvalidDocument."""
+        fields = {"value": body} if kind is RecordKind.BLOB else decode_document(body, where=rid)
+        record = cls.from_fields(rid, version, kind, fields)
+        record._body = body
+        return record
+
+    @classmethod
+    def from_proto(cls, message: record_pb2.Record) -> Self:
+        """Convert from the protocol message. Raises InvalidDocument."""
+        return cls.from_body(RID.from_proto(message), message.version, RecordKind(message.kind), message.body)
+
+    @property
+    def rid(self) -> RID:
+        """The id of the record."""
+        return cast("RID", self["@rid"])
+
+    @property
+    def version(self) -> int:
+        """The version that was read. Each update increases it."""
+        return cast("int", self["@version"])
+
+    @property
+    def kind(self) -> RecordKind:
+        """Whether the record is a document or a blob."""
+        return RecordKind.BLOB if self.get("@type") == _BLOB_TYPE else RecordKind.DOCUMENT
+
+    @property
+    def body(self) -> bytes:
+        """The content of a blob, or a document in OrientDB's typed JSON: as stored, unless it was read with SQL."""
+        if self.kind is RecordKind.BLOB:
+            return cast("bytes", self["value"])
+        return self._body or encode_document(remove_assigned_keys(self), where=self.rid)
+
+    def document(self) -> Document:
+        """Return the content of the record, for example to embed it in another record.
+
+        Returns:
+            A deep copy of the fields and `@class`, without `@rid` and `@version`.
+
+        Raises:
+            InvalidRequest: the record is a blob; its bytes are `body`.
+
+        Example:
+            >>> ada.document()
+            {'@class': 'Person', 'name': 'Ada', 'born': 1815}
+        """
+        _check_has_fields(self)
+        return Document(_copy_value(remove_assigned_keys(self)))
 
 
-def delete(rid: RID, *, expected_version: int | None = None) -> Operation:
-    """Return an operation that deletes a record. Refused with StaleVersion if it is not at `expected_version`."""
-    rid = arguments.check_record_id("rid", rid)
-    return arguments.build_operation(
-        "delete", cluster=rid.cluster, position=rid.position, expected_version=expected_version
-    )
+def remove_assigned_keys(document: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy without `@rid` and `@version`, so that a record that was read can be written again."""
+    fields = dict(document)
+    for key in _ASSIGNED_KEYS:
+        fields.pop(key, None)
+    return fields
 
 
-def expect(rid: RID, *, version: int | None = None) -> Operation:
-    """Return an operation that checks that a record exists, and has `version` if given. It changes nothing.
-
-    The check sees the records as they were before the batch. If it fails, the batch is refused with UnknownRecord or
-    StaleVersion. With it, a batch can depend on records that it only reads.
-    """
-    rid = arguments.check_record_id("rid", rid)
-    record = arguments.build_message(
-        record_pb2.ExpectRecord, cluster=rid.cluster, position=rid.position, version=version
-    )
-    return Operation(expect=record_pb2.Expect(record=record))
+def _check_has_fields(record: Record | RawRecord) -> None:
+    if record.kind is RecordKind.BLOB:
+        raise InvalidRequest(detail=f"record {record.rid} is a blob and has no fields; its content is `record.body`")
 
 
-def expect_free_key(index_name: str, key: Sequence[Any]) -> Operation:
-    """Return an operation that checks that no record has this key in a unique index. It changes nothing.
-
-    The check sees the index as it was before the batch. If it fails, the batch is refused with DuplicateKey.
-
-    Args:
-        index_name: the index.
-        key: one value for each field of the index.
-    """
-    index_name = arguments.check_text("index_name", index_name, "the name of an index")
-    free_key = record_pb2.ExpectFreeKey(index_name=index_name, key=encode_key(arguments.check_index_key("key", key)))
-    return Operation(expect=record_pb2.Expect(free_key=free_key))
+def _copy_value(value: Any) -> Any:
+    # `copy.deepcopy` is much slower, and needs more stack than deeply nested documents leave.
+    if isinstance(value, dict):
+        return type(value)(zip(value, map(_copy_value, value.values()), strict=True))
+    return type(value)(map(_copy_value, value)) if isinstance(value, list | set) else value

@@ -34,12 +34,12 @@ def is_allocated_id(rid: RID) -> bool:
 
 def is_valid_temporary_id(text: str) -> bool:
     """Return whether a text, such as `#12:-2`, can be the temporary id of a new record."""
-    return re.fullmatch(_TEMPORARY_ID, text) is not None and RID.parse(text).position < -1
+    return re.fullmatch(_TEMPORARY_ID, text) is not None and RID(text).position < -1
 
 
 def find_temporary_links(body: bytes) -> set[RID]:
     """Return the ids with a negative position in the body of a document."""
-    return {RID.parse(text.decode()) for text in _QUOTED_ID.findall(body)}
+    return {RID(text.decode()) for text in _QUOTED_ID.findall(body)}
 
 
 def replace_temporary_ids(body: bytes, final_ids: Mapping[str, RID]) -> bytes:
@@ -50,6 +50,6 @@ def replace_temporary_ids(body: bytes, final_ids: Mapping[str, RID]) -> bytes:
 
     def replace_match(match: re.Match[bytes]) -> bytes:
         rid = final_ids.get(match[1].decode())
-        return match[0] if rid is None else b'"#%d:%d"' % rid
+        return match[0] if rid is None else b'"#%d:%d"' % rid.parts
 
     return _QUOTED_ID.sub(replace_match, body)

@@ -6,11 +6,13 @@ that a record that is read and written again has the same types.
 
 from __future__ import annotations
 
+import operator
 import re
 import struct
-from typing import Any, NamedTuple
+from typing import Any, Self, TypeGuard, overload
 
 from quiesce.errors import InvalidRequest
+from quiesce.records.identifiers import StructuredId
 from quiesce.v1 import record_pb2
 
 # Record clusters that OrientDB's engine fills by itself. Exports and imports skip their records.
@@ -25,25 +27,59 @@ MAX_CHOSEN_POSITION = (1 << 62) - 1
 _RID_PATTERN = re.compile(r"#(-?[0-9]{1,10}):(-?[0-9]{1,19})\Z")
 
 
-class RID(NamedTuple):
-    """A record's id, `#cluster:position` in OrientDB's notation."""
+class RID(StructuredId[tuple[int, int]]):
+    """The id of a record, `#cluster:position`. Create it from its text, or from its two numbers.
 
-    cluster: int
-    position: int
+    It is a `str` that equals its text, but ids are ordered by their numbers. In a field or an SQL parameter, a RID is
+    a link, whereas a plain string stays a string.
 
-    @classmethod
-    def parse(cls, text: str) -> RID:
-        """Read `#12:3`.
+    Attributes:
+        parts: the tuple `(cluster, position)`.
 
-        Raises:
-            InvalidRequest: the text is not a record id.
-        """
-        match = _RID_PATTERN.match(text) if isinstance(text, str) else None
-        if match is None:
-            quoted = repr(text)
-            quoted = quoted if len(quoted) <= 60 else quoted[:60] + "…"
-            raise InvalidRequest(detail=f"{quoted} is not a record id; an example is #12:3")
-        return cls(int(match[1]), int(match[2]))
+    Raises:
+        InvalidRequest: the text is not a record id, or the numbers are not integers.
+
+    Example:
+        >>> rid = RID("#6:10")
+        >>> rid.cluster, rid.position
+        (6, 10)
+        >>> rid == "#6:10", rid > RID(6, 9)
+        (True, True)
+    """
+
+    __slots__ = ()
+
+    @overload
+    def __new__(cls, text: str, /) -> Self: ...
+
+    @overload
+    def __new__(cls, cluster: int, position: int) -> Self: ...
+
+    def __new__(cls, cluster: Any, position: Any = None) -> Self:
+        """Parse a text, or join a record cluster and a position."""
+        if position is None:
+            match = _RID_PATTERN.match(cluster) if isinstance(cluster, str) else None
+            if match is None:
+                raise _build_rid_error(cluster)
+            parts = (int(match[1]), int(match[2]))
+        else:
+            try:
+                parts = (operator.index(cluster), operator.index(position))
+            except TypeError:
+                raise _build_rid_error((cluster, position)) from None
+        rid = str.__new__(cls, f"#{parts[0]}:{parts[1]}")
+        rid.parts = parts
+        return rid
+
+    @property
+    def cluster(self) -> int:
+        """The id of the record cluster."""
+        return self.parts[0]
+
+    @property
+    def position(self) -> int:
+        """The position in the record cluster."""
+        return self.parts[1]
 
     @classmethod
     def from_proto(cls, message: record_pb2.RecordId | record_pb2.Record) -> RID:
@@ -54,8 +90,21 @@ class RID(NamedTuple):
         """Convert to the protocol message."""
         return record_pb2.RecordId(cluster=self.cluster, position=self.position)
 
-    def __str__(self) -> str:
-        return f"#{self.cluster}:{self.position}"
+
+def _build_rid_error(value: object) -> InvalidRequest:
+    quoted = repr(value)
+    quoted = quoted if len(quoted) <= 60 else quoted[:60] + "…"
+    return InvalidRequest(detail=f"{quoted} is not a record id; an example is #12:3")
+
+
+def is_string(value: object) -> TypeGuard[str]:
+    """Return whether the value of a field is a STRING. `isinstance(value, str)` is also true for a LINK."""
+    return isinstance(value, str) and type(value) is not RID
+
+
+def build_pydantic_hook(builtin_type: object) -> Any:
+    """Return the method that makes pydantic and FastAPI treat a subclass of dict or list as `builtin_type`."""
+    return classmethod(lambda _cls, _source, handler: handler.generate_schema(builtin_type))
 
 
 _FLOAT = struct.Struct("<f")
@@ -115,9 +164,15 @@ class Document(dict[str, Any]):
     """A document: a whole record, or a document embedded in a record. A plain dict inside a record is a map.
 
     The value of the key `@class` is the name of the class, if the document has one.
+
+    Example:
+        >>> home = Document(city="London")
+        >>> shop.change(ada.rid, lambda person: {**person, "home": home})["home"]
+        {'city': 'London'}
     """
 
     __slots__ = ()
+    __get_pydantic_core_schema__ = build_pydantic_hook(dict[str, Any])
 
     @property
     def class_name(self) -> str | None:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol
 from quiesce.errors import InvalidDocument, QuiesceError, ReadTooLarge
 from quiesce.indexing import InvalidKeyValue, KeyField, KeyInterval, decode_key
 from quiesce.limits import READ_RESPONSE_BYTES
-from quiesce.records import RID, Long, Record
+from quiesce.records import RID, Long, RawRecord
 from quiesce.records.encoding import EPOCH, MILLISECOND
 from quiesce.records.schema import Schema
 from quiesce.sql.record_writes import RecordWrite
@@ -24,7 +24,7 @@ from quiesce.v1.database_pb2 import Database, IndexField, SchemaChange
 # The key of an entry whose place in the order is unknown, because a transaction has changed its record.
 UNORDERED_KEY = b""
 # Reads records by their ids. Ids without a record are left out.
-Fetch = Callable[[Sequence[RID]], Iterable[Record]]
+Fetch = Callable[[Sequence[RID]], Iterable[RawRecord]]
 # Maximum number of ids in one request. A query with a LIMIT may need only the first records.
 _FETCH_IDS = 1_000
 
@@ -33,7 +33,7 @@ class IndexPage(NamedTuple):
     """Consecutive entries of an index, each with its key and its record id, and optionally their records."""
 
     entries: list[tuple[bytes, RID]]
-    records: list[Record]
+    records: list[RawRecord]
     is_last: bool
 
 
@@ -45,15 +45,15 @@ class DatabaseView(ABC):
 
     schema: Schema
 
-    def get(self, rids: Sequence[RID]) -> Iterator[Record]:
+    def get(self, rids: Sequence[RID]) -> Iterator[RawRecord]:
         """Yield the records of any number of ids, in order. Ids without a record are left out."""
         return fetch_records(self.fetch_batch, rids)
 
-    def get_batches(self, rids: Sequence[RID]) -> Iterator[list[Record | None]]:
+    def get_batches(self, rids: Sequence[RID]) -> Iterator[list[RawRecord | None]]:
         """Yield the record of each id or None, in order. Each batch costs one request."""
         return _fetch_batches(self.fetch_batch, rids)
 
-    def scan_clusters(self, cluster_ids: Container[int]) -> Iterator[list[Record]]:
+    def scan_clusters(self, cluster_ids: Container[int]) -> Iterator[list[RawRecord]]:
         """Yield the records of some record clusters, in the order of their ids."""
         for cluster_id in sorted(self.schema.clusters):
             if cluster_id in cluster_ids and self.schema.count_records([cluster_id]):
@@ -62,18 +62,18 @@ class DatabaseView(ABC):
     @abstractmethod
     def scan(
         self, *, class_name: str | None = None, cluster: int | None = None, limit: int = 0
-    ) -> Iterator[list[Record]]:
+    ) -> Iterator[list[RawRecord]]:
         """Yield the records of a class and its sub-classes, or of a record cluster. `limit` 0 means all.
 
         One scan can run at a time.
         """
 
     @abstractmethod
-    def fetch_batch(self, rids: Sequence[RID]) -> list[Record]:
+    def fetch_batch(self, rids: Sequence[RID]) -> list[RawRecord]:
         """Return the records that exist, in any order, with one request. Raises ReadTooLarge."""
 
     @abstractmethod
-    def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> list[Record] | None:
+    def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> list[RawRecord] | None:
         """Return the records of some keys without duplicates, or None if a key has too many records."""
 
     @abstractmethod
@@ -118,7 +118,7 @@ class DatabaseAccess(Protocol):
         """
 
 
-def _fetch_batches(fetch: Fetch, rids: Sequence[RID]) -> Iterator[list[Record | None]]:
+def _fetch_batches(fetch: Fetch, rids: Sequence[RID]) -> Iterator[list[RawRecord | None]]:
     """Yield the record of each id or None, in order. Each batch is one answer, whose size follows the records."""
     start, count = 0, _FETCH_IDS
     while batch := rids[start : start + count]:
@@ -136,7 +136,7 @@ def _fetch_batches(fetch: Fetch, rids: Sequence[RID]) -> Iterator[list[Record | 
         yield list(map(records.get, batch))
 
 
-def fetch_records(fetch: Fetch, rids: Sequence[RID]) -> Iterator[Record]:
+def fetch_records(fetch: Fetch, rids: Sequence[RID]) -> Iterator[RawRecord]:
     """Yield the records of any number of ids, in order. Ids without a record are left out."""
     return filter(None, chain.from_iterable(_fetch_batches(fetch, rids)))
 
@@ -147,7 +147,7 @@ _KEY_CONVERTERS: dict[str, Callable[[Any], Any]] = {
     "DATE": lambda value: EPOCH + value * MILLISECOND,
     "DATETIME": lambda value: EPOCH + value * MILLISECOND,
     "BINARY": base64.b64decode,
-    "LINK": RID.parse,
+    "LINK": RID,
 }
 
 

@@ -12,7 +12,7 @@ from quiesce.sql.expressions.aggregates import AGGREGATE_NAMES
 from quiesce.sql.expressions.functions import get_builtin_function
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
 from quiesce.sql.reads.queries import QueryExecutor
-from quiesce.sql.rows import Row
+from quiesce.sql.rows import SqlRow
 from quiesce.sql.schema_statements import SchemaStatement, plan_schema_changes
 from quiesce.sql.syntax import (
     CreateEdge,
@@ -38,19 +38,19 @@ MAX_ATTEMPTS = 3
 
 
 @dataclass(frozen=True, slots=True)
-class CommandResult:
+class StatementResult:
     """The result of a statement that changes something, or of a script."""
 
     # The number of records that were created, changed or deleted.
     count: int = 0
     # The new records.
-    records: Sequence[Row] = ()
+    records: Sequence[SqlRow] = ()
     # The new definition of the database, if the statement has changed the schema.
     database: Database | None = None
     # The number of writes of records. If it is above 1, other clients and snapshots may have seen a part of them.
     batches: int = 0
     # The rows of RETURN. For a script, the rows of its last statement.
-    rows: Sequence[Row] = ()
+    rows: Sequence[SqlRow] = ()
     # The id under which the change log has the written records. A script has one for each statement or transaction.
     statement_ids: Sequence[int] = field(default=(), compare=False)
 
@@ -76,7 +76,7 @@ def check_calls(statement: object) -> None:
                 get_builtin_function(call.name, len(call.arguments), is_method=is_method)
 
 
-def run_query(database: DatabaseAccess, select: object) -> Generator[Row]:
+def run_query(database: DatabaseAccess, select: object) -> Generator[SqlRow]:
     """Yield the rows of a SELECT. All of them, with everything that they are computed from, belong to one state.
 
     Raises:
@@ -89,7 +89,7 @@ def run_query(database: DatabaseAccess, select: object) -> Generator[Row]:
     return _run_select_with_retries(database, select)
 
 
-def _run_select_with_retries(database: DatabaseAccess, select: Select) -> Generator[Row]:
+def _run_select_with_retries(database: DatabaseAccess, select: Select) -> Generator[SqlRow]:
     for retries_left in reversed(range(MAX_ATTEMPTS)):
         delivered = False
         try:
@@ -103,7 +103,7 @@ def _run_select_with_retries(database: DatabaseAccess, select: Select) -> Genera
                 raise
 
 
-def run_command(database: DatabaseAccess, statement: object) -> CommandResult:
+def run_command(database: DatabaseAccess, statement: object) -> StatementResult:
     """Run a statement that changes records or the schema.
 
     Raises:
@@ -127,18 +127,18 @@ def run_command(database: DatabaseAccess, statement: object) -> CommandResult:
 
 def execute_write_statement(
     database: DatabaseAccess, statement: WriteStatement, progress: StatementProgress
-) -> CommandResult:
+) -> StatementResult:
     """Run a statement once, and count its writes in `progress`."""
     check_calls(statement)
     if isinstance(statement, SchemaStatement):
         with database.open_view() as view:
             changes = plan_schema_changes(statement, view.schema)
-        return CommandResult(database=database.alter_schema(changes) if changes else None)
+        return StatementResult(database=database.alter_schema(changes) if changes else None)
     executor = WriteExecutor(database, progress)
     return replace(_change_records(executor, statement), rows=executor.compute_returned_rows() or ())
 
 
-def _change_records(executor: WriteExecutor, statement: RecordStatement) -> CommandResult:
+def _change_records(executor: WriteExecutor, statement: RecordStatement) -> StatementResult:
     match statement:
         case Insert():
             return _build_creation_result(executor.insert(statement))
@@ -147,16 +147,16 @@ def _change_records(executor: WriteExecutor, statement: RecordStatement) -> Comm
         case CreateEdge():
             return _build_creation_result(executor.create_edge(statement))
         case Update(upsert=True):
-            return CommandResult(*executor.upsert(statement))
+            return StatementResult(*executor.upsert(statement))
         case Update():
-            return CommandResult(executor.update(statement))
+            return StatementResult(executor.update(statement))
         case Delete():
-            return CommandResult(executor.delete(statement))
+            return StatementResult(executor.delete(statement))
         case DeleteEdgesBetween():
-            return CommandResult(executor.delete_edges_between(statement))
+            return StatementResult(executor.delete_edges_between(statement))
         case Truncate():
-            return CommandResult(executor.truncate(statement))
+            return StatementResult(executor.truncate(statement))
 
 
-def _build_creation_result(records: Sequence[Row]) -> CommandResult:
-    return CommandResult(len(records), records)
+def _build_creation_result(records: Sequence[SqlRow]) -> StatementResult:
+    return StatementResult(len(records), records)

@@ -6,6 +6,7 @@ import json
 import re
 from typing import Any
 
+from quiesce.records.types import is_string
 from quiesce.records import RID, Float, Long
 from quiesce.sql import syntax
 
@@ -37,7 +38,7 @@ def format_literal(value: Any) -> str:
         return "null"
     if isinstance(value, bool):
         return "true" if value else "false"
-    if isinstance(value, str):
+    if is_string(value):
         escaped = value.replace("\\", "\\\\").replace("'", "\\'").replace("\n", "\\n").replace("\r", "\\r")
         return f"'{escaped}'"
     if isinstance(value, RID):

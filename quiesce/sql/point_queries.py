@@ -12,20 +12,20 @@ from typing import Any, NoReturn
 from quiesce import reasons
 from quiesce.errors import QuiesceError
 from quiesce.indexing import KeyInterval
-from quiesce.records import RID, Record
+from quiesce.records import RID, RawRecord
 from quiesce.records.point_database import PageSummary, PointDatabase
 from quiesce.records.schema import Schema
 from quiesce.sql.database_access import DatabaseView
-from quiesce.sql.execution import CommandResult, WriteStatement, run_query
+from quiesce.sql.execution import StatementResult, WriteStatement, run_query
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.record_writes import RecordWrite
-from quiesce.sql.rows import Row
+from quiesce.sql.rows import SqlRow
 from quiesce.sql.scripts import ScriptSession, ScriptStep
 from quiesce.sql.variables import walk_syntax_tree
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING, Database, SchemaChange
 
 
-def query_point_database(database: PointDatabase, statement: object) -> Generator[Row]:
+def query_point_database(database: PointDatabase, statement: object) -> Generator[SqlRow]:
     """Yield the rows of a SELECT, given as text or syntax tree. A restored cluster would return the same rows.
 
     Raises:
@@ -69,7 +69,7 @@ class PointScriptSession(ScriptSession):
         super().__init__(PointView(database))
         self._database_name = database.definition.name
 
-    def execute(self, step: ScriptStep) -> CommandResult:
+    def execute(self, step: ScriptStep) -> StatementResult:
         """Run a statement. Raises SnapshotReadOnly for a change, also inside a transaction."""
         check_read_only(step, self._database_name)
         return super().execute(step)
@@ -91,24 +91,24 @@ class PointView(DatabaseView):
         """Return the pages that have visible records, in the order of their record ids."""
         return [page for page in self._database.list_pages() if page.cluster in self.schema.clusters]
 
-    def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[Record]]:
+    def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[RawRecord]]:
         """Yield the records of pages. `PointDatabase.read_pages` has the details."""
         pages = list(pages)
         done, total = 0, sum(page.records for page in pages)
         for batch in self._database.read_pages(pages):
             done += len(batch)
             self._on_read(done, total)
-            yield list(map(Record.from_proto, batch))
+            yield list(map(RawRecord.from_proto, batch))
 
     # --- DatabaseView
 
-    def scan_clusters(self, cluster_ids: Container[int]) -> Iterator[list[Record]]:
+    def scan_clusters(self, cluster_ids: Container[int]) -> Iterator[list[RawRecord]]:
         """Yield the records of some record clusters. It reads ahead from one into the next."""
         return self.read_pages(page for page in self.list_pages() if page.cluster in cluster_ids)
 
     def scan(
         self, *, class_name: str | None = None, cluster: int | None = None, limit: int = 0
-    ) -> Iterator[list[Record]]:
+    ) -> Iterator[list[RawRecord]]:
         """Yield records as described in DatabaseView.scan. With a limit, only the pages that it needs are read."""
         cluster_ids = set(self.schema.clusters)
         if class_name is not None:
@@ -123,11 +123,11 @@ class PointView(DatabaseView):
             if limit and count >= limit:
                 return
 
-    def fetch_batch(self, rids: Sequence[RID]) -> list[Record]:
+    def fetch_batch(self, rids: Sequence[RID]) -> list[RawRecord]:
         """Return the records that exist at the recovery point, with one read."""
         self._on_read(0, 0)
         ids = [rid for rid in rids if rid.cluster in self.schema.clusters]
-        return list(map(Record.from_proto, self._database.get_records(ids))) if ids else []
+        return list(map(RawRecord.from_proto, self._database.get_records(ids))) if ids else []
 
     def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> NoReturn:  # noqa: ARG002
         """Raise IndexNotInSnapshot. The planner never chooses an index here."""

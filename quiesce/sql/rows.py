@@ -7,8 +7,9 @@ from dataclasses import dataclass
 from datetime import UTC, tzinfo
 from typing import Any, TypeVar
 
+from quiesce.records.types import is_string
 from quiesce import reasons
-from quiesce.records import RID, Document, Record, RecordKind
+from quiesce.records import RID, Document, RawRecord, RecordKind
 from quiesce.sql.times import localize_times
 
 Value = TypeVar("Value")
@@ -21,7 +22,7 @@ _MAX_VALUE_DEPTH = 200
 _CONTAINERS = (list, set, dict)
 
 
-class Row:
+class SqlRow:
     """A row of a result. It reads like a dict: `row["name"]`, `row.get("name")`, `"name" in row`, `dict(row)`.
 
     A record has its id, version and class too. In a row of computed values, these are None.
@@ -74,7 +75,7 @@ class Row:
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class RecordRow(Row):
+class RecordRow(SqlRow):
     """A record and its fields. A blob has one field, `value`."""
 
     rid: RID
@@ -86,7 +87,7 @@ class RecordRow(Row):
     variables: Mapping[str, Any] | None = None
 
     @classmethod
-    def from_record(cls, record: Record, zone: tzinfo) -> RecordRow:
+    def from_record(cls, record: RawRecord, zone: tzinfo) -> RecordRow:
         """Decode a record. `zone` is the time zone of its database.
 
         Raises:
@@ -121,7 +122,7 @@ class RecordRow(Row):
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class ComputedRow(Row):
+class ComputedRow(SqlRow):
     """A row of computed columns."""
 
     columns: dict[str, Any]
@@ -146,7 +147,7 @@ class ComputedRow(Row):
     def class_name(self) -> str | None:
         """The value of the column `@class`, if it is a text."""
         value = self.columns.get("@class")
-        return value if isinstance(value, str) else None
+        return value if is_string(value) else None
 
 
 def check_computed_size(size_bytes: int) -> None:
@@ -169,7 +170,7 @@ class SizeMeter:
         Raises:
             StatementTooLarge: the values of the row are too large, or nested too deeply.
         """
-        if isinstance(value, str | bytes):
+        if isinstance(value, str | bytes) and not isinstance(value, RID):
             self.computed_bytes += len(value)
         elif isinstance(value, _CONTAINERS):
             if depth > _MAX_VALUE_DEPTH:

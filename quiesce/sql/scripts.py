@@ -23,7 +23,7 @@ from quiesce.records.temporary_ids import is_allocated_id
 from quiesce.sql.database_access import DatabaseAccess
 from quiesce.sql.execution import (
     MAX_ATTEMPTS,
-    CommandResult,
+    StatementResult,
     WriteStatement,
     check_calls,
     execute_write_statement,
@@ -35,7 +35,7 @@ from quiesce.sql.parsing.parser import Statement
 from quiesce.sql.reads.planner import MAX_SORT_ROWS, explain_plan, plan_query
 from quiesce.sql.reads.queries import MemoryLimits, QueryExecutor
 from quiesce.sql.record_writes import CONFLICTS, back_off_after_conflict
-from quiesce.sql.rows import ComputedRow, RecordRow, Row
+from quiesce.sql.rows import ComputedRow, RecordRow, SqlRow
 from quiesce.sql.schema_statements import (
     AlterCluster,
     AlterProperty,
@@ -123,7 +123,7 @@ def _check_statement(statement: ScriptStep, *, in_transaction: bool, defined_nam
         raise build_schema_statement_error()
 
 
-def run_script(database: DatabaseAccess, steps: Sequence[ScriptStep]) -> CommandResult:
+def run_script(database: DatabaseAccess, steps: Sequence[ScriptStep]) -> StatementResult:
     """Run a script that has passed `check_script`. Return its changes together, and the rows of its last statement.
 
     Raises:
@@ -136,7 +136,7 @@ def run_script(database: DatabaseAccess, steps: Sequence[ScriptStep]) -> Command
     return result
 
 
-def run_as_transaction(database: DatabaseAccess, steps: Sequence[ScriptStep]) -> CommandResult:
+def run_as_transaction(database: DatabaseAccess, steps: Sequence[ScriptStep]) -> StatementResult:
     """Run a script as `run_script` does, but apply all of its changes, or none. Its own transactions become one.
 
     Raises:
@@ -159,18 +159,18 @@ def run_as_transaction(database: DatabaseAccess, steps: Sequence[ScriptStep]) ->
     )
 
 
-def _run_steps(database: DatabaseAccess, steps: Sequence[ScriptStep]) -> CommandResult:
+def _run_steps(database: DatabaseAccess, steps: Sequence[ScriptStep]) -> StatementResult:
     if any(isinstance(step, ConsoleStatement) for step in steps):
         raise StatementNotSupported(what="A command of the console in this script", instead=": use `quiesce console`")
-    committed: list[CommandResult] = []
-    result = CommandResult()
+    committed: list[StatementResult] = []
+    result = StatementResult()
     with contextlib.closing(ScriptSession(database, interactive=False)) as session:
         for step in steps:
             with wrap_errors_after_change("The database was changed", has_changed=bool(committed)):
                 result = session.execute(step)
             if result.has_changed:
                 committed.append(replace(result, rows=()))
-    return CommandResult(
+    return StatementResult(
         count=sum(change.count for change in committed),
         records=[record for change in committed for record in change.records],
         database=next((change.database for change in reversed(committed) if change.database is not None), None),
@@ -209,8 +209,8 @@ class _OpenTransaction:
     variables_at_begin: dict[str, Variable]
     steps: list[ScriptStep] = field(default_factory=list)
     count: int = 0
-    created: list[Row] = field(default_factory=list)
-    last_rows: Sequence[Row] = ()
+    created: list[SqlRow] = field(default_factory=list)
+    last_rows: Sequence[SqlRow] = ()
     # The error with which the view has ended.
     view_error: QuiesceError | None = None
 
@@ -248,7 +248,7 @@ class ScriptSession:
         if transaction is not None:
             transaction.staged.close()
 
-    def execute(self, step: ScriptStep) -> CommandResult:
+    def execute(self, step: ScriptStep) -> StatementResult:
         """Run a statement. If it fails inside a transaction, it has no effect, and the transaction stays open.
 
         COMMIT ends the transaction, also if it fails. It returns all changes, and the rows of the statement before it.
@@ -272,9 +272,9 @@ class ScriptSession:
                 return self._run_in_transaction(lambda transaction: self._stage_step(transaction, step))
             case _:
                 return self._run_step(step)
-        return CommandResult()
+        return StatementResult()
 
-    def stream_query(self, select: Select) -> Iterator[Row]:
+    def stream_query(self, select: Select) -> Iterator[SqlRow]:
         """Yield the rows of a query. Inside a transaction, all rows are computed first."""
         if self.in_transaction:
             return iter(self.execute(select).rows)
@@ -283,8 +283,8 @@ class ScriptSession:
     # --- transactions
 
     def _run_in_transaction(
-        self, action: Callable[[_OpenTransaction], CommandResult], *, replay: bool = False
-    ) -> CommandResult:
+        self, action: Callable[[_OpenTransaction], StatementResult], *, replay: bool = False
+    ) -> StatementResult:
         """Call `action` with the open transaction. With `replay`, first run its steps again on a new view."""
         for _ in range(1 if self._interactive else MAX_ATTEMPTS):
             transaction = self._get_transaction()
@@ -316,7 +316,7 @@ class ScriptSession:
             transaction.steps = previous.steps
         return transaction
 
-    def _stage_step(self, transaction: _OpenTransaction, step: ScriptStep) -> CommandResult:
+    def _stage_step(self, transaction: _OpenTransaction, step: ScriptStep) -> StatementResult:
         with transaction.staged.savepoint():
             result = self._run_step(step)
         transaction.steps.append(step)
@@ -325,7 +325,7 @@ class ScriptSession:
         transaction.last_rows = result.rows
         return result
 
-    def _commit(self, retries: int) -> CommandResult:
+    def _commit(self, retries: int) -> StatementResult:
         key_conflicts = KeyConflicts()
         for retry in range(retries):
             try:
@@ -342,7 +342,7 @@ class ScriptSession:
             back_off_after_conflict(retry)
         return self._run_in_transaction(self._commit_once, replay=retries > 0)
 
-    def _commit_once(self, transaction: _OpenTransaction) -> CommandResult:
+    def _commit_once(self, transaction: _OpenTransaction) -> StatementResult:
         staged = transaction.staged
         if self._interactive:
             # A transaction that was left open must not commit at any later time.
@@ -358,7 +358,7 @@ class ScriptSession:
                 row.rid, row.version, row.document = final.rid, final.version, final.document
         created = [row for row in transaction.created if row.rid and not is_allocated_id(row.rid)]
         rows = staged.refresh_value(list(transaction.last_rows))
-        return CommandResult(
+        return StatementResult(
             transaction.count,
             created,
             batches=int(has_written),
@@ -368,7 +368,7 @@ class ScriptSession:
 
     # --- statements
 
-    def _run_step(self, step: ScriptStep) -> CommandResult:
+    def _run_step(self, step: ScriptStep) -> StatementResult:
         database = self._database if self._transaction is None else self._transaction.staged
         match statement := step(database) if callable(step) else step:
             case Let(name, source):
@@ -377,12 +377,12 @@ class ScriptSession:
                     self._variables.store(name, variable)
                 return replace(result, rows=())
             case Return(source):
-                return CommandResult(rows=self._to_rows(self._evaluate_source(source or Literal(None))[0]))
+                return StatementResult(rows=self._to_rows(self._evaluate_source(source or Literal(None))[0]))
             case Explain(select):
                 with database.open_view() as view:
-                    return CommandResult(rows=[build_plan_row(self._bind_variables(select), view.schema)])
+                    return StatementResult(rows=[build_plan_row(self._bind_variables(select), view.schema)])
             case Select():
-                return CommandResult(rows=self._collect_rows(statement))
+                return StatementResult(rows=self._collect_rows(statement))
         statement = self._bind_variables(statement)
         if self._transaction is None:
             result = run_command(database, statement)
@@ -390,7 +390,7 @@ class ScriptSession:
             result = execute_write_statement(database, statement, StatementProgress())
         return replace(result, rows=build_result_rows(statement, result))
 
-    def _collect_rows(self, select: Select) -> list[Row]:
+    def _collect_rows(self, select: Select) -> list[SqlRow]:
         select = self._bind_variables(select)
         if self._transaction is None:
             with contextlib.closing(run_query(self._database, select)) as rows:
@@ -400,20 +400,20 @@ class ScriptSession:
 
     # --- variables
 
-    def _evaluate_source(self, source: Any) -> tuple[Variable, CommandResult]:
+    def _evaluate_source(self, source: Any) -> tuple[Variable, StatementResult]:
         """Run the right side of LET or RETURN. Return its value, and its changes."""
         match source:
             case Field(name) if name in self._variables.by_name:
-                return self._refresh_variable(self._variables.by_name[name]), CommandResult()
+                return self._refresh_variable(self._variables.by_name[name]), StatementResult()
             case Subquery(select):
                 source = select
         if isinstance(source, Select | WriteStatement):
             result = self._run_step(source)
             return Variable(result.rows), result
         [row] = self._collect_rows(Select((Projection(source, "value"),)))
-        return Variable(value=row["value"]), CommandResult()
+        return Variable(value=row["value"]), StatementResult()
 
-    def _to_rows(self, variable: Variable) -> Sequence[Row]:
+    def _to_rows(self, variable: Variable) -> Sequence[SqlRow]:
         """Return the rows of RETURN. As in OrientDB, a link gives its record, and a document gives its fields."""
         if variable.rows is not None:
             return variable.rows
@@ -458,7 +458,7 @@ def _names_temporary_id(step: ScriptStep) -> bool:
 # --- the rows that OrientDB answers
 
 
-def build_plan_row(select: Select, schema: Schema) -> Row:
+def build_plan_row(select: Select, schema: Schema) -> SqlRow:
     """Return the row of EXPLAIN."""
     lines = explain_plan(plan_query(select, schema), schema, sort_rows=MAX_SORT_ROWS)
     if not schema.has_index_entries:
@@ -468,7 +468,7 @@ def build_plan_row(select: Select, schema: Schema) -> Row:
     return ComputedRow({"executionPlan": plan, "executionPlanAsString": text})
 
 
-def build_result_rows(statement: WriteStatement, result: CommandResult) -> list[Row]:
+def build_result_rows(statement: WriteStatement, result: StatementResult) -> list[SqlRow]:
     """Return the rows that OrientDB answers to a statement that changes something."""
     if isinstance(statement, SchemaStatement):
         return [] if result.database is None else [ComputedRow(_describe_schema_operation(statement, result.database))]

@@ -19,7 +19,7 @@ import msgspec
 from quiesce import indexing, reasons
 from quiesce.errors import BatchTooLarge, InvalidDocument, NotApplied, QuiesceError, StatementNotSupported
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS
-from quiesce.records import RID, Record, RecordKind, encode_key
+from quiesce.records import RID, RawRecord, RecordKind, encode_key
 from quiesce.records.schema import Schema
 from quiesce.records.temporary_ids import NO_TARGET, replace_temporary_ids
 from quiesce.sql.database_access import UNORDERED_KEY, DatabaseAccess, DatabaseView, IndexPage
@@ -37,7 +37,7 @@ _ANY_KEY = b""
 class _StagedRecord:
     """A record after the changes of a transaction. Its version is still the one in the view, or 0 if it is new."""
 
-    record: Record
+    record: RawRecord
     deleted: bool = False
     _index_keys: dict[int, frozenset[bytes]] = field(default_factory=dict)
 
@@ -192,7 +192,7 @@ class StagedTransaction:
                 previous = changes.records.get(rid)
                 changes.size_bytes += len(body or b"") - (len(previous.record.body) if previous else 0)
                 count_changes[rid.cluster] += -1 if body is None else previous is None and rid.position < 0
-                changes.put(rid, _StagedRecord(Record(rid, version, RecordKind.DOCUMENT, body or b""), body is None))
+                changes.put(rid, _StagedRecord(RawRecord(rid, version, RecordKind.DOCUMENT, body or b""), body is None))
             if (count := len(changes.records)) > BATCH_OPERATIONS:
                 raise BatchTooLarge(size=count, limit=BATCH_OPERATIONS, unit="records in one transaction")
             if changes.size_bytes > BATCH_BYTES:
@@ -239,7 +239,7 @@ class StagedTransaction:
         for rid, (final_id, version) in written.items():
             staged = records[rid]
             body = replace_temporary_ids(staged.record.body, final_ids_by_text)
-            self._changes.put(rid, _StagedRecord(Record(final_id, version, RecordKind.DOCUMENT, body), staged.deleted))
+            self._changes.put(rid, _StagedRecord(RawRecord(final_id, version, RecordKind.DOCUMENT, body), staged.deleted))
         return bool(writes)
 
     def refresh_value(self, value: Any) -> Any:
@@ -287,7 +287,7 @@ class _OverlayView(DatabaseView):
 
     def scan(
         self, *, class_name: str | None = None, cluster: int | None = None, limit: int = 0
-    ) -> Iterator[list[Record]]:
+    ) -> Iterator[list[RawRecord]]:
         if class_name is not None:
             staged_records = self._list_staged(self.schema.list_cluster_ids(class_name))
         else:
@@ -302,7 +302,7 @@ class _OverlayView(DatabaseView):
         # The view runs one scan at a time, so a scan that a failed statement has left would block the next statement.
         return self._cleanup.enter_context(contextlib.closing(self._overlay_batches(batches, new_records)))
 
-    def _overlay_batches(self, batches: Iterator[list[Record]], new_records: list[Record]) -> Generator[list[Record]]:
+    def _overlay_batches(self, batches: Iterator[list[RawRecord]], new_records: list[RawRecord]) -> Generator[list[RawRecord]]:
         try:
             for batch in batches:
                 yield self._overlay_records(batch)
@@ -312,17 +312,17 @@ class _OverlayView(DatabaseView):
         if new_records:
             yield new_records
 
-    def _overlay_records(self, records: list[Record]) -> list[Record]:
+    def _overlay_records(self, records: list[RawRecord]) -> list[RawRecord]:
         staged_records = ((record, self._get_staged(record.rid)) for record in records)
         return [
             staged.record if staged else record for record, staged in staged_records if not (staged and staged.deleted)
         ]
 
-    def fetch_batch(self, rids: Sequence[RID]) -> list[Record]:
+    def fetch_batch(self, rids: Sequence[RID]) -> list[RawRecord]:
         stored = self._view.fetch_batch([rid for rid in rids if not self._get_staged(rid)])
         return [*stored, *(staged.record for rid in rids if (staged := self._get_staged(rid)) and not staged.deleted)]
 
-    def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> list[Record] | None:
+    def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> list[RawRecord] | None:
         staged_index = self._changes.get_or_build_index(self.schema.get_index(index))
         plan = staged_index.plan
         try:

@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 from quiesce.errors import InvalidRequest, UnfitValue
 from quiesce.records import RID, Document
 from quiesce.sql.formatting import format_expression, get_column_name
-from quiesce.sql.rows import ITEM_BYTES, RecordRow, Row, SizeMeter
+from quiesce.sql.rows import ITEM_BYTES, RecordRow, SqlRow, SizeMeter
 from quiesce.sql.syntax import (
     BUILTIN_VARIABLES,
     CURRENT,
@@ -47,7 +47,7 @@ _SINGLE_VALUE_PARENTS = (Comparison, Between, Arithmetic, Negative, Assignment, 
 class Variable:
     """The rows of a statement. If `rows` is None, the value of an expression."""
 
-    rows: Sequence[Row] | None = None
+    rows: Sequence[SqlRow] | None = None
     value: Any = None
 
     def estimate_bytes(self) -> int:
@@ -153,7 +153,7 @@ def replace_column(column: Projection, expression: Expression) -> Projection:
 
 def bind_current_row(
     node: SyntaxNode,
-    row: Row,
+    row: SqlRow,
     subquery_names: Container[str] = (),
     distances: frozenset[int] = frozenset([1]),
     parent: object = None,
@@ -199,7 +199,7 @@ def _bind_member_base(base: Expression, variables: Mapping[str, Variable]) -> Ex
     return bind_variables(base, variables)
 
 
-def drop_unread_fields(rows: Iterator[Row], select: Select) -> Iterator[Row]:
+def drop_unread_fields(rows: Iterator[SqlRow], select: Select) -> Iterator[SqlRow]:
     """Yield the rows for a variable of a query. Records keep only the fields that the query may read as `$a.name`."""
     nodes = list(walk_syntax_tree(select))
     names = {node.name for node in nodes if isinstance(node, MemberAccess)}
@@ -215,7 +215,7 @@ def drop_unread_fields(rows: Iterator[Row], select: Select) -> Iterator[Row]:
             yield row
 
 
-def _row_to_document(row: Row) -> Document:
+def _row_to_document(row: SqlRow) -> Document:
     if not isinstance(row, RecordRow):
         return Document(row.items())
     return Document(row.document | {"@rid": row.rid, "@this": row.rid, "@version": row.version})

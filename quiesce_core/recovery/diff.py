@@ -13,7 +13,7 @@ from operator import attrgetter
 from typing import Any, Literal, NamedTuple, get_args
 
 from quiesce.errors import UnknownClass
-from quiesce.records import RID, Record, RecordKind
+from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.records.schema import Schema
 from quiesce.sql.database_access import DatabaseView
 from quiesce.sql.point_queries import PointView
@@ -51,8 +51,8 @@ class RecordDifference(NamedTuple):
     change: ChangeKind
     rid: RID
     class_name: str
-    before: Record | None
-    after: Record | None
+    before: RawRecord | None
+    after: RawRecord | None
 
     def list_fields(self) -> list[Difference]:
         """Return the fields that differ. For an added or removed record, these are all its fields."""
@@ -120,7 +120,7 @@ class DatabaseDiff:
                 self.counts[name := owners_after[after.rid.cluster]].added += 1
                 yield RecordDifference("added", after.rid, name, None, after)
 
-    def _read_sides(self) -> tuple[Iterable[list[Record]], Iterable[list[Record]]]:
+    def _read_sides(self) -> tuple[Iterable[list[RawRecord]], Iterable[list[RawRecord]]]:
         """Return the records to compare. Pages that are equal in two recovery points are not read."""
         (old, new), (old_owners, new_owners) = self._views, self._owners
         if not (isinstance(old, PointView) and isinstance(new, PointView)):

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from quiesce.errors import InvalidDocument
-from quiesce.records import Record, RecordKind, decode_document, encode_columns
+from quiesce.records import RawRecord, RecordKind, decode_document, encode_columns
 from quiesce.records.shapes import SHAPE_SEPARATOR
 from quiesce.v1.history_pb2 import RecordVersion
 from quiesce.v1.recovery_pb2 import PlannedRecord
@@ -48,7 +48,7 @@ class FieldDifference(NamedTuple):
     after: bytes
 
 
-def read_fields(record: Record | None) -> dict[str, StoredField]:
+def read_fields(record: RawRecord | None) -> dict[str, StoredField]:
     """Return the fields of a record. A missing record has none, and a blob has one."""
     if record is None:
         return {}
@@ -82,13 +82,13 @@ def join_fields(fields: Mapping[str, StoredField]) -> bytes:
     return msgspec.json.encode(values)
 
 
-def copy_fields(record: Record, source: Record, names: Collection[str]) -> Record:
+def copy_fields(record: RawRecord, source: RawRecord, names: Collection[str]) -> RawRecord:
     """Return a record with some fields as in another state of it. Those that `source` lacks are removed."""
     source_fields = read_fields(source) if names else {}
     return replace_fields(record, {name: source_fields.get(name) for name in names})
 
 
-def replace_fields(record: Record, values: Mapping[str, StoredField | None]) -> Record:
+def replace_fields(record: RawRecord, values: Mapping[str, StoredField | None]) -> RawRecord:
     """Return a record with other values of some fields. None removes a field."""
     if not values:
         return record
@@ -99,7 +99,7 @@ def replace_fields(record: Record, values: Mapping[str, StoredField | None]) -> 
 
 
 def compare_fields(
-    before: Record | None, after: Record | None, names: Collection[str] | None = None
+    before: RawRecord | None, after: RawRecord | None, names: Collection[str] | None = None
 ) -> Iterator[FieldDifference]:
     """Yield each field, or each of `names`, whose value or type differs. None is a missing record."""
     if before is not None and after is not None and before.body == after.body:

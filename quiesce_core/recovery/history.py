@@ -15,7 +15,7 @@ from typing import NamedTuple
 from quiesce import reasons
 from quiesce.errors import InvalidRequest
 from quiesce.limits import HISTORY_ENTRIES, HISTORY_NAMES
-from quiesce.records import RID, Record, RecordKind
+from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.records.changes import format_statement_ids
 from quiesce.text import format_time
 from quiesce.v1.change_pb2 import Change, ClusterChange
@@ -283,17 +283,17 @@ def _iterate_versions(
             yield _describe_version(message, RecordVersion.EVENT_FOUND, None, record)
 
 
-def _read_snapshot_record(repository: Repository, snapshot: Manifest, database_id: int, rid: RID) -> Record | None:
+def _read_snapshot_record(repository: Repository, snapshot: Manifest, database_id: int, rid: RID) -> RawRecord | None:
     for database in snapshot.databases:
         if database.id == database_id:
             opened = RecoveryPoint(repository, snapshot, is_pinned=False).open_database(database.name)
-            return next(map(Record.from_proto, opened.get_records([rid])), None)
+            return next(map(RawRecord.from_proto, opened.get_records([rid.parts])), None)
     return None
 
 
-def _follow_record(rid: RID, record: Record | None, changes: Iterator[Change]) -> Iterator[RecordVersion]:
+def _follow_record(rid: RID, record: RawRecord | None, changes: Iterator[Change]) -> Iterator[RecordVersion]:
     """Yield the versions after `record`. A record that an import or a recovery fills appears with its publication."""
-    hidden: Record | None = None
+    hidden: RawRecord | None = None
     for change in changes:
         previous, schema = record, change.schema
         if schema.dropped or rid.cluster in schema.dropped_clusters:
@@ -312,16 +312,16 @@ def _follow_record(rid: RID, record: Record | None, changes: Iterator[Change]) -
             yield _describe_version(message, RecordVersion.EVENT_DELETED if record is None else event, previous, record)
 
 
-def read_version(cluster: ClusterChange, index: int) -> Record | None:
+def read_version(cluster: ClusterChange, index: int) -> RawRecord | None:
     """Return the state of one record of a change. None: it is deleted."""
     if not (kind := cluster.kinds[index]):
         return None
     rid = RID(cluster.cluster, cluster.positions[index])
-    return Record(rid, cluster.versions[index], RecordKind(kind), cluster.bodies[index])
+    return RawRecord(rid, cluster.versions[index], RecordKind(kind), cluster.bodies[index])
 
 
 def _describe_version(
-    message: RecordVersion, event: RecordVersion.Event.ValueType, previous: Record | None, record: Record | None
+    message: RecordVersion, event: RecordVersion.Event.ValueType, previous: RawRecord | None, record: RawRecord | None
 ) -> RecordVersion:
     message.event = event
     if record is not None:

@@ -22,7 +22,7 @@ from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.errors import NotApplied, QuiesceError, UnknownDatabase, is_error, wrap_errors_after_change
 from quiesce.limits import RECOVERY_LISTED_SKIPS, RECOVERY_WRITE_ATTEMPTS
-from quiesce.records import RID, Record
+from quiesce.records import RID, RawRecord
 from quiesce.records.changes import format_statement_id
 from quiesce.records.point_database import PointDatabase
 from quiesce.records.schema import Schema
@@ -252,7 +252,7 @@ class PartRecovery:
                 if (task := self._sheet.find_task(rid)) is not None:
                     add_field_changes(messages[rid], self._list_differences(current, task))
 
-    def _list_differences(self, current: Record, task: RecordTask) -> list[FieldDifference]:
+    def _list_differences(self, current: RawRecord, task: RecordTask) -> list[FieldDifference]:
         if task.reversal is None:
             return self.rules.graph.list_differences(current, task.record)
         return list(compare_fields(current, task.record, task.reversal.field_writers))

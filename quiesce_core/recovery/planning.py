@@ -27,7 +27,7 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import NamedTuple
 
-from quiesce.records import RID, Record
+from quiesce.records import RID, RawRecord
 from quiesce.records.changes import format_statement_id
 from quiesce.v1.recovery_pb2 import (
     ON_CONFLICT_OVERWRITE,
@@ -62,11 +62,11 @@ class Reversal(NamedTuple):
     """What is left to undo in a record. A writer is a later statement, or 0 for none."""
 
     # The last version in the archive, even if the record was deleted then.
-    latest: Record
+    latest: RawRecord
     # The fields to revert, without bags.
     field_writers: dict[str, int]
     # The old record, with the values that these writers have given to the fields. None: there is no writer.
-    with_later_values: Record | None
+    with_later_values: RawRecord | None
     # Whether the record existed before the statements. None: they have not changed that.
     existed: bool | None
     # The record is missing because of the statements.
@@ -81,7 +81,7 @@ class RecordTask(NamedTuple):
     With a `reversal`, only some of its fields come back. Or it is deleted, and `record` is its first version.
     """
 
-    record: Record
+    record: RawRecord
     selected: bool
     reversal: Reversal | None = None
 
@@ -115,8 +115,8 @@ class PlannedChange(NamedTuple):
 
     rid: RID
     action: RecordAction.ValueType
-    before: Record | None
-    after: Record | None
+    before: RawRecord | None
+    after: RawRecord | None
 
     @property
     def size_bytes(self) -> int:
@@ -138,7 +138,7 @@ class WritePlan:
 
     changes: list[PlannedChange] = field(default_factory=list)
     # The changes rely on these records, which must not change before the write.
-    expected: list[Record] = field(default_factory=list)
+    expected: list[RawRecord] = field(default_factory=list)
     notes: list[PlanNote] = field(default_factory=list)
     # The tasks that cause the changes. The others need no write.
     effective_tasks: list[PartTask] = field(default_factory=list)
@@ -162,7 +162,7 @@ class PlanRules:
 
     graph: GraphSchema
     on_conflict: OnConflict.ValueType
-    find_old_record: Callable[[RID], Record | None]
+    find_old_record: Callable[[RID], RawRecord | None]
     find_later_writes: Callable[[RID], LaterWrites]
     is_undo: bool
     # That of an unfinished run, which this one continues: see `RecoveryAttempt`.
@@ -175,7 +175,7 @@ class PlanRules:
         is_skipped = self.on_conflict in (ON_CONFLICT_SKIP, ON_CONFLICT_OVERWRITE)
         return RECORD_ACTION_SKIP if is_skipped else RECORD_ACTION_CONFLICT
 
-    def is_recovered(self, task: RecordTask, current: Record) -> bool:
+    def is_recovered(self, task: RecordTask, current: RawRecord) -> bool:
         """Return whether an unfinished run has dealt with a record. Then its differences are later work."""
         if not self.version_floor:
             return False
@@ -185,7 +185,7 @@ class PlanRules:
         return (task.selected and was_equal) or current.version >= self.version_floor
 
 
-def list_ids_to_read(tasks: Iterable[PartTask], live: Mapping[RID, Record], rules: PlanRules) -> set[RID]:
+def list_ids_to_read(tasks: Iterable[PartTask], live: Mapping[RID, RawRecord], rules: PlanRules) -> set[RID]:
     """Return the ids of the live records that `plan_write` needs. Call it again with them: an edge may have moved."""
     graph = rules.graph
 
@@ -210,7 +210,7 @@ def list_ids_to_read(tasks: Iterable[PartTask], live: Mapping[RID, Record], rule
     return {rid for task in tasks for rid in iterate_ids(task) if is_record_id(rid)}
 
 
-def plan_write(tasks: Sequence[PartTask], live: Mapping[RID, Record], rules: PlanRules) -> WritePlan:
+def plan_write(tasks: Sequence[PartTask], live: Mapping[RID, RawRecord], rules: PlanRules) -> WritePlan:
     """Return the write that does some tasks. `live` has the records of `list_ids_to_read` that exist."""
     notes: list[PlanNote] = []
     while True:
@@ -243,7 +243,7 @@ def _list_names(names: Iterable[str]) -> str:
 class _WritePlanner:
     """Applies tasks to a copy of the live records."""
 
-    def __init__(self, live: Mapping[RID, Record], rules: PlanRules) -> None:
+    def __init__(self, live: Mapping[RID, RawRecord], rules: PlanRules) -> None:
         self._plan = WritePlan()
         self._live = live
         self._rules = rules
@@ -305,10 +305,10 @@ class _WritePlanner:
         elif reversal.field_writers and (reverted := self._revert_fields(current, old, reversal)) is not current:
             self._store_record(current, reverted, RECORD_ACTION_REVERT)
 
-    def _revert_fields(self, current: Record, old: Record, reversal: Reversal) -> Record:
+    def _revert_fields(self, current: RawRecord, old: RawRecord, reversal: Reversal) -> RawRecord:
         """Return a record with its old values, as far as conflicts allow. Return `current` if nothing changes."""
 
-        def list_different(left: Record, right: Record) -> list[str]:
+        def list_different(left: RawRecord, right: RawRecord) -> list[str]:
             return [difference.name for difference in compare_fields(left, right, names)]
 
         # A field that holds edges now is never replaced.
@@ -331,7 +331,7 @@ class _WritePlanner:
                 reverted_names.append(name)
         return copy_fields(current, target, reverted_names)
 
-    def _may_delete(self, current: Record | None, reversal: Reversal) -> bool:
+    def _may_delete(self, current: RawRecord | None, reversal: Reversal) -> bool:
         """Return whether a created record can go. Earlier tasks have removed the edges that the statements created."""
         rid, writer = reversal.latest.rid, next(filter(None, reversal.field_writers.values()), reversal.record_writer)
         if writer or (current is not None and self._graph.list_differences(current, reversal.latest)):
@@ -349,7 +349,7 @@ class _WritePlanner:
         self._add_note(rid, RECORD_ACTION_OVERWRITE if overwrites else self._rules.conflict_action, detail)
         return overwrites
 
-    def _delete_with_edges(self, record: Record) -> None:
+    def _delete_with_edges(self, record: RawRecord) -> None:
         for bag, target in self._list_bag_links(record.rid):
             edge = self._records.get(target)
             if edge is not None and record.rid in self._graph.find_ends(edge).values():
@@ -358,13 +358,13 @@ class _WritePlanner:
                 self._remove_link(LinkTask(record.rid, bag, target, 0))
         self._delete_record(record)
 
-    def _delete_record(self, record: Record) -> None:
+    def _delete_record(self, record: RawRecord) -> None:
         self._detach_edge(record, {})
         del self._records[record.rid]
         self._vertices.pop(record.rid, None)
         self._add_action(record.rid, RECORD_ACTION_DELETE)
 
-    def _store_record(self, current: Record | None, old: Record, action: RecordAction.ValueType) -> None:
+    def _store_record(self, current: RawRecord | None, old: RawRecord, action: RecordAction.ValueType) -> None:
         graph = self._graph
         if problem := self._find_end_problem(old):
             self._omit_edge(old.rid, problem)
@@ -444,7 +444,7 @@ class _WritePlanner:
         # The user of a recovery has not selected the other end. But an undo must revert all of its statements.
         self._add_note(rid, self._rules.conflict_action if self._rules.is_undo else RECORD_ACTION_OMIT, detail)
 
-    def _find_end_problem(self, edge: Record) -> str:
+    def _find_end_problem(self, edge: RawRecord) -> str:
         """Return why an edge would be broken, or an empty string."""
         for direction, end in self._graph.find_ends(edge).items():
             if end not in self._records:
@@ -454,14 +454,14 @@ class _WritePlanner:
                 return f"field `{bag}` of its end {end} holds another value"
         return ""
 
-    def _attach_edge(self, edge: Record) -> None:
+    def _attach_edge(self, edge: RawRecord) -> None:
         """Let the ends of an edge name it. Other records have no ends."""
         for direction, end in self._graph.find_ends(edge).items():
             vertex = self._get_vertex(end)
             if vertex is not None and vertex.find_bag(direction, edge.rid) is None:
                 self._add_links(end, self._choose_bag(edge.rid, direction, end), edge.rid, 1)
 
-    def _detach_edge(self, current: Record, remaining_ends: Mapping[str, RID]) -> None:
+    def _detach_edge(self, current: RawRecord, remaining_ends: Mapping[str, RID]) -> None:
         for direction, end in self._graph.find_ends(current).items():
             vertex = None if end == remaining_ends.get(direction) else self._get_vertex(end)
             while vertex is not None and (bag := vertex.find_bag(direction, current.rid)) is not None:
@@ -492,5 +492,5 @@ class _WritePlanner:
             self._old_vertices[rid] = self._decode_vertex(self._rules.find_old_record(rid))
         return self._old_vertices[rid]
 
-    def _decode_vertex(self, record: Record | None) -> MutableVertex | None:
+    def _decode_vertex(self, record: RawRecord | None) -> MutableVertex | None:
         return MutableVertex(record, self._graph) if record is not None and self._graph.is_vertex(record) else None

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from quiesce import reasons
 from quiesce.errors import InvalidRequest
-from quiesce.records import RID, Record
+from quiesce.records import RID, RawRecord
 from quiesce.records.point_database import PointDatabase
 from quiesce.sql.execution import run_query
 from quiesce.sql.formatting import quote_identifier_or_keyword
@@ -98,7 +98,7 @@ class PartSelector:
                 break
         await self._add_newer_edges()
 
-    def _choose_stage(self, record: Record) -> Stage:
+    def _choose_stage(self, record: RawRecord) -> Stage:
         return Stage.EDGES if self._graph.is_edge(record.rid) else Stage.RECORDS
 
     async def _request_matches(self, class_name: str, condition: str) -> None:
@@ -158,7 +158,7 @@ class PartSelector:
                 targets = await self._live.find_missing(targets)
             self._sheet.request_records(targets, depth + 1)
 
-    def _brings_related_records(self, task: RecordTask, current: Record) -> bool:
+    def _brings_related_records(self, task: RecordTask, current: RawRecord) -> bool:
         """Return whether a record that exists gets its old edges and links. One that is skipped does not."""
         if self._rules.is_recovered(task, current):
             return True

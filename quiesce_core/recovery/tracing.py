@@ -11,7 +11,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from quiesce.records import RID, Record
+from quiesce.records import RID, RawRecord
 from quiesce_core.recovery.fields import StoredField, compare_fields, read_fields, replace_fields
 from quiesce_core.recovery.planning import LinkTask, RecordTask, Reversal
 from quiesce_core.recovery.undo_ids import is_recovery, is_undo
@@ -136,10 +136,10 @@ class RecordTrace:
     """What the selected statements have done to a record, and what has happened since. Add all versions in order."""
 
     # The newest version so far. None: the record does not exist.
-    current: Record | None
+    current: RawRecord | None
     # The first and the last version that has existed, from just before the first selected write on.
-    first: Record | None = None
-    latest: Record | None = None
+    first: RawRecord | None = None
+    latest: RawRecord | None = None
     # The first selected write has created the record.
     is_created: bool = False
     # An earlier run of this undo has deleted it, which also ends the selected updates.
@@ -151,7 +151,7 @@ class RecordTrace:
     fields: dict[str, _FieldTrace] = field(default_factory=dict)
     links: dict[BagLink, _LinkTrace] = field(default_factory=dict)
 
-    def add_version(self, version: Record | None, author: VersionAuthor, graph: GraphSchema) -> None:
+    def add_version(self, version: RawRecord | None, author: VersionAuthor, graph: GraphSchema) -> None:
         """Add a version. None: the record was deleted."""
         previous, self.current = self.current, version
         if self.first is None:
@@ -178,7 +178,7 @@ class RecordTrace:
     def _has_creation_to_undo(self) -> bool:
         return self.existence.pending is not None and self.existence.pending.original is None
 
-    def _trace_existence(self, previous: Record | None, version: Record | None, author: VersionAuthor) -> None:
+    def _trace_existence(self, previous: RawRecord | None, version: RawRecord | None, author: VersionAuthor) -> None:
         writer = next((revert.writer for revert in self._collect_reverts().values() if revert.writer), 0)
         if author.is_selected and version is None and self.existence.pending and writer:
             # A creation and a deletion do not cancel each other if that loses a write of others between them.
@@ -189,7 +189,7 @@ class RecordTrace:
             # The creation was undone, and all its updates with it. What others recover is later work.
             self.fields.clear()
 
-    def _trace_fields(self, old: Record, new: Record, author: VersionAuthor, graph: GraphSchema) -> None:
+    def _trace_fields(self, old: RawRecord, new: RawRecord, author: VersionAuthor, graph: GraphSchema) -> None:
         is_covered = self.existence.pending is not None
         if author.is_selected or is_covered:
             differences = graph.list_differences(old, new)
@@ -235,7 +235,7 @@ class RecordTrace:
         ]
 
 
-def count_links(record: Record | None, graph: GraphSchema) -> Counter[BagLink]:
+def count_links(record: RawRecord | None, graph: GraphSchema) -> Counter[BagLink]:
     """Return how often the bags of a vertex have each link. Other records have none."""
     if record is None or not graph.is_vertex(record):
         return Counter()

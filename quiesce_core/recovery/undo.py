@@ -18,7 +18,7 @@ from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.errors import NotApplied, UnknownDatabase
 from quiesce.limits import UNDO_OTHER_RECORDS
-from quiesce.records import RID, Record
+from quiesce.records import RID, RawRecord
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.sql.point_queries import PointView
 from quiesce.v1.change_pb2 import Change
@@ -257,14 +257,14 @@ def _scan_ranges(ranges: Iterable[ChangeRange], database_id: int | None = None) 
         yield from scan_changes(archive, after, until, database_id)
 
 
-def _read_old_records(source: SnapshotDatabase, ids: list[RID]) -> Iterator[list[Record]]:
+def _read_old_records(source: SnapshotDatabase, ids: list[RID]) -> Iterator[list[RawRecord]]:
     """Yield the records that exist, a few pages at a time."""
     pages = (
         (page, list(page_ids))
         for page, page_ids in groupby(sorted(ids), lambda rid: (rid.cluster, rid.position // PAGE_POSITIONS))
     )
     for batch in batch_items(pages, lambda page: source.estimate_page_bytes(page[0])):
-        yield list(map(Record.from_proto, source.get_records(rid for _, page_ids in batch for rid in page_ids)))
+        yield list(map(RawRecord.from_proto, source.get_records(rid.parts for _, page_ids in batch for rid in page_ids)))
 
 
 def _add_tasks(sheet: Worksheet, rules: PlanRules, drops: dict[int, str], attempt: RecoveryAttempt) -> None:

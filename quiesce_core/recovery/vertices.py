@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from quiesce.records import RID, LinkBag, LinkList, LinkSet, Record, RecordKind, encode_document
+from quiesce.records import RID, LinkBag, LinkList, LinkSet, RawRecord, RecordKind, encode_document
 from quiesce.records.schema import Schema
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.sql.expressions.graph import can_hold_edges
@@ -40,7 +40,7 @@ class GraphSchema:
             class_name = schema.owners[cluster].name
             self.edge_labels[cluster] = "" if class_name == "E" else class_name
 
-    def is_vertex(self, record: Record) -> bool:
+    def is_vertex(self, record: RawRecord) -> bool:
         """Return whether a record is a vertex."""
         return record.rid.cluster in self.vertex_clusters and record.kind is RecordKind.DOCUMENT
 
@@ -54,13 +54,13 @@ class GraphSchema:
         is_named_so = separator and direction in OPPOSITE_DIRECTIONS and to_lower_case(label) in self._known_labels
         return bool(is_named_so) and can_hold_edges(value)
 
-    def find_ends(self, record: Record) -> dict[str, RID]:
+    def find_ends(self, record: RawRecord) -> dict[str, RID]:
         """Return the ends of an edge by their directions. Other records have none."""
         if not self.is_edge(record.rid) or record.kind is RecordKind.BLOB:
             return {}
         return {name: end for name in OPPOSITE_DIRECTIONS if isinstance(end := record.get(name), RID)}
 
-    def list_differences(self, before: Record, after: Record) -> list[FieldDifference]:
+    def list_differences(self, before: RawRecord, after: RawRecord) -> list[FieldDifference]:
         """Return the fields in which two states of a record differ, without bags."""
 
         def is_bag_in_both(name: str) -> bool:
@@ -75,7 +75,7 @@ def is_record_id(link: RID) -> bool:
     return 0 <= link.cluster <= MAX_CLUSTER_ID and 0 <= link.position <= MAX_POSITION
 
 
-def list_link_targets(record: Record) -> list[RID]:
+def list_link_targets(record: RawRecord) -> list[RID]:
     """Return the ids that a record links to, in any field and at any depth."""
     if record.kind is RecordKind.BLOB or b"#" not in record.body:
         return []
@@ -85,7 +85,7 @@ def list_link_targets(record: Record) -> list[RID]:
 class MutableVertex:
     """A vertex whose bags can be changed. All other fields keep their bytes."""
 
-    def __init__(self, record: Record, graph: GraphSchema) -> None:
+    def __init__(self, record: RawRecord, graph: GraphSchema) -> None:
         self._body = record.body
         self._document = document = record.document()
         self.bag_types = {name: type(value) for name, value in document.items() if graph.is_bag(name, value)}

@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 from quiesce import reasons
 from quiesce.client import WatchedRecord
 from quiesce.limits import RECOVERY_STEP_BYTES, RECOVERY_STEP_RECORDS
-from quiesce.records import RID, Record, RecordKind
+from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.text import format_size
 from quiesce.v1.recovery_pb2 import RECORD_ACTION_RELINK, RecordAction
 from quiesce_core.recovery.planning import (
@@ -105,7 +105,7 @@ class Worksheet:
         self._execute_many(
             "INSERT INTO requested SELECT ?1, ?2, ?3 WHERE NOT EXISTS (SELECT 1 FROM record_tasks WHERE id = ?1)"
             " ON CONFLICT (id) DO UPDATE SET depth = min(depth, excluded.depth)",
-            ((_ID.pack(*rid), depth, selected) for rid in ids),
+            ((_pack_id(rid), depth, selected) for rid in ids),
         )
 
     def list_requested_pages(self) -> set[tuple[int, int]]:
@@ -115,7 +115,7 @@ class Worksheet:
 
     def find_requests(self, first: RID, last: RID) -> dict[RID, tuple[int, bool]]:
         """Return the depth of each requested record in a range, and whether it is selected."""
-        rows = self._execute("SELECT * FROM requested WHERE id BETWEEN ? AND ?", (_ID.pack(*first), _ID.pack(*last)))
+        rows = self._execute("SELECT * FROM requested WHERE id BETWEEN ? AND ?", (_pack_id(first), _pack_id(last)))
         return {_unpack_id(key): (depth, bool(selected)) for key, depth, selected in rows}
 
     def clear_requests(self) -> None:
@@ -126,12 +126,12 @@ class Worksheet:
 
     def store_traces(self, traces: Iterable[tuple[RID, RecordTrace]]) -> None:
         """Add traces, or replace them."""
-        rows = ((_ID.pack(*rid), pickle.dumps(trace)) for rid, trace in traces)
+        rows = ((_pack_id(rid), pickle.dumps(trace)) for rid, trace in traces)
         self._execute_many("INSERT OR REPLACE INTO traces VALUES (?, ?)", rows)
 
     def find_trace(self, rid: RID) -> RecordTrace | None:
         """Return the trace of a record."""
-        row = self._execute("SELECT trace FROM traces WHERE id = ?", (_ID.pack(*rid),)).fetchone()
+        row = self._execute("SELECT trace FROM traces WHERE id = ?", (_pack_id(rid),)).fetchone()
         return None if row is None else _unpickle(row[0])
 
     def read_traces(self) -> Iterator[tuple[RID, RecordTrace]]:
@@ -146,12 +146,12 @@ class Worksheet:
             old_version = write.record.version - 1 if write.record is not None and write.action == "update" else None
             self._execute(
                 "INSERT INTO later_writes VALUES (?1, ?2, ?3) ON CONFLICT (id) DO UPDATE SET is_deleted = ?3",
-                (_ID.pack(*write.rid), old_version, write.record is None),
+                (_pack_id(write.rid), old_version, write.record is None),
             )
 
     def find_later_writes(self, rid: RID) -> LaterWrites:
         """Return what these writes tell about a record."""
-        row = self._execute("SELECT * FROM later_writes WHERE id = ?", (_ID.pack(*rid),)).fetchone()
+        row = self._execute("SELECT * FROM later_writes WHERE id = ?", (_pack_id(rid),)).fetchone()
         return LaterWrites() if row is None else LaterWrites(row[1], bool(row[2]))
 
     # --- tasks
@@ -171,16 +171,16 @@ class Worksheet:
         rows = ((*_pack_link(link), link.times, link.at_most) for link in links)
         self._execute_many("INSERT OR IGNORE INTO links VALUES (?, ?, ?, ?, ?, 0)", rows)
 
-    def find_old_record(self, rid: RID) -> Record | None:
+    def find_old_record(self, rid: RID) -> RawRecord | None:
         """Return the old state of a record."""
         row = self._execute(
-            "SELECT id, version, kind, body FROM record_tasks WHERE id = ?", (_ID.pack(*rid),)
+            "SELECT id, version, kind, body FROM record_tasks WHERE id = ?", (_pack_id(rid),)
         ).fetchone()
         return None if row is None else _unpack_record(*row)
 
     def find_task(self, rid: RID) -> RecordTask | None:
         """Return the task for a record."""
-        row = self._execute("SELECT * FROM record_tasks WHERE id = ?", (_ID.pack(*rid),)).fetchone()
+        row = self._execute("SELECT * FROM record_tasks WHERE id = ?", (_pack_id(rid),)).fetchone()
         return None if row is None else _unpack_record_task(row)
 
     def count_record_tasks(self, *, only_selected: bool = False) -> int:
@@ -209,7 +209,7 @@ class Worksheet:
 
     def mark_needed(self, tasks: Sequence[PartTask], *, needed: bool) -> None:
         """Note whether some tasks need a write. This is allowed while they are being read."""
-        ids = ((_ID.pack(*task.record.rid),) for task in tasks if isinstance(task, RecordTask))
+        ids = ((_pack_id(task.record.rid),) for task in tasks if isinstance(task, RecordTask))
         if needed:
             self._execute_many("INSERT OR IGNORE INTO needed SELECT id, stage, 0 FROM record_tasks WHERE id = ?", ids)
         else:
@@ -226,7 +226,7 @@ class Worksheet:
         self._execute("UPDATE needed SET turn = 0 WHERE turn")
         self._execute_many(
             "UPDATE needed SET turn = ? WHERE id = ?",
-            ((turn, _ID.pack(*rid)) for turn, group in enumerate(groups, 1) for rid in group),
+            ((turn, _pack_id(rid)) for turn, group in enumerate(groups, 1) for rid in group),
         )
 
     def read_needed_tasks(self) -> Iterator[Sequence[Sequence[PartTask]]]:
@@ -263,13 +263,13 @@ class Worksheet:
         """Note a write that the cluster has applied."""
         self._execute_many(
             "INSERT INTO written VALUES (?1, ?2) ON CONFLICT (id) DO UPDATE SET action = ?2 WHERE ?3",
-            ((_ID.pack(*rid), action, action != RECORD_ACTION_RELINK) for rid, action, _, _ in plan.changes),
+            ((_pack_id(rid), action, action != RECORD_ACTION_RELINK) for rid, action, _, _ in plan.changes),
         )
         self.add_notes(plan.notes)
 
     def add_notes(self, notes: Iterable[PlanNote], *, is_draft: bool = False) -> None:
         """Add notes. A record keeps its first note for each action."""
-        rows = ((_ID.pack(*rid), action, detail[:_DETAIL_CHARACTERS], is_draft) for rid, action, detail in notes)
+        rows = ((_pack_id(rid), action, detail[:_DETAIL_CHARACTERS], is_draft) for rid, action, detail in notes)
         self._execute_many("INSERT OR IGNORE INTO notes VALUES (?, ?, ?, ?)", rows)
 
     def clear_draft(self, *, keep_notes: bool = False) -> None:
@@ -280,12 +280,12 @@ class Worksheet:
 
     def get_action(self, rid: RID) -> RecordAction.ValueType:
         """Return what the draft does with one of its records."""
-        (action,) = self._execute("SELECT action FROM changes WHERE id = ?", (_ID.pack(*rid),)).fetchone()
+        (action,) = self._execute("SELECT action FROM changes WHERE id = ?", (_pack_id(rid),)).fetchone()
         return RecordAction.ValueType(action)
 
-    def read_changed_records(self, ids: Iterable[RID]) -> Iterator[tuple[RID, Record | None]]:
+    def read_changed_records(self, ids: Iterable[RID]) -> Iterator[tuple[RID, RawRecord | None]]:
         """Yield the new states of the records among `ids` that have a change. None: the record is deleted."""
-        for keys in batch_items((_ID.pack(*rid) for rid in ids), max_count=_IDS_PER_QUERY):
+        for keys in batch_items((_pack_id(rid) for rid in ids), max_count=_IDS_PER_QUERY):
             query = f"SELECT id, version, kind, body FROM changes WHERE id IN ({','.join('?' * len(keys))})"  # noqa: S608
             for row in self._execute(query, keys):
                 yield _unpack_id(row[0]), None if row[3] is None else _unpack_record(*row)
@@ -329,7 +329,7 @@ class Worksheet:
 
     def add_unique_keys(self, rid: RID, index_name: str, keys: Iterable[bytes], *, claimed: bool) -> None:
         """Note keys that a record gets or loses."""
-        rows = ((key, claimed, _ID.pack(*rid), index_name) for key in keys)
+        rows = ((key, claimed, _pack_id(rid), index_name) for key in keys)
         self._execute_many("INSERT INTO unique_keys VALUES (?, ?, ?, ?)", rows)
 
     def read_key_rivals(self) -> Iterator[tuple[str, RID, RID]]:
@@ -353,7 +353,7 @@ class Worksheet:
         rows = self._execute(
             "SELECT new.id FROM unique_keys old CROSS JOIN unique_keys new USING (key)"
             " WHERE old.id = ? AND old.index_name = ? AND NOT old.is_claimed AND new.is_claimed",
-            (_ID.pack(*giver), index_name),
+            (_pack_id(giver), index_name),
         )
         return [_unpack_id(key) for (key,) in rows]
 
@@ -403,16 +403,20 @@ def measure_task_bytes(task: PartTask) -> int:
     return len(task.record.body) + (len(task.reversal.latest.body) if task.reversal else 0)
 
 
+def _pack_id(rid: RID) -> bytes:
+    return _ID.pack(*rid.parts)
+
+
 def _unpack_id(key: bytes) -> RID:
     return RID(*_ID.unpack(key))
 
 
-def _pack_record(record: Record) -> tuple[bytes, int, int, bytes]:
-    return _ID.pack(*record.rid), record.version, int(record.kind), record.body
+def _pack_record(record: RawRecord) -> tuple[bytes, int, int, bytes]:
+    return _pack_id(record.rid), record.version, int(record.kind), record.body
 
 
-def _unpack_record(key: bytes, version: int, kind: int, body: bytes) -> Record:
-    return Record(_unpack_id(key), version, RecordKind(kind), body)
+def _unpack_record(key: bytes, version: int, kind: int, body: bytes) -> RawRecord:
+    return RawRecord(_unpack_id(key), version, RecordKind(kind), body)
 
 
 def _pack_change(change: PlannedChange) -> tuple[object, ...]:
@@ -420,7 +424,7 @@ def _pack_change(change: PlannedChange) -> tuple[object, ...]:
     old_state = (None, None) if before is None else (before.version, before.body)
     if after is not None:
         return *_pack_record(after), action, *old_state
-    return _ID.pack(*rid), None, before and int(before.kind), None, action, *old_state
+    return _pack_id(rid), None, before and int(before.kind), None, action, *old_state
 
 
 def _unpickle(data: bytes) -> Any:
@@ -433,7 +437,7 @@ def _unpack_record_task(row: tuple[Any, ...]) -> RecordTask:
 
 
 def _pack_link(link: LinkTask) -> tuple[bytes, str, bytes]:
-    return _ID.pack(*link.vertex), link.bag, _ID.pack(*link.target)
+    return _pack_id(link.vertex), link.bag, _pack_id(link.target)
 
 
 def _unpack_link(row: tuple[Any, ...]) -> LinkTask:

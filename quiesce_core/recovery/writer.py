@@ -30,7 +30,7 @@ from quiesce.errors import (
     suppress_errors,
 )
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, RECOVERY_STEP_RECORDS
-from quiesce.records import RID, Record, RecordKind, delete, expect
+from quiesce.records import RID, RawRecord, RecordKind, delete, expect
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import record_pb2
 from quiesce.v1.recovery_pb2 import ON_CONFLICT_OVERWRITE, RECORD_ACTION_CONFLICT, RECORD_ACTION_RELINK
@@ -92,7 +92,7 @@ class LiveDatabase:
             raise reasons.database_replaced(database=schema.name)
         self.schema = schema
 
-    async def read_records(self, ids: Iterable[RID]) -> AsyncGenerator[dict[RID, Record]]:
+    async def read_records(self, ids: Iterable[RID]) -> AsyncGenerator[dict[RID, RawRecord]]:
         """Yield the records that exist, in parts that fit into one answer."""
         chunks = list(batch_items(sorted(ids), max_count=GET_IDS))
         while chunks:
@@ -272,7 +272,7 @@ class PartWriter:
         Raises:
             BatchTooLarge: the tasks do not fit into one write.
         """
-        records: dict[RID, Record] = {}
+        records: dict[RID, RawRecord] = {}
         read_ids: set[RID] = set()
         size_bytes = 0
         while ids := list_ids_to_read(tasks, records, self._rules) - read_ids:
@@ -290,7 +290,7 @@ class PartWriter:
             raise BatchTooLarge(size=size_bytes, unit="bytes", limit=BATCH_BYTES)
         return plan
 
-    async def _read_records(self, ids: set[RID], *, on_draft: bool) -> AsyncGenerator[Record]:
+    async def _read_records(self, ids: set[RID], *, on_draft: bool) -> AsyncGenerator[RawRecord]:
         drafted_ids = set()
         for rid, drafted in self._sheet.read_changed_records(ids) if on_draft else ():
             drafted_ids.add(rid)

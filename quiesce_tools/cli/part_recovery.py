@@ -34,7 +34,7 @@ _WHOLE_RECORD_CHARACTERS = 100
 def _parse_record_id(text: str) -> RID:
     # A shell takes an unquoted `#` for the start of a comment, so it may be left out.
     try:
-        rid = RID.parse("#" + text.removeprefix("#"))
+        rid = RID("#" + text.removeprefix("#"))
     except InvalidRequest:
         rid = None
     if rid is None or min(rid) < 0:

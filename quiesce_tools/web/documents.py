@@ -170,7 +170,7 @@ async def _run_if_unchanged(
 
 
 def _parse_path_rid(request: WebRequest) -> RID:
-    return RID.parse("#" + request.get_path_argument(1).removeprefix("#"))
+    return RID("#" + request.get_path_argument(1).removeprefix("#"))
 
 
 def _get_expected_version(request: WebRequest, body_version: int | None) -> int | None:

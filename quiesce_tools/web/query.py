@@ -20,7 +20,7 @@ from quiesce.limits import HTTP_REQUESTS, HTTP_STATEMENT_S
 from quiesce.records import Document, RecordKind, encode_columns, encode_document
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER, FORWARDED_HOST
 from quiesce.rpc.tls import TrustedAuthorities
-from quiesce.sql.rows import RecordRow, Row
+from quiesce.sql.rows import RecordRow, SqlRow
 from quiesce.v1 import query_pb2, query_pb2_grpc, record_pb2
 from quiesce_core.server.access import CALLER, Authorizer, Caller
 from quiesce_core.server.admission import get_max_response_bytes
@@ -195,7 +195,7 @@ async def _enforce_deadline(deadline_s: float) -> AsyncGenerator[None, None]:
         raise DeadlineExceeded(operation="The statement", seconds=HTTP_STATEMENT_S) from None
 
 
-def _batch_rows(rows: Iterator[Row], max_bytes: int) -> Iterator[query_pb2.SelectResponse]:
+def _batch_rows(rows: Iterator[SqlRow], max_bytes: int) -> Iterator[query_pb2.SelectResponse]:
     """Yield messages of at most `max_bytes` bytes, unless a single row is larger."""
     batch, size_bytes = query_pb2.SelectResponse(), 0
     for row in rows:
@@ -229,7 +229,7 @@ def _decode_parameters(text: bytes) -> tuple[list[Any], dict[str, Any]]:
     return [], dict(convert_rid_strings(decode_submitted_document(text, where="`parameters`")))
 
 
-def row_to_message(row: Row) -> query_pb2.Row:
+def row_to_message(row: SqlRow) -> query_pb2.Row:
     """Return a row as clients get it."""
     if not isinstance(row, RecordRow):
         return query_pb2.Row(body=encode_columns(_replace_rows_with_links(dict(row.items())), where="the row"))
@@ -243,7 +243,7 @@ def row_to_message(row: Row) -> query_pb2.Row:
 
 def _replace_rows_with_links(value: Any) -> Any:
     """Return a computed value as a record could hold it: a record in it becomes a link."""
-    if isinstance(value, Row):
+    if isinstance(value, SqlRow):
         return value.rid or Document((name, _replace_rows_with_links(item)) for name, item in value.items())
     if type(value) in (dict, Document):
         return type(value)((name, _replace_rows_with_links(item)) for name, item in value.items())

@@ -44,7 +44,7 @@ from quiesce.sql.expressions.conversion import (
     parse_double,
     to_text,
 )
-from quiesce.sql.rows import RecordRow, Row
+from quiesce.sql.rows import RecordRow, SqlRow
 from quiesce.sql.times import attach_time_zone
 from quiesce_core.records.lossless_json import JsonPairs, parse_json, to_json
 from quiesce_tools.web.requests import encode_json
@@ -76,7 +76,7 @@ _FIELD_TYPE_CODES: dict[type, str] = {
 }
 
 
-def row_to_json(row: Row) -> dict[str, Any]:
+def row_to_json(row: SqlRow) -> dict[str, Any]:
     """Return a row as an object for JSON. A record has its id, version, class and types too."""
     if not isinstance(row, RecordRow):
         return {name: _value_to_json(value) for name, value in row.items()}
@@ -108,13 +108,13 @@ def _document_to_json(document: Document) -> dict[str, Any]:
 def _value_to_json(value: Any, *, in_record: bool = False) -> Any:
     """Return a value that JSON can hold. Inside a record, an embedded document names its types."""
     match value:
+        case RID():
+            return str(value)
         case None | bool() | str():
             return value
         case bytes():
             return b64encode(value).decode()
-        case RID():
-            return str(value)
-        case Row():
+        case SqlRow():
             return row_to_json(value) if value.rid is None else str(value.rid)
         case Decimal():
             return value if value.is_finite() else str(value)
@@ -154,7 +154,7 @@ class SubmittedDocument:
             raise InvalidDocument(where="the request", detail="it is not a JSON object")
         named = dict(fields)
         rid = named.get("@rid")
-        self.rid = RID.parse(rid) if isinstance(rid, str) and _RID.fullmatch(rid) else None
+        self.rid = RID(rid) if isinstance(rid, str) and _RID.fullmatch(rid) else None
         self.version = parse_version(str(named.get("@version", "")))
         self.class_name = named.get("@class")
         if not isinstance(self.class_name, str | None):
@@ -254,7 +254,7 @@ def _replace_records_with_rids(value: Any) -> Any:
 def convert_rid_strings(value: Any) -> Any:
     """Replace texts such as `#12:0` by links."""
     if isinstance(value, str):
-        return RID.parse(value) if _RID.fullmatch(value) else value
+        return RID(value) if _RID.fullmatch(value) else value
     if type(value) is list:
         return [convert_rid_strings(item) for item in value]
     if type(value) in (dict, Document):

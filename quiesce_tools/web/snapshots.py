@@ -18,11 +18,11 @@ from quiesce.client.coordinator.snapshot_records import AsyncServedDatabase, Asy
 from quiesce.client.statements import ClientDatabase, StatementThread
 from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, RepositoryMissing, UnknownDatabase
 from quiesce.limits import HTTP_STATEMENT_S, STATUS_DIFFERENCES, STATUS_REQUEST_S, STATUS_SNAPSHOTS
-from quiesce.records import RID, Record
+from quiesce.records import RID, RawRecord
 from quiesce.records.changes import ChangePosition
 from quiesce.records.schema import Schema
 from quiesce.sql.point_queries import PointView
-from quiesce.sql.rows import Row
+from quiesce.sql.rows import SqlRow
 from quiesce.sql.syntax import Select
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
@@ -122,13 +122,13 @@ class SnapshotExecution(StatementExecution):
         self._database = ServedDatabase(database, thread)
         self._view = PointView(self._database)
 
-    def _execute_select(self, select: Select) -> Iterator[Row]:
+    def _execute_select(self, select: Select) -> Iterator[SqlRow]:
         return self._database.query(select)
 
     def _fetch_schema(self) -> Schema:
         return self._view.schema
 
-    def _get_records(self, rids: Sequence[RID]) -> Iterable[Record]:
+    def _get_records(self, rids: Sequence[RID]) -> Iterable[RawRecord]:
         return self._view.get(rids)
 
 

@@ -17,13 +17,13 @@ from starlette.responses import Response
 
 from quiesce.client.statements import StatementThread, execute_command, execute_query
 from quiesce.errors import InvalidRequest, StatementNotSupported, UnknownClass
-from quiesce.records import RID, Record
+from quiesce.records import RID, RawRecord
 from quiesce.records.schema import Schema
 from quiesce.sql.database_access import fetch_records
-from quiesce.sql.execution import CommandResult, WriteStatement
+from quiesce.sql.execution import StatementResult, WriteStatement
 from quiesce.sql.parsing.parameters import Parameters
 from quiesce.sql.parsing.parser import is_script, parse_statement
-from quiesce.sql.rows import RecordRow, Row
+from quiesce.sql.rows import RecordRow, SqlRow
 from quiesce.sql.scripts import build_plan_row, build_result_rows
 from quiesce.sql.syntax import ClassTarget, Explain, Literal, Projection, QueryTarget, Select
 from quiesce.unicode import to_lower_case
@@ -193,12 +193,12 @@ class StatementExecution:
         records = fetch_records(self._get_records, sorted(rids))
         return {record.rid: RecordRow.from_record(record, schema.time_zone) for record in records}
 
-    def _get_records(self, rids: Sequence[RID]) -> Iterable[Record]:
+    def _get_records(self, rids: Sequence[RID]) -> Iterable[RawRecord]:
         return self._thread.run(self._session.client.get(self._session.database, rids)).values()
 
     # --- the rows
 
-    def execute(self) -> Iterator[Row]:
+    def execute(self) -> Iterator[SqlRow]:
         """Run the statement. The rows of a query are computed when they are read."""
         submitted = self._submitted
         if is_script(submitted.text) and not self._read_only:
@@ -220,13 +220,13 @@ class StatementExecution:
 
     def _run_change(
         self, statement: str | WriteStatement, values: Sequence[Any] = (), named: dict[str, Any] | None = None
-    ) -> CommandResult:
+    ) -> StatementResult:
         result = execute_command(self._session.client, self._thread, self._session.database, statement, values, named)
         self._request.changed |= result.has_changed
         self._batches = result.batches
         return result
 
-    def _execute_select(self, select: Select) -> Iterator[Row]:
+    def _execute_select(self, select: Select) -> Iterator[SqlRow]:
         client, database = self._session.client, self._session.database
         selects_users = isinstance(select.target, ClassTarget) and to_lower_case(select.target.name) == "ouser"
         has_rows = False

@@ -429,7 +429,7 @@ class AsyncStandby(ServiceClient):
             wait_ms=round(arguments.to_seconds("wait_s", wait_s) * 1000),
         )
         if after:
-            call.request.after.CopyFrom(WatchToken.parse(after).to_message())
+            call.request.after.CopyFrom(WatchToken(after).to_message())
         # A failover also waits for repositories that do not answer.
         return await self._call(call, extra_s=2 * wait_s)
 

@@ -15,7 +15,7 @@ from quiesce.sql.expressions.conversion import get_type, is_number, to_hashable,
 from quiesce.sql.expressions.functions import cast_value
 from quiesce.sql.expressions.operators import apply_arithmetic, compute_average
 from quiesce.sql.expressions.values import ORDER_KEYS, compare_values, get_wider_type, list_values
-from quiesce.sql.rows import Row, SizeMeter
+from quiesce.sql.rows import SqlRow, SizeMeter
 from quiesce.sql.syntax import Expression, Field, FunctionCall, Star, replace_subexpressions, walk_expression
 from quiesce.unicode import to_lower_case
 
@@ -89,10 +89,10 @@ def has_aggregate(expression: Expression) -> bool:
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class RowGroup(Row):
+class RowGroup(SqlRow):
     """A group of rows: its first row, and the results of its aggregates."""
 
-    first: Row
+    first: SqlRow
     results: dict[str, Any]
     size: int
     variables: Mapping[str, Any] | None = None
@@ -147,7 +147,7 @@ class AggregateExtractor:
 
 
 def group_rows(
-    rows: Iterable[tuple[Row, tuple[list[Any], list[Any]]]],
+    rows: Iterable[tuple[SqlRow, tuple[list[Any], list[Any]]]],
     aggregate_columns: list[tuple[str, str]],
     check_memory: Callable[[int, int], None],
     zone: tzinfo,
@@ -160,7 +160,7 @@ def group_rows(
         check_memory: called with the number of groups and the bytes that they keep, each time these grow.
         zone: the time zone of the database.
     """
-    groups: dict[Any, tuple[Row, list[Collector]]] = {}
+    groups: dict[Any, tuple[SqlRow, list[Collector]]] = {}
     size_bytes = 0
     for row, (keys, values) in rows:
         key = tuple(to_hashable(value, zone) for value in keys)

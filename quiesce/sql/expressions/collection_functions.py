@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
+from quiesce.records.types import is_string
 from quiesce.errors import UnfitValue
 from quiesce.records import EmbeddedSet
 from quiesce.sql.expressions.conversion import ValueType, get_type, is_collection, list_items, to_hashable, to_text
@@ -203,7 +204,7 @@ def build_map(*arguments: Any) -> Any:
         raise UnfitValue(detail="map() takes one map, or pairs of a key and a value")
     pairs = [(key, value) for key, value in zip(arguments[::2], arguments[1::2], strict=True) if value is not None]
     for key, _ in pairs:
-        if not isinstance(key, str):
+        if not is_string(key):
             raise UnfitValue(detail=f"the key `{to_text(key)[:100]}` of map() is not a text: add .asString()")
     return dict(pairs) if pairs or len(arguments) > 2 else None
 

@@ -17,6 +17,7 @@ from enum import StrEnum
 from itertools import product
 from typing import Any, TypeAlias
 
+from quiesce.records.types import is_string
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, Instant, Long, Short
 from quiesce.records.encoding import EPOCH, MILLISECOND
@@ -131,7 +132,7 @@ def is_number(value: object) -> bool:
 
 def is_collection(value: object) -> bool:
     """Return whether a value is a list or set of any kind."""
-    return isinstance(value, list | set | frozenset | tuple) and not isinstance(value, RID)
+    return isinstance(value, list | set | frozenset | tuple)
 
 
 def list_items(value: Any) -> list[Any]:
@@ -291,7 +292,7 @@ def to_java_text(value: Any) -> str:
 
 
 def _format_value(value: Any, format_time: Callable[[date], str]) -> str:
-    if isinstance(value, str):
+    if is_string(value):
         return value
     if value is None:
         return "null"
@@ -341,7 +342,7 @@ def to_rid(value: Any) -> RID | None:
 
 def _parse_link(text: str, *_: object) -> RID:
     try:
-        return RID.parse("#" + text.strip().removeprefix("#"))
+        return RID("#" + text.strip().removeprefix("#"))
     except QuiesceError:
         raise ValueError("the text is not a record id") from None
 
@@ -350,7 +351,7 @@ def _convert_only_item(collection: Any, target: ValueType, zone: tzinfo) -> Any:
     """Convert the only item of a collection, or the only field of a document: the result of a subquery."""
     items = list(collection.values() if isinstance(collection, Document) else collection)
     if target is ValueType.STRING and not (
-        len(items) == 1 and (isinstance(collection, Document) or isinstance(items[0], str | Document))
+        len(items) == 1 and (isinstance(collection, Document) or isinstance(items[0], Document) or is_string(items[0]))
     ):
         return to_java_text(collection)
     if len(items) != 1:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from typing import Any, TypeAlias
 
+from quiesce.records.types import is_string
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, Long
 from quiesce.records.schema import Schema
@@ -34,11 +35,11 @@ from quiesce.sql.expressions.operators import (
     negate_number,
 )
 from quiesce.sql.expressions.patterns import RegexMatcher
-from quiesce.sql.rows import ComputedRow, RecordRow, Row, SizeMeter
+from quiesce.sql.rows import ComputedRow, RecordRow, SqlRow, SizeMeter
 from quiesce.sql.times import localize_times
 from quiesce.unicode import to_lower_case
 
-Evaluator: TypeAlias = Callable[[Row], Any]
+Evaluator: TypeAlias = Callable[[SqlRow], Any]
 # The smallest INTEGER and LONG. Without the sign, they need a wider type.
 _SMALLEST_INTEGERS = {1 << 31: -(1 << 31), 1 << 63: Long(-(1 << 63))}
 
@@ -55,7 +56,7 @@ class EvaluationContext:
     links: LinkCache
     meter: SizeMeter
     schema: Schema
-    subqueries: Mapping[syntax.Select, list[Row]] = field(default_factory=dict)
+    subqueries: Mapping[syntax.Select, list[SqlRow]] = field(default_factory=dict)
     regexes: RegexMatcher = field(default_factory=RegexMatcher)
     # The time of the statement, in milliseconds since 1970.
     now_ms: int = field(default_factory=read_clock_ms)
@@ -130,7 +131,7 @@ def compile_expression(expression: syntax.Expression, context: EvaluationContext
             return _compile_predicate(expression, context)
 
 
-def compile_condition(condition: syntax.Expression | None, context: EvaluationContext) -> Callable[[Row], bool]:
+def compile_condition(condition: syntax.Expression | None, context: EvaluationContext) -> Callable[[SqlRow], bool]:
     """Return a function that tests whether a row matches a condition. Without a condition, every row matches."""
     if condition is None:
         return lambda _: True
@@ -138,7 +139,7 @@ def compile_condition(condition: syntax.Expression | None, context: EvaluationCo
     if isinstance(condition, syntax.CONDITIONS):
         return evaluate
 
-    def test_value(row: Row) -> bool:
+    def test_value(row: SqlRow) -> bool:
         value = evaluate(row)
         # Otherwise `NOT name` would match every row.
         if not isinstance(value, bool | None):
@@ -151,7 +152,7 @@ def compile_condition(condition: syntax.Expression | None, context: EvaluationCo
 # --- values
 
 
-def rows_to_value(rows: Iterable[Row]) -> list[Any]:
+def rows_to_value(rows: Iterable[SqlRow]) -> list[Any]:
     """Return the rows of a query as a value: the id of each record, and a document for each row of columns."""
     return [row.rid if isinstance(row, RecordRow) else Document(row.items()) for row in rows]
 
@@ -174,7 +175,7 @@ def compile_sort_value(expression: syntax.Expression, context: EvaluationContext
         return evaluate
     evaluate_rows = compile_expression(expression, context)
 
-    def evaluate_only_row(row: Row) -> Any:
+    def evaluate_only_row(row: SqlRow) -> Any:
         if (count := len(evaluate_rows(row) or ())) > 1:
             raise UnfitValue(detail=f"a subquery in ORDER BY has {count:,} rows: use LIMIT 1, or min() or max()")
         return evaluate(row)
@@ -225,7 +226,7 @@ def _compile_subscript(base: syntax.Expression, key: syntax.Expression, context:
     if isinstance(key, syntax.CONDITIONS):
         predicate = _compile_item_condition(key, context)
 
-        def filter_items(row: Row) -> Any:
+        def filter_items(row: SqlRow) -> Any:
             value = evaluate_base(row)
             if value is None:
                 return None
@@ -238,9 +239,9 @@ def _compile_subscript(base: syntax.Expression, key: syntax.Expression, context:
         return filter_items
     evaluate_key = compile_single_value(key, context)
 
-    def get_item(row: Row) -> Any:
+    def get_item(row: SqlRow) -> Any:
         value, subscript = evaluate_base(row), evaluate_key(row)
-        if isinstance(subscript, str):
+        if is_string(subscript):
             member = get_member(value, subscript, context)
             # As in OrientDB: a collection of one item gives its member, and not a list.
             return member[0] if is_collection(value) and len(member) == 1 else member
@@ -254,12 +255,12 @@ def _compile_subscript(base: syntax.Expression, key: syntax.Expression, context:
     return get_item
 
 
-def _compile_item_condition(condition: syntax.Expression, context: EvaluationContext) -> Callable[[Row], bool]:
+def _compile_item_condition(condition: syntax.Expression, context: EvaluationContext) -> Callable[[SqlRow], bool]:
     # The items of a collection do not have the variables of the row.
     return compile_condition(condition, replace(context, variables={}))
 
 
-def item_matches(item: Any, predicate: Callable[[Row], bool], context: EvaluationContext) -> bool:
+def item_matches(item: Any, predicate: Callable[[SqlRow], bool], context: EvaluationContext) -> bool:
     """Return whether a record, document or map matches a condition. Other values never match."""
     if isinstance(item, RID):
         record = context.links.get(item)
@@ -276,7 +277,7 @@ def _compile_call(
     if graph_function is not None:
         start = base[0] if base else _get_current_record
 
-        def follow_edges(row: Row) -> Any:
+        def follow_edges(row: SqlRow) -> Any:
             value = start(row)
             labels = [to_text(label) for evaluate in evaluators if (label := evaluate(row)) is not None]
             if isinstance(value, dict) and not isinstance(value, Document):
@@ -294,7 +295,7 @@ def _compile_call(
     )
 
 
-def _get_current_record(row: Row) -> Any:
+def _get_current_record(row: SqlRow) -> Any:
     """Return the record of a row, or its id. A row of `SELECT *, …` and a group of rows have one, too."""
     return row if isinstance(row, RecordRow) else row.get("@rid")
 
@@ -336,7 +337,7 @@ def _compile_is_defined(operand: syntax.Expression, negated: bool, context: Eval
     return lambda row: (evaluate(row) is not None) is not negated
 
 
-def any_item_matches(value: Any, predicate: Callable[[Row], bool], context: EvaluationContext) -> bool:
+def any_item_matches(value: Any, predicate: Callable[[SqlRow], bool], context: EvaluationContext) -> bool:
     """Return whether any item of a collection matches a condition."""
     if not is_collection(value):
         return False
@@ -357,7 +358,7 @@ def _compile_comparison(expression: syntax.Comparison, context: EvaluationContex
         return lambda row: test(left(row), right(row))
     ignores_case = _compile_collation((expression.left, expression.right), context.schema)
 
-    def compare_with_collation(row: Row) -> bool:
+    def compare_with_collation(row: SqlRow) -> bool:
         left_value, right_value = left(row), right(row)
         if ignores_case(row.class_name):
             left_value, right_value = _lower_case_value(left_value), _lower_case_value(right_value)
@@ -370,7 +371,7 @@ def _compile_between(operands: Sequence[syntax.Expression], context: EvaluationC
     evaluate, evaluate_low, evaluate_high = (compile_single_value(operand, context) for operand in operands)
     ignores_case = _compile_collation(operands, context.schema)
 
-    def compare_with_collation(row: Row) -> bool:
+    def compare_with_collation(row: SqlRow) -> bool:
         values = evaluate(row), evaluate_low(row), evaluate_high(row)
         return is_between(*(map(_lower_case_value, values) if ignores_case(row.class_name) else values))
 
@@ -397,7 +398,7 @@ def _is_constant_list(expression: syntax.Expression) -> bool:
 
 
 def _lower_case_value(value: Any) -> Any:
-    if isinstance(value, str):
+    if is_string(value):
         return to_lower_case(value)
     return type(value)(map(_lower_case_value, value)) if is_collection(value) else value
 
@@ -408,4 +409,4 @@ def _is_instance_of(value: Any, class_name: Any, context: EvaluationContext) -> 
         value = context.links.get(value)
     if isinstance(value, RecordRow | Document):
         value = value.class_name
-    return isinstance(value, str) and to_lower_case(value) in subclass_names
+    return is_string(value) and to_lower_case(value) in subclass_names

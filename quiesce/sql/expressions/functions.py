@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
+from quiesce.records.types import is_string
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records import EmbeddedSet, Float
 from quiesce.records.schema import load_time_zone
@@ -55,7 +56,7 @@ def cast_value(value: Any, target: ValueType) -> Any:
     try:
         if get_type(value) in TIME_TYPES and target is ValueType.DECIMAL:
             value = convert(value, ValueType.LONG)
-        return convert(value.strip(JAVA_WHITESPACE) if isinstance(value, str) else value, target)
+        return convert(value.strip(JAVA_WHITESPACE) if is_string(value) else value, target)
     except ValueError:
         raise UnfitValue(detail=f"`{to_text(value)[:100]}` cannot be converted to {target}") from None
 
@@ -94,14 +95,14 @@ def _append_texts(value: Any, *suffixes: Any) -> Any:
 
 def _cast_to_boolean(value: Any) -> Any:
     # As in OrientDB: each other text is false, and other values stay as they are.
-    if isinstance(value, str):
+    if is_string(value):
         return to_lower_case(value.strip(JAVA_WHITESPACE)) == "true"
     return cast_value(value, ValueType.BOOLEAN) if is_number(value) else value
 
 
 def _cast_to_datetime(now: datetime, value: Any) -> Any:
     # As in OrientDB: a value that is not a time gives null.
-    if is_collection(value) or isinstance(value, Mapping) or (isinstance(value, str) and value.isdigit()):
+    if is_collection(value) or isinstance(value, Mapping) or (is_string(value) and value.isdigit()):
         return None
     try:
         return convert(value, ValueType.DATETIME, now.tzinfo or UTC)
@@ -179,7 +180,7 @@ def _coalesce(*values: Any) -> Any:
 
 
 def _choose_value(condition: Any, if_true: Any, if_false: Any = None) -> Any:
-    if isinstance(condition, str):
+    if is_string(condition):
         condition = to_lower_case(condition) == "true"
     elif is_number(condition):
         condition = condition >= 1
@@ -208,7 +209,7 @@ def _build_time(now: datetime, *arguments: Any) -> Any:
         return now
     zone = now.tzinfo or UTC
     value, *pattern_and_zone = arguments
-    if isinstance(value, str) and pattern_and_zone:
+    if is_string(value) and pattern_and_zone:
         pattern, *zone_names = map(to_text, pattern_and_zone)
         value = parse_time_pattern(value, pattern, load_time_zone(zone_names[0]) if zone_names else zone)
     try:

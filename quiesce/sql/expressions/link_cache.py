@@ -7,7 +7,7 @@ from itertools import chain
 from typing import TypeVar
 
 from quiesce.limits import GET_IDS
-from quiesce.records import RID, Record
+from quiesce.records import RID, RawRecord
 from quiesce.records.schema import Schema
 from quiesce.sql.expressions.stored_values import RowDecoder
 from quiesce.sql.rows import COMPUTED_BYTES, RecordRow, SizeMeter
@@ -16,13 +16,13 @@ from quiesce.v1.database_pb2 import Database
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 # `DatabaseView.get_batches`, or `find_no_records`.
-GetBatches = Callable[[Sequence[RID]], Iterable[list[Record | None]]]
+GetBatches = Callable[[Sequence[RID]], Iterable[list[RawRecord | None]]]
 
 # Maximum size of the bodies of cached linked records. A record needs several times the size of its body in memory.
 CACHE_BYTES = 32 << 20
 
 
-def find_no_records(rids: Sequence[RID]) -> list[list[Record | None]]:
+def find_no_records(rids: Sequence[RID]) -> list[list[RawRecord | None]]:
     """Treat each link as dangling, for an expression that is computed without a view."""
     return [[None] * len(rids)]
 
@@ -88,7 +88,7 @@ class LinkCache:
     def _is_full(self) -> bool:
         return self._size_bytes > self._cache_bytes
 
-    def _add_record(self, rid: RID, record: Record | None) -> None:
+    def _add_record(self, rid: RID, record: RawRecord | None) -> None:
         if rid not in self._records:
             self._records[rid] = None if record is None else self._decoder.decode_row(record)
             self._size_bytes += 0 if record is None else len(record.body)

@@ -13,6 +13,7 @@ from datetime import tzinfo
 from decimal import ROUND_HALF_UP, Context, Decimal
 from typing import Any
 
+from quiesce.records.types import is_string
 from quiesce.errors import UnfitValue
 from quiesce.records import Float, Long
 from quiesce.sql.expressions.conversion import (
@@ -290,12 +291,12 @@ COMPARISONS: dict[Comparator, Callable[[Any, Any], bool]] = {
     Comparator.CONTAINS_ALL: _make_items_test(all),
     Comparator.CONTAINS_ANY: _make_items_test(any),
     Comparator.CONTAINS_KEY: lambda value, key: (
-        get_type(value) is ValueType.MAP and isinstance(key, str) and key in value
+        get_type(value) is ValueType.MAP and is_string(key) and key in value
     ),
     Comparator.CONTAINS_VALUE: lambda value, operand: (
         get_type(value) is ValueType.MAP and any(are_same(item, operand) for item in value.values())
     ),
-    Comparator.CONTAINS_TEXT: lambda value, text: isinstance(value, str) and isinstance(text, str) and text in value,
+    Comparator.CONTAINS_TEXT: lambda value, text: is_string(value) and is_string(text) and text in value,
     Comparator.IN: _is_in_collection,
     Comparator.NOT_IN: lambda value, collection: not _is_in_collection(value, collection),
 }

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from functools import lru_cache
 
+from quiesce.records.types import is_string
 from quiesce import reasons
 from quiesce.errors import UnfitValue
 from quiesce.limits import PATTERN_STEPS
@@ -89,7 +90,7 @@ class RegexMatcher:
             ServerDistributionMissing: only the client is installed.
             UnfitValue: the regular expression is invalid, is not supported, or takes too long to compile.
         """
-        if not isinstance(text, str) or not isinstance(regex, str):
+        if not is_string(text) or not is_string(regex):
             return False
         if regex not in self._tests:
             self._tests[regex] = self._compile(regex)

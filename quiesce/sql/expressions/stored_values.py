@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from quiesce.indexing import KeyField, decode_key, encode_value
-from quiesce.records import Byte, EmbeddedSet, Float, Instant, Long, Record, RecordKind, Short
+from quiesce.records import Byte, EmbeddedSet, Float, Instant, Long, RawRecord, RecordKind, Short
 from quiesce.records.schema import Schema
 from quiesce.sql.expressions.conversion import (
     INTEGER_TYPES,
@@ -55,7 +55,7 @@ class RowDecoder:
         self._schema = schema
         self._properties_by_cluster: dict[int, list[_CheckedProperty]] = {}
 
-    def decode_row(self, record: Record) -> RecordRow:
+    def decode_row(self, record: RawRecord) -> RecordRow:
         """Return the row of a record. Raises InvalidDocument if its body is damaged."""
         row = RecordRow.from_record(record, self._schema.time_zone)
         if row.kind is not RecordKind.DOCUMENT:

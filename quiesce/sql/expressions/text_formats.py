@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from decimal import ROUND_HALF_UP, Context, Decimal
 from typing import Any
 
+from quiesce.records.types import is_string
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records.schema import load_time_zone
 from quiesce.sql.expressions.conversion import (
@@ -36,7 +37,7 @@ def format_values(pattern: Any, *values: Any) -> str:
         StatementNotSupported: the pattern has another specifier.
         UnfitValue: a value is missing, or does not fit its specifier.
     """
-    if not isinstance(pattern, str):
+    if not is_string(pattern):
         raise UnfitValue(detail=f"the pattern of format() must be a text, not `{to_text(pattern)[:100]}`")
     next_position = size_bytes = 0
 

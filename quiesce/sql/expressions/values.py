@@ -51,7 +51,7 @@ ORDER_KEYS: dict[ValueType, Callable[[Any], Any]] = {
     # Java orders texts by UTF-16 units.
     ValueType.STRING: lambda text: text.encode("utf-16-be", "surrogatepass"),
     **dict.fromkeys(TIME_TYPES, to_milliseconds),
-    ValueType.LINK: tuple,
+    ValueType.LINK: lambda rid: rid.parts,
 }
 
 
@@ -182,7 +182,7 @@ def make_sort_key(value: Any) -> tuple[Any, ...]:
             # As in an index. A property for times may also hold their milliseconds, without a type.
             return (2, make_number_key(to_milliseconds(value)))
         case ValueType.LINK:
-            return (4, value)
+            return (4, value.parts)
     return (5,)
 
 

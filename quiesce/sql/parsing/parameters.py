@@ -9,10 +9,11 @@ from typing import Any
 
 from quiesce import reasons
 from quiesce.records import RID, Document, EmbeddedSet, LinkBag, LinkList, LinkMap, LinkSet
+from quiesce.records.normalization import NAIVE_TIME_REMEDY, normalize_value
 from quiesce.sql.expressions.conversion import is_collection
 from quiesce.sql.syntax import Expression, ListLiteral, Literal
 
-_SCALAR_TYPES = (bool, int, float, bytes, Decimal, date, RID)
+_SCALAR_TYPES = (bool, int, float, bytes, Decimal, date, str)
 _INTEGER_BOUND = 10**4_000
 # Collections whose class is the type of a field.
 _COLLECTIONS = (Document, EmbeddedSet, LinkBag, LinkList, LinkMap, LinkSet)
@@ -65,6 +66,7 @@ class Parameters:
 
 
 def _to_literal(parameter: str, value: Any) -> Expression:
+    value = normalize_value(value)
     if type(value) in (list, tuple):
         # An index can look up the items of a list.
         return ListLiteral(tuple(Literal(_normalize_value(parameter, item), parameter) for item in value))
@@ -73,24 +75,19 @@ def _to_literal(parameter: str, value: Any) -> Expression:
 
 def _normalize_value(parameter: str, value: Any) -> Any:
     """Return a copy of a value in which records are replaced by their ids."""
+    value = normalize_value(value)
     if isinstance(value, datetime) and value.tzinfo is None:
-        raise reasons.wrong_parameters(detail=f"`{parameter}` is a datetime without a time zone")
+        raise reasons.wrong_parameters(detail=f"`{parameter}` is a datetime without a time zone; {NAIVE_TIME_REMEDY}")
     if isinstance(value, int) and abs(value) >= _INTEGER_BOUND:
         raise reasons.wrong_parameters(detail=f"`{parameter}` has more than 4,000 digits, which a record cannot hold")
-    if isinstance(value, str):
-        # Without its own class, such as that of an enumeration.
-        return str.__str__(value)
     if value is None or isinstance(value, _SCALAR_TYPES):
         return value
     field_type: Any = type(value) if isinstance(value, _COLLECTIONS) else None
     if isinstance(value, dict):
-        return (field_type or dict)((key, _normalize_value(parameter, item)) for key, item in value.items())
+        return (field_type or dict)((normalize_value(key), _normalize_value(parameter, item)) for key, item in value.items())
     if is_collection(value):
         builtin_type = set if isinstance(value, set | frozenset) else list
         return (field_type or builtin_type)(_normalize_value(parameter, item) for item in value)
-    rid = getattr(value, "rid", None)
-    if isinstance(rid, RID):
-        return rid
     raise reasons.wrong_parameters(
         detail=f"`{parameter}` is of type {type(value).__name__}, which a record cannot hold"
     )

@@ -11,6 +11,7 @@ from typing import Any, TypeVar, cast
 
 from lark import ParseTree, Token
 
+from quiesce.records.types import is_string
 from quiesce import reasons
 from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Long
@@ -300,12 +301,12 @@ class SyntaxBuilder:
         return syntax.MetadataTarget(to_lower_case(token.partition(":")[2]))
 
     def record_target(self, *rids: Token) -> syntax.RecordTarget:
-        return syntax.RecordTarget(tuple(RID.parse(str(rid)) for rid in rids))
+        return syntax.RecordTarget(tuple(RID(str(rid)) for rid in rids))
 
     def parameter_target(self, value: syntax.Expression) -> syntax.RecordTarget | syntax.ClassTarget:
         items = value.items if isinstance(value, syntax.ListLiteral) else (value,)
         values = [item.value for item in items if isinstance(item, syntax.Literal)]
-        if len(values) == 1 and isinstance(values[0], str):
+        if len(values) == 1 and is_string(values[0]):
             return syntax.ClassTarget(values[0])
         if not all(isinstance(rid, RID) for rid in values):
             raise reasons.wrong_parameters(
@@ -535,7 +536,7 @@ class SyntaxBuilder:
         return Browse(syntax.ClusterTarget(name), None if limit is None else _parse_row_count(limit))
 
     def load_record(self, rid: Token) -> LoadRecord:
-        return LoadRecord(RID.parse(rid))
+        return LoadRecord(RID(rid))
 
     def display_record(self, number: Token) -> DisplayRecord:
         return DisplayRecord(_parse_row_count(number))
@@ -637,7 +638,7 @@ class SyntaxBuilder:
         return syntax.Literal(_parse_float(token))
 
     def rid(self, token: Token) -> syntax.Literal:
-        return syntax.Literal(RID.parse(str(token)))
+        return syntax.Literal(RID(str(token)))
 
     def named_parameter(self, token: Token) -> syntax.Expression:
         return self._parameters.bind_named(token[1:])

@@ -14,16 +14,16 @@ from quiesce import reasons
 from quiesce.errors import QuiesceError, ReadTooLarge, is_error
 from quiesce.indexing import AFTER_PREFIX, KeyField, KeyInterval, decode_key, encode_key
 from quiesce.limits import INDEX_CANDIDATES
-from quiesce.records import RID, Record
+from quiesce.records import RID, RawRecord
 from quiesce.records.types import MAX_CLUSTER_ID
 from quiesce.sql.database_access import UNORDERED_KEY, DatabaseView, IndexPage
 from quiesce.sql.expressions.stored_values import RowDecoder
 from quiesce.sql.reads.index_choice import IndexChoice, IndexOrder, IndexRanges
 from quiesce.sql.reads.key_ranges import FRACTION_KEY_TYPES, build_prefix_range, widen_number
-from quiesce.sql.rows import Row
+from quiesce.sql.rows import SqlRow
 
 # Returns those rows that match the condition of the query.
-RowFilter: TypeAlias = Callable[[list[Row]], list[Row]]
+RowFilter: TypeAlias = Callable[[list[SqlRow]], list[SqlRow]]
 # A node reads a page of this size without a thread.
 FIRST_PAGE_ENTRIES = 256
 _BATCH_RECORDS = 1_000
@@ -60,7 +60,7 @@ class ClassReader:
         # The records that were delivered before an index was read to its end.
         self._scanned_rids: set[RID] = set()
 
-    def read_batches(self, choice: IndexChoice, *, is_sorted: bool) -> Iterator[list[Row]]:
+    def read_batches(self, choice: IndexChoice, *, is_sorted: bool) -> Iterator[list[SqlRow]]:
         """Yield the rows that match, in the order of a scan.
 
         If the query `is_sorted`, rows may be left out that come after the first `row_count` in its order.
@@ -82,7 +82,7 @@ class ClassReader:
             return
         yield from self._scan(limit=0)
 
-    def _select_rows(self, records: Iterable[Record]) -> list[Row]:
+    def _select_rows(self, records: Iterable[RawRecord]) -> list[SqlRow]:
         return self._filter_rows(
             [
                 self._decoder.decode_row(record)
@@ -91,7 +91,7 @@ class ClassReader:
             ]
         )
 
-    def _scan(self, limit: int) -> Iterator[list[Row]]:
+    def _scan(self, limit: int) -> Iterator[list[SqlRow]]:
         batches = self._view.scan(class_name=self._class_name, limit=limit)
         try:
             for records in batches:
@@ -132,9 +132,9 @@ class ClassReader:
 
     # --- records by a condition
 
-    def _read_few_records(self, filters: Sequence[IndexRanges]) -> Iterable[Record] | None:
+    def _read_few_records(self, filters: Sequence[IndexRanges]) -> Iterable[RawRecord] | None:
         """Return the records of the ranges with one request for each index, or None if they are too many for that."""
-        records_by_rid: dict[RID, Record] = {}
+        records_by_rid: dict[RID, RawRecord] = {}
         size_bytes = 0
         for source in filters:
             records = None
@@ -146,13 +146,13 @@ class ClassReader:
             records_by_rid.update((record.rid, record) for record in records)
         return records_by_rid.values()
 
-    def _look_up_keys(self, source: IndexRanges) -> Sequence[Record] | None:
+    def _look_up_keys(self, source: IndexRanges) -> Sequence[RawRecord] | None:
         if len(source.ranges) > _BATCH_RECORDS or sum(len(end) for _, end in source.ranges) > 1 << 19:
             return None
         fields = [KeyField(index_field.key_type) for index_field in source.index.fields]
         return self._view.look_up(source.index.name, [decode_key(fields, key)[0] for key, _ in source.ranges])
 
-    def _read_only_page(self, source: IndexRanges) -> Sequence[Record] | None:
+    def _read_only_page(self, source: IndexRanges) -> Sequence[RawRecord] | None:
         page = next(self._read_pages(source, INDEX_CANDIDATES, first_entries=FIRST_PAGE_ENTRIES))
         return page.records if page.is_last else None
 
@@ -170,16 +170,16 @@ class ClassReader:
 
     # --- the first records in an order
 
-    def _try_read_first_rows(self, order: IndexOrder) -> list[Row] | None:
+    def _try_read_first_rows(self, order: IndexOrder) -> list[SqlRow] | None:
         try:
             rows = self._read_first_rows(order)
         except _IndexUnsuitable:
             return None
         return [rows[rid] for rid in sorted(rows, key=_get_scan_position)]
 
-    def _read_first_rows(self, order: IndexOrder) -> dict[RID, Row]:
+    def _read_first_rows(self, order: IndexOrder) -> dict[RID, SqlRow]:
         """Return the first `row_count` rows that match, and all that tie with the last of them."""
-        rows: dict[RID, Row] = {}
+        rows: dict[RID, SqlRow] = {}
         missing_count, size_bytes = self._row_count, 0
         ties: KeyInterval | None = None
         for page in self._read_pages(

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from datetime import UTC
 from typing import Any, NamedTuple
 
+from quiesce.records.types import is_string
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.indexing import (
     AFTER_PREFIX,
@@ -368,7 +369,7 @@ def _locate_integers(key_field: KeyField, low: int, high: int, *, is_exact: bool
 
 def _locate_number(key_field: KeyField, value: Any) -> _Bounds:
     has_integer_keys = key_field.key_type in INTEGER_TYPES
-    if isinstance(value, str):
+    if is_string(value):
         value = convert(value, ValueType.LONG if has_integer_keys else ValueType.DECIMAL)
     if get_type(value) not in NUMBER_TYPES:
         raise ValueError
@@ -409,6 +410,6 @@ def _locate_other_value(key_field: KeyField, by: int, value: Any, *, needs_order
             return _build_wide_bounds(VALUE, VALUE)
     if by == IndexField.BY_MAP_KEY and str(key).startswith("@"):
         raise _UnusableCondition("it omits names that begin with @")
-    if needs_order and isinstance(key, str) and max(key, default="") >= "\ud800":
+    if needs_order and is_string(key) and max(key, default="") >= "\ud800":
         raise _UnusableCondition("its keys sort by code point, but the comparison with this text by UTF-16 units")
     return _build_exact_bounds(encode_key([key_field], [key]))

@@ -12,7 +12,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from quiesce import reasons
 from quiesce.errors import StatementNotSupported
-from quiesce.records import RID, Document, Long, Record
+from quiesce.records import RID, Document, Long, RawRecord
 from quiesce.sql.database_access import DatabaseView, decode_index_key
 from quiesce.sql.expressions.aggregates import AggregateExtractor, RowGroup, group_rows
 from quiesce.sql.expressions.conversion import is_collection, list_items, to_hashable
@@ -52,7 +52,7 @@ from quiesce.sql.reads.planner import (
     UnwoundRows,
     plan_query,
 )
-from quiesce.sql.rows import ComputedRow, RecordRow, Row, SizeMeter
+from quiesce.sql.rows import ComputedRow, RecordRow, SqlRow, SizeMeter
 from quiesce.sql.syntax import (
     DEPTH,
     Expression,
@@ -74,9 +74,9 @@ from quiesce.sql.variables import Variable, bind_current_row, bind_variables, dr
 from quiesce.unicode import to_lower_case
 
 Item = TypeVar("Item")
-SizedRow = TypeVar("SizedRow", bound=Row)
+SizedRow = TypeVar("SizedRow", bound=SqlRow)
 # A row of the result, and its sort keys.
-KeyedRow: TypeAlias = tuple[Row, list[Any]]
+KeyedRow: TypeAlias = tuple[SqlRow, list[Any]]
 CHUNK_ROWS = 250
 CHUNK_BYTES = 1 << 20
 # What a column or a record id counts in the size of a row, besides the texts and collections in it.
@@ -138,7 +138,7 @@ def split_into_batches(rows: Iterable[Item]) -> Iterator[list[Item]]:
         yield batch
 
 
-def compile_projections(projections: Sequence[Projection], context: EvaluationContext) -> Callable[[Row], Row]:
+def compile_projections(projections: Sequence[Projection], context: EvaluationContext) -> Callable[[SqlRow], SqlRow]:
     """Return a function that turns a row into a row of the result. Without projections it returns the row unchanged."""
     if not projections or [projection.expression for projection in projections] == [Field("@this")]:
         return lambda row: row
@@ -150,7 +150,7 @@ def compile_projections(projections: Sequence[Projection], context: EvaluationCo
     ]
     has_star = (None, None) in columns
 
-    def project_row(row: Row) -> Row:
+    def project_row(row: SqlRow) -> SqlRow:
         values: dict[str, Any] = {}
         for name, evaluate in columns:
             if name is None or evaluate is None:
@@ -167,7 +167,7 @@ def compile_projections(projections: Sequence[Projection], context: EvaluationCo
 
 def sort_and_limit_rows(
     rows: Iterator[KeyedRow], select: Select, limits: MemoryLimits, zone: tzinfo = UTC
-) -> Iterator[Row]:
+) -> Iterator[SqlRow]:
     """Yield the rows of the result after DISTINCT, ORDER BY, SKIP and LIMIT. `zone` is that of the database."""
     if select.distinct:
         rows = _deduplicate_rows(rows, limits, zone)
@@ -212,7 +212,7 @@ def _sort_by_keys(rows: list[KeyedRow], select: Select) -> list[KeyedRow]:
     return rows
 
 
-Batches: TypeAlias = Iterator[list[Row]]
+Batches: TypeAlias = Iterator[list[SqlRow]]
 
 
 class QueryExecutor:
@@ -238,7 +238,7 @@ class QueryExecutor:
             self._limits.check(0, self._subquery_bytes)
         return EvaluationContext(self.links, self._meter, self._schema, subquery_rows, self._regexes, self._now_ms)
 
-    def execute_select(self, select: Select) -> Iterator[Row]:
+    def execute_select(self, select: Select) -> Iterator[SqlRow]:
         """Yield the rows of a query.
 
         Raises:
@@ -248,7 +248,7 @@ class QueryExecutor:
         """
         return self.execute_plan(plan_query(select, self._schema))
 
-    def execute_plan(self, plan: QueryPlan) -> Iterator[Row]:
+    def execute_plan(self, plan: QueryPlan) -> Iterator[SqlRow]:
         """Yield the rows of a planned query."""
         select = plan.select
         if select.limit == 0:
@@ -275,7 +275,7 @@ class QueryExecutor:
         where = plan.select.where
         predicate = compile_condition(where, context)
 
-        def filter_rows(rows: list[Row]) -> list[Row]:
+        def filter_rows(rows: list[SqlRow]) -> list[SqlRow]:
             return [row for row, matches in self.links.compute_for_each([rows], predicate) if matches]
 
         if isinstance(plan.source, ScanClass):
@@ -329,7 +329,7 @@ class QueryExecutor:
             _list_field_values if isinstance(step, Star) else compile_expression(step, context) for step in target.steps
         ]
 
-        def find_next_rids(row: Row) -> list[RID]:
+        def find_next_rids(row: SqlRow) -> list[RID]:
             return [rid for step in steps for rid in find_links(step(row))]
 
         visited: set[RID] = set()
@@ -365,7 +365,7 @@ class QueryExecutor:
             return True
         return compile_condition(condition, context)(ComputedRow({}))
 
-    def _decode_batches(self, batches: Iterator[list[Record]]) -> Batches:
+    def _decode_batches(self, batches: Iterator[list[RawRecord]]) -> Batches:
         try:
             for records in batches:
                 yield list(map(self._decoder.decode_row, records))
@@ -396,7 +396,7 @@ class QueryExecutor:
             self._limits.check(0, self._subquery_bytes)
         return bind_variables(replace(select, lets=tuple(let for let in select.lets if let not in lets)), variables)
 
-    def _add_row_variables(self, plan: QueryPlan, lets: Sequence[QueryVariable]) -> Iterator[Row]:
+    def _add_row_variables(self, plan: QueryPlan, lets: Sequence[QueryVariable]) -> Iterator[SqlRow]:
         context = self.build_context(tuple(let for let in lets if not is_correlated(let.expression)))
         rows = self.execute_plan(plan)
         if any(is_correlated(let.expression) for let in lets):
@@ -406,8 +406,8 @@ class QueryExecutor:
             rows = self._add_row_variable(rows, let, context.add_variables(lets[:position]))
         return rows
 
-    def _add_row_variable(self, rows: Iterator[Row], let: QueryVariable, context: EvaluationContext) -> Iterator[Row]:
-        values: Iterator[tuple[Row, Any]]
+    def _add_row_variable(self, rows: Iterator[SqlRow], let: QueryVariable, context: EvaluationContext) -> Iterator[SqlRow]:
+        values: Iterator[tuple[SqlRow, Any]]
         if isinstance(subquery := let.expression, Subquery) and is_correlated(subquery):
             names = {name for name, definition in context.variables.items() if isinstance(definition, Subquery)}
             values = ((row, self._run_correlated(bind_current_row(subquery.select, row, names))) for row in rows)
@@ -431,13 +431,13 @@ class QueryExecutor:
     def _expand_rows(self, rows: Batches, expression: Expression, context: EvaluationContext) -> Batches:
         evaluate = compile_expression(expression, context)
 
-        def expand_row(row: Row) -> list[Row | RID]:
+        def expand_row(row: SqlRow) -> list[SqlRow | RID]:
             value = evaluate(row)
             # As in OrientDB: a single value gives a row only if it is a record or a document.
             items = list_items(value) if is_collection(value) else [value] * isinstance(value, RID | Document)
             return [item if isinstance(item, RID) else self._value_to_row(item) for item in items]
 
-        def resolve_link(item: Row | RID) -> Row | None:
+        def resolve_link(item: SqlRow | RID) -> SqlRow | None:
             return self.links.get(item) if isinstance(item, RID) else item
 
         for batch in rows:
@@ -451,7 +451,7 @@ class QueryExecutor:
         size_bytes = self._meter.computed_bytes
         return replace(row, size=size_bytes) if size_bytes > row.size else row  # type: ignore[type-var]
 
-    def _value_to_row(self, value: Any) -> Row:
+    def _value_to_row(self, value: Any) -> SqlRow:
         size_before = self._meter.computed_bytes
         columns = self._meter.count_value(dict(value) if isinstance(value, Document) else {"value": value})
         return ComputedRow(columns, self._meter.computed_bytes - size_before)
@@ -464,7 +464,7 @@ class QueryExecutor:
         aliases = _collect_aliases(select)
         orders = [compile_sort_value(_resolve_aliases(key.expression, aliases), context) for key in select.order_by]
 
-        def compute_result(row: Row) -> KeyedRow:
+        def compute_result(row: SqlRow) -> KeyedRow:
             result, keys = project(row), [make_sort_key(self._meter.count_value(order(row))) for order in orders]
             return self.add_computed_size(result), keys
 
@@ -490,10 +490,10 @@ class QueryExecutor:
 
         count_value = self._meter.count_value
 
-        def compute_keys_and_inputs(row: Row) -> tuple[list[Any], list[Any]]:
+        def compute_keys_and_inputs(row: SqlRow) -> tuple[list[Any], list[Any]]:
             return [count_value(key(row)) for key in keys], [evaluate(row) for evaluate in input_evaluators]
 
-        def compute_result(group: Row) -> KeyedRow:
+        def compute_result(group: SqlRow) -> KeyedRow:
             values = {name: count_value(compute(group)) for name, compute in results}
             sort_keys = [make_sort_key(count_value(order(group))) for order in orders]
             return ComputedRow(values, self._meter.computed_bytes), sort_keys
@@ -511,12 +511,12 @@ class QueryExecutor:
             yield self.links.compute_with_links(lambda: compute_result(no_rows))
 
 
-def _drop_fields(row: Row) -> Row:
+def _drop_fields(row: SqlRow) -> SqlRow:
     """Return a row of a subquery as `rows_to_value` needs it: of a record, only the id."""
     return RecordRow(row.rid, row.version, Document(), size=_COLUMN_BYTES) if isinstance(row, RecordRow) else row
 
 
-def _unwind_column(rows: Iterable[Row], name: str) -> Iterator[Row]:
+def _unwind_column(rows: Iterable[SqlRow], name: str) -> Iterator[SqlRow]:
     """Yield a row for each item of a column. As in OrientDB, it is no record, and an empty collection gives null."""
     for row in rows:
         if not is_collection(collection := row.get(name)):
@@ -530,7 +530,7 @@ def _unwind_column(rows: Iterable[Row], name: str) -> Iterator[Row]:
             yield ComputedRow(columns | {name: meter.count_value(item)}, meter.computed_bytes)
 
 
-def _require_traversable(row: Row) -> RecordRow:
+def _require_traversable(row: SqlRow) -> RecordRow:
     if not isinstance(row, RecordRow):
         raise StatementNotSupported(what="TRAVERSE from rows of columns", instead=": select records, or use expand()")
     return row
@@ -543,7 +543,7 @@ def _bind_depth(condition: Expression | None, depth: int) -> Expression | None:
     return replace_subexpressions(condition, lambda part: Literal(depth) if part == Field(DEPTH) else None)
 
 
-def _list_field_values(row: Row) -> list[Any]:
+def _list_field_values(row: SqlRow) -> list[Any]:
     return [value for _, value in row.items()]
 
 

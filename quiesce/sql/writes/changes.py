@@ -35,7 +35,7 @@ from quiesce.sql.expressions.stored_values import RowDecoder
 from quiesce.sql.reads.planner import plan_target
 from quiesce.sql.reads.queries import MemoryLimits, QueryExecutor
 from quiesce.sql.record_writes import CONFLICTS, MAX_CONFLICT_RETRIES, RecordWrite, back_off_after_conflict
-from quiesce.sql.rows import ComputedRow, RecordRow, Row
+from quiesce.sql.rows import ComputedRow, RecordRow, SqlRow
 from quiesce.sql.syntax import (
     ClassTarget,
     ClusterTarget,
@@ -188,7 +188,7 @@ class WriteExecutor:
         self._max_records, self._max_edges = BATCH_RECORDS, MAX_DETACHED_EDGES
         self._returned: ReturnedRows | None = None
 
-    def compute_returned_rows(self) -> list[Row]:
+    def compute_returned_rows(self) -> list[SqlRow]:
         """Return the rows of RETURN, after the statement has run. Without RETURN there are none."""
         return [] if self._returned is None else self._returned.compute_rows()
 
@@ -531,7 +531,7 @@ def _find_edge_rids(
     return list(dict.fromkeys(edge_rids))
 
 
-def _require_record(row: Row) -> RecordRow:
+def _require_record(row: SqlRow) -> RecordRow:
     if not isinstance(row, RecordRow):
         raise InvalidRequest(detail="only records can be changed, not the rows of an index or a query")
     return row

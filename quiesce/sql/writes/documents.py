@@ -6,6 +6,7 @@ import copy
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from quiesce.records.types import is_string
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, LinkBag
 from quiesce.records.schema import Schema
@@ -25,7 +26,7 @@ from quiesce.sql.expressions.evaluation import EvaluationContext, compile_condit
 from quiesce.sql.expressions.graph import find_edge_fields
 from quiesce.sql.expressions.values import is_multi_value
 from quiesce.sql.formatting import format_expression
-from quiesce.sql.rows import ComputedRow, RecordRow, Row
+from quiesce.sql.rows import ComputedRow, RecordRow, SqlRow
 from quiesce.sql.syntax import (
     CONDITIONS,
     Arithmetic,
@@ -153,7 +154,7 @@ def _select_preserved_fields(document: Document, content: Mapping[str, Any], sch
 class _DocumentEditor:
     """Changes a document in place. Expressions read it through `row`."""
 
-    def __init__(self, document: Document, row: Row, context: EvaluationContext) -> None:
+    def __init__(self, document: Document, row: SqlRow, context: EvaluationContext) -> None:
         self._document = document
         self._row = row
         self._context = context
@@ -225,7 +226,7 @@ class _DocumentEditor:
             # As in OrientDB: the property says which collection to create. Without one, `name[key]` creates a map.
             container = build_empty_collection(declared) if declared else {} if isinstance(path, Subscript) else None
             self._document[base.name] = container
-        if isinstance(container, dict) and isinstance(key, str | int):
+        if isinstance(container, dict) and (is_string(key) or isinstance(key, int)):
             name = to_text(key)
             if name == "@class":
                 raise StatementNotSupported(what="A change of @class", instead="")
@@ -264,7 +265,7 @@ class _DocumentEditor:
         container, _ = self._resolve_path(base)
         if key == "@class":
             raise StatementNotSupported(what="A change of @class", instead="")
-        if isinstance(container, dict) and isinstance(key, str):
+        if isinstance(container, dict) and is_string(key):
             container.pop(key, None)
         elif _is_list_position(container, key):
             del container[key : key + 1]
@@ -279,7 +280,7 @@ class _DocumentEditor:
         values = [*value, *map(unwrap_column, value)] if is_collection(value) else [value]
         if get_type(container) is ValueType.MAP:
             for key in values:
-                if isinstance(key, str):
+                if is_string(key):
                     container.pop(key, None)
         elif is_collection(container) and is_collection(value):
             keys = set(map(to_hashable, values))

@@ -9,6 +9,7 @@ from datetime import UTC, date
 from functools import lru_cache
 from typing import Any
 
+from quiesce.records.types import is_string
 from quiesce.errors import QuiesceError, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, EmbeddedSet, LinkBag, LinkList, LinkMap, LinkSet
 from quiesce.records.schema import Schema
@@ -61,7 +62,7 @@ _COLLECTION_DEFAULT = re.compile(r"\[.*\]|\{.*\}", re.DOTALL)
 def find_declared_property(container: Any, name: str, schema: Schema) -> PropertyDefinition | None:
     """Return the property of a field, if the container is a document of a class that has one."""
     class_name = container.class_name if isinstance(container, Document) else None
-    return schema.find_property(class_name, name) if isinstance(class_name, str) else None
+    return schema.find_property(class_name, name) if is_string(class_name) else None
 
 
 def build_empty_collection(declared: PropertyDefinition) -> Any:
@@ -151,7 +152,7 @@ class PropertyConverter:
 
         A default that cannot be computed is an error only if the block does not set its field.
         """
-        if not isinstance(class_name, str | None):
+        if class_name is not None and not is_string(class_name):
             raise UnfitValue(detail=f"@class must be the name of a class, not `{to_text(class_name)[:100]}`")
         document = Document() if class_name is None else Document({"@class": class_name})
         errors: dict[str, QuiesceError] = {}
@@ -210,7 +211,7 @@ def _require_map(value: Any) -> Mapping[str, Any]:
 
 def _split_into_items(value: Any) -> list[Any]:
     """Return the items of a value. As in OrientDB, commas separate those of a text, and a map gives its values."""
-    if isinstance(value, str):
+    if is_string(value):
         return value.rstrip(",").split(",") if value.rstrip(",") else []
     if isinstance(value, dict) and not isinstance(value, Document):
         return list(value.values())

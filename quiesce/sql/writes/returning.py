@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from functools import cache
 
 from quiesce.errors import StatementNotSupported
-from quiesce.records import RID, Record, RecordKind
+from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.records.schema import Schema
 from quiesce.sql.database_access import DatabaseAccess
 from quiesce.sql.expressions.aggregates import has_aggregate
@@ -15,7 +15,7 @@ from quiesce.sql.expressions.evaluation import EvaluationContext
 from quiesce.sql.expressions.link_cache import LinkCache
 from quiesce.sql.reads.queries import MemoryLimits, compile_projections, split_into_batches
 from quiesce.sql.record_writes import RecordWrite
-from quiesce.sql.rows import ComputedRow, RecordRow, Row, SizeMeter
+from quiesce.sql.rows import ComputedRow, RecordRow, SqlRow, SizeMeter
 from quiesce.sql.syntax import Returning, find_subqueries
 
 
@@ -31,7 +31,7 @@ class ReturnedRows:
             raise StatementNotSupported(what="A subquery or an aggregate in RETURN", instead=": use LET in a script")
         self._before = returning.before
         self._zone = schema.time_zone
-        self._records: list[Row] = []
+        self._records: list[SqlRow] = []
         self._size_bytes = 0
         self._cleanup = contextlib.ExitStack()
         # Links show the state after the change. Most statements follow none, and need no second view.
@@ -53,7 +53,7 @@ class ReturnedRows:
         results = {write.rid: (write.body, *result) for write, result in zip(writes, written, strict=True)}
         for record in records:
             body, rid, version = results[record.rid]
-            row: Row
+            row: SqlRow
             if body is None:
                 row = record
             elif self._before:
@@ -62,13 +62,13 @@ class ReturnedRows:
                 attributes = {"@rid": rid, "@version": record.version, "@class": record.class_name}
                 row = ComputedRow(attributes | dict(fields), record.size)
             else:
-                row = RecordRow.from_record(Record(rid, version, RecordKind.DOCUMENT, body), self._zone)
+                row = RecordRow.from_record(RawRecord(rid, version, RecordKind.DOCUMENT, body), self._zone)
             self._records.append(row)
             self._size_bytes += row.size
 
-    def compute_rows(self) -> list[Row]:
+    def compute_rows(self) -> list[SqlRow]:
         """Return the answer, after the last write. Raises UnfitValue, StatementTooLarge."""
-        rows: list[Row] = []
+        rows: list[SqlRow] = []
         size_bytes = 0
         with self._cleanup:
             for _, row in self._links.compute_for_each(split_into_batches(self._records), self._project):

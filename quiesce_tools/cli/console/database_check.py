@@ -12,7 +12,7 @@ from typing import Any
 
 from quiesce import reasons
 from quiesce.errors import InvalidDocument
-from quiesce.records import RID, Document, Record, RecordKind
+from quiesce.records import RID, Document, RawRecord, RecordKind
 from quiesce.records.schema import Schema
 from quiesce.sql.database_access import fetch_records
 from quiesce.sql.expressions.conversion import is_collection
@@ -122,7 +122,7 @@ def _find_missing_records(session: ConsoleSession, rids: list[RID]) -> set[RID]:
     return set(rids) - {record.rid for record in _read_records(session, rids)}
 
 
-def _read_records(session: ConsoleSession, rids: list[RID]) -> Iterator[Record]:
+def _read_records(session: ConsoleSession, rids: list[RID]) -> Iterator[RawRecord]:
     return fetch_records(lambda batch: session.client.get(session.database_name, batch).values(), rids)
 
 

@@ -16,9 +16,10 @@ import msgspec
 
 from quiesce.errors import InvalidRequest
 from quiesce.records import RID
+from quiesce.records.json_text import to_json_compatible
 from quiesce.records.schema import Schema
 from quiesce.sql.expressions.conversion import is_collection, list_items, to_text
-from quiesce.sql.rows import RecordRow, Row
+from quiesce.sql.rows import RecordRow, SqlRow
 from quiesce.text import escape_to_single_line
 from quiesce.v1.database_pb2 import ClassDefinition, IndexDefinition, IndexField
 from quiesce_tools.cli.formatting import format_index_status
@@ -44,28 +45,7 @@ def format_cell(value: Any) -> str:
     return to_text(value)
 
 
-def to_json_compatible(value: Any) -> Any:
-    """Return a value that JSON can hold. Links, decimals and dates become text, and bytes become base64."""
-    if isinstance(value, bytes):
-        return base64.b64encode(value).decode()
-    if isinstance(value, RID | Decimal):
-        return str(value)
-    if isinstance(value, int) and not isinstance(value, bool):
-        return int(value)
-    if isinstance(value, float):
-        return float(to_text(value)) if math.isfinite(value) else to_text(value)
-    if isinstance(value, datetime):
-        return value.isoformat(timespec="milliseconds")
-    if isinstance(value, date):
-        return value.isoformat()
-    if isinstance(value, Mapping):
-        return {key: to_json_compatible(element) for key, element in value.items()}
-    if is_collection(value):
-        return [to_json_compatible(element) for element in list_items(value)]
-    return value
-
-
-def row_to_json(row: Row) -> dict[str, Any]:
+def row_to_json(row: SqlRow) -> dict[str, Any]:
     """Return a row as a JSON object with its fields. A record also has its id, version and class."""
     json_form: dict[str, Any] = {"type": "row"}
     if isinstance(row, RecordRow):
@@ -73,13 +53,13 @@ def row_to_json(row: Row) -> dict[str, Any]:
     return json_form | {"fields": {name: to_json_compatible(value) for name, value in row.items()}}
 
 
-def format_record(record: Row) -> str:
+def format_record(record: SqlRow) -> str:
     """Return a record in one line, in OrientDB's format: `City#18:0{name:Rome} v1`."""
     inner = ",".join(f"{name}:{format_cell(value)}" for name, value in record.items())
     return f"{record.class_name or ''}{record.rid}{{{inner}}} v{record.version}"
 
 
-def format_record_json(record: Row) -> str:
+def format_record_json(record: SqlRow) -> str:
     """Return a record as indented JSON."""
     head = {"@rid": str(record.rid), "@version": record.version}
     if record.class_name is not None:
@@ -124,7 +104,7 @@ def format_table(
     return "\n".join([rule, format_line(names, right_aligned), rule, *body, rule])
 
 
-def format_result_table(rows: Sequence[Row], first_row_number: int, *, width: int) -> str:
+def format_result_table(rows: Sequence[SqlRow], first_row_number: int, *, width: int) -> str:
     """Return the rows of a result as a table.
 
     The columns are a row number, the record id and class if any row has them, and the fields of all rows. If they are

@@ -21,7 +21,7 @@ from quiesce import reasons
 from quiesce.client import Client
 from quiesce.errors import InvalidRequest, QuiesceError, StatementNotSupported, UnfitValue, UnknownRecord
 from quiesce.records.schema import Schema
-from quiesce.sql.execution import CommandResult
+from quiesce.sql.execution import StatementResult
 from quiesce.sql.parsing.console_statements import (
     Browse,
     Connect,
@@ -41,7 +41,7 @@ from quiesce.sql.parsing.console_statements import (
     UtilityStatement,
 )
 from quiesce.sql.parsing.parser import Statement, parse_statement, split_script
-from quiesce.sql.rows import RecordRow, Row
+from quiesce.sql.rows import RecordRow, SqlRow
 from quiesce.sql.schema_statements import (
     AlterClass,
     AlterCluster,
@@ -181,7 +181,7 @@ class Interpreter:
             statement = replace(statement, limit=limit + 1)
         self._print_query_result(lambda: self._session.script.stream_query(statement))
 
-    def _print_query_result(self, run_query: Callable[[], Iterator[Row]]) -> None:
+    def _print_query_result(self, run_query: Callable[[], Iterator[SqlRow]]) -> None:
         started_s = time.monotonic()
         count, has_more = self._print_rows(run_query())
         seconds = time.monotonic() - started_s
@@ -191,17 +191,17 @@ class Interpreter:
             text = f"\n{more_text}; SET LIMIT changes that.{text}"
         self._output.print_result({"rows": count, "more": has_more}, text)
 
-    def _print_returned_rows(self, rows: Sequence[Row]) -> None:
+    def _print_returned_rows(self, rows: Sequence[SqlRow]) -> None:
         count, has_more = self._print_rows(iter(rows))
         if has_more:
             self._output.print_text(f"\nLIMIT EXCEEDED: {count} of {len(rows)} rows displayed; SET LIMIT changes that.")
 
-    def _print_rows(self, rows: Iterator[Row]) -> tuple[int, bool]:
+    def _print_rows(self, rows: Iterator[SqlRow]) -> tuple[int, bool]:
         """Show rows up to the limit. Return their number, and whether there are more. Output for programs has all."""
         settings, session = self._session.settings, self._session
         limit = -1 if self._output.structured else settings.limit
         session.result = []
-        table: list[Row] = []
+        table: list[SqlRow] = []
         count = 0
         for row in rows:
             if count == limit:
@@ -220,7 +220,7 @@ class Interpreter:
         self._print_result_table(table, count)
         return count, False
 
-    def _print_result_table(self, rows: list[Row], rows_so_far: int) -> None:
+    def _print_result_table(self, rows: list[SqlRow], rows_so_far: int) -> None:
         if rows:
             self._output.print_text(
                 "\n" + format_result_table(rows, rows_so_far - len(rows), width=self._session.settings.width)
@@ -402,7 +402,7 @@ _VERBS: dict[type, str] = {
 
 
 def run_dml_statement(
-    statement: RecordStatement, session: ConsoleSession, output: Output, print_rows: Callable[[Sequence[Row]], None]
+    statement: RecordStatement, session: ConsoleSession, output: Output, print_rows: Callable[[Sequence[SqlRow]], None]
 ) -> None:
     """Execute a statement that changes records. `print_rows` shows the rows of its RETURN.
 
@@ -430,7 +430,7 @@ def run_dml_statement(
         output.print_result({"count": result.count, **details}, text)
 
 
-def _describe_batches(result: CommandResult) -> tuple[dict[str, int], str]:
+def _describe_batches(result: StatementResult) -> tuple[dict[str, int], str]:
     """Return the JSON and the line which say that a statement needed several writes. They are empty if it did not."""
     if result.batches <= 1:
         return {}, ""

@@ -19,7 +19,7 @@ from quiesce.records.schema import Schema
 from quiesce.sql.parsing.console_statements import Connect, CreateDatabase, DropDatabase, UtilityStatement
 from quiesce.sql.parsing.parser import Statement
 from quiesce.sql.point_queries import PointScriptSession, PointView, check_read_only
-from quiesce.sql.rows import RecordRow, Row
+from quiesce.sql.rows import RecordRow, SqlRow
 from quiesce.sql.scripts import ScriptSession
 from quiesce_tools.cli.options import LONG_TIMEOUT_S, find_credentials
 from quiesce_tools.cli.source.point import Source
@@ -50,7 +50,7 @@ class ConsoleSession:
     coordinator: str
     database: str | None = None
     settings: ConsoleSettings = field(default_factory=ConsoleSettings)
-    result: list[Row] = field(default_factory=list)
+    result: list[SqlRow] = field(default_factory=list)
     record: RecordRow | None = None
     # For the files of BACKUP DATABASE and RESTORE DATABASE.
     passphrase_file: Path | None = None

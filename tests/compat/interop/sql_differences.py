@@ -15,6 +15,7 @@ from decimal import Decimal
 from itertools import combinations, permutations, product
 from typing import Any, TypeAlias
 
+from quiesce.records.types import is_string
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Document, Float, LinkBag
 from quiesce.sql.expressions.aggregates import is_aggregate
@@ -31,7 +32,7 @@ from quiesce.sql.expressions.conversion import (
 )
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
 from quiesce.sql.expressions.values import is_multi_value, list_values
-from quiesce.sql.rows import Row
+from quiesce.sql.rows import SqlRow
 from quiesce.sql.syntax import (
     CONDITIONS,
     Arithmetic,
@@ -52,7 +53,7 @@ from quiesce.sql.syntax import (
     replace_subexpressions,
 )
 
-RunSelect: TypeAlias = Callable[[Select], Iterable[Row]]
+RunSelect: TypeAlias = Callable[[Select], Iterable[SqlRow]]
 
 # Each name is the first cell of a row in docs/sql.md.
 FRACTIONS = "a FLOAT compared with a DOUBLE or DECIMAL, a DOUBLE with a DECIMAL"
@@ -262,7 +263,7 @@ def _may_be_loaded(expression: Any) -> bool:
 
 def _inspect_loaded_right_operand(operator: str, rows: list[list[Any]]) -> Iterator[str]:
     for left, right in rows:
-        is_converted = isinstance(left, str) or (operator in ("=", "<>") and is_collection(left))
+        is_converted = is_string(left) or (operator in ("=", "<>") and is_collection(left))
         if isinstance(right, RID) and (is_converted or operator in ("CONTAINS", "CONTAINSALL")):
             yield LOADED_LINKS
 
@@ -299,7 +300,7 @@ def _is_afternoon(value: Any) -> bool:
 
 
 def _has_upper_case(value: Any) -> bool:
-    return isinstance(value, str) and value != value.lower()
+    return is_string(value) and value != value.lower()
 
 
 def has_own_text(value: Any) -> bool:
@@ -323,14 +324,14 @@ def _inspect_values(operator: str, values: list[Any]) -> Iterator[str]:
         yield NULL_IN_METHODS
     if operator == "asdate" and _is_afternoon(first):
         yield AFTERNOONS
-    if operator == "asdatetime" and isinstance(first, str) and re.match(r"\d+-\d+-\d+(?! \d+:\d+:\d+$)", first):
+    if operator == "asdatetime" and is_string(first) and re.match(r"\d+-\d+-\d+(?! \d+:\d+:\d+$)", first):
         yield TIME_TEXTS
     if operator in ("=", "<>", *_MEMBERSHIP, *_AGGREGATES, "||", "expand") and any(
         isinstance(part, bytes) for part in parts
     ):
         yield BYTES
     if operator in ("[]", ".", "||", "aslist", "values", "keys", "expand") and any(map(is_unordered, parts)):
-        by_name = operator == "." or (operator == "[]" and isinstance(values[1], str))
+        by_name = operator == "." or (operator == "[]" and is_string(values[1]))
         if not by_name or get_type(first) is ValueType.SET:
             yield ORDER_OF_SETS
     yield from _inspect_container(operator, values)
@@ -339,7 +340,7 @@ def _inspect_values(operator: str, values: list[Any]) -> Iterator[str]:
     if operator == "[]" and (
         isinstance(first, Document)
         or (isinstance(values[1], bool) and isinstance(first, dict))
-        or (isinstance(values[1], str) and any(isinstance(part, RID | Document) for part in parts))
+        or (is_string(values[1]) and any(isinstance(part, RID | Document) for part in parts))
     ):
         yield DOCUMENTS
     if operator in ("asinteger", "aslong", "asfloat", "asdecimal", "asboolean", "if"):
@@ -348,7 +349,7 @@ def _inspect_values(operator: str, values: list[Any]) -> Iterator[str]:
 
 def _inspect_container(operator: str, values: list[Any]) -> Iterator[str]:
     container = values[0]
-    if isinstance(container, bytes) and (operator == "EDGES OF" or (operator == "[]" and isinstance(values[1], str))):
+    if isinstance(container, bytes) and (operator == "EDGES OF" or (operator == "[]" and is_string(values[1]))):
         yield BYTES
     if operator in ("keys", "values") and isinstance(container, LinkBag):
         yield BAGS
@@ -402,13 +403,13 @@ def _inspect_pair(operator: str, left: Any, right: Any, whole: Any, *, is_nested
         return
     if is_number(left) and is_number(right):
         yield from _inspect_numbers(left, right, is_nested=is_nested)
-    if is_number(right) or isinstance(right, str):
+    if is_number(right) or is_string(right):
         limits = {ValueType.BOOLEAN: 1 << 31, ValueType.SHORT: 1 << 15, ValueType.BYTE: 1 << 7}
         if operator == "BETWEEN" or left_type is ValueType.BOOLEAN:
             yield from _inspect_number_size(right, limits.get(left_type, 1 << 31))
     if left_type is ValueType.SHORT and right_type is ValueType.BYTE:
         yield from _inspect_number_size(left, 1 << 7)
-    if left_type in _TIMES and isinstance(right, str) and OTHER_TIME_TEXT.fullmatch(right):
+    if left_type in _TIMES and is_string(right) and OTHER_TIME_TEXT.fullmatch(right):
         yield TIME_TEXTS
     yield from _inspect_text_pair(operator, left, right)
     if operator in _ORDERING:
@@ -443,13 +444,13 @@ def _inspect_ordered_pair(left: Any, right: Any) -> Iterator[str]:
 
 
 def _inspect_text_pair(operator: str, left: Any, right: Any) -> Iterator[str]:
-    if isinstance(left, str) and not isinstance(right, RID) and has_own_text(right):
+    if is_string(left) and not isinstance(right, RID) and has_own_text(right):
         yield TEXT_OF_OBJECTS
-    if isinstance(left, str) and may_have_extra_digits(right):
+    if is_string(left) and may_have_extra_digits(right):
         yield EXTRA_DIGITS
-    if isinstance(left, RID) and isinstance(right, str) and not right.strip() and operator in _ORDERING:
+    if isinstance(left, RID) and is_string(right) and not right.strip() and operator in _ORDERING:
         yield BLANK_LINKS
-    if isinstance(left, Decimal) and isinstance(right, str) and operator not in _ORDERING:
+    if isinstance(left, Decimal) and is_string(right) and operator not in _ORDERING:
         with suppress(ArithmeticError):
             if Decimal(right) == left and not Decimal(right).same_quantum(left):
                 yield DECIMAL_TEXTS

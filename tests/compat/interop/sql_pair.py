@@ -22,7 +22,7 @@ EDGE_COUNT = 14
 
 def create_engine_records(run: Callable[[str], list[dict[str, Any]]], random: Random) -> list[RID]:
     """Create records and edges. `run` runs a statement in the engine. Return the ids of the records of T."""
-    rids = [RID.parse(run(f"CREATE VERTEX {'TTU'[k % 3]} SET k = {k}")[0]["rid"]) for k in range(RECORD_COUNT)]
+    rids = [RID(run(f"CREATE VERTEX {'TTU'[k % 3]} SET k = {k}")[0]["rid"]) for k in range(RECORD_COUNT)]
     generator = SqlGenerator(random, rids)
     # The last record has no values.
     for rid in rids[:-1]:

@@ -9,6 +9,7 @@ from datetime import UTC
 from decimal import Decimal
 from typing import Any, get_args
 
+from quiesce.records.types import is_string
 from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, LinkBag, LinkSet, Long, Record, Short
 from quiesce.sql.expressions.conversion import (
     TIME_TYPES,
@@ -21,7 +22,7 @@ from quiesce.sql.expressions.conversion import (
     to_text,
 )
 from quiesce.sql.parsing.parser import Statement
-from quiesce.sql.rows import RecordRow, Row
+from quiesce.sql.rows import RecordRow, SqlRow
 from quiesce.sql.schema_statements import SchemaStatement
 from quiesce.sql.syntax import Delete, DeleteEdgesBetween, Select, Truncate, Update
 from quiesce_tools.cli.console.session import ConsoleSession
@@ -50,7 +51,7 @@ def run_on_orientdb(statement: Statement, rows: list[dict[str, Any]]) -> Outcome
     return len(rows)
 
 
-def format_row(row: Row) -> str:
+def format_row(row: SqlRow) -> str:
     """Return a row of Quiesce with the types of its values, as text."""
     return _text(_plain_row(row))
 
@@ -67,9 +68,9 @@ def decode_engine_row(row: dict[str, Any]) -> Document:
 
 
 _SCALAR_DECODERS: dict[str, Callable[[Any], Any]] = {
-    "BYTE": Byte, "SHORT": Short, "LONG": Long, "FLOAT": Float, "DOUBLE": float, "DECIMAL": Decimal, "LINK": RID.parse,
+    "BYTE": Byte, "SHORT": Short, "LONG": Long, "FLOAT": Float, "DOUBLE": float, "DECIMAL": Decimal, "LINK": RID,
     "BINARY": base64.b64decode, "DATETIME": lambda milliseconds: convert(milliseconds, ValueType.DATETIME),
-    "LINKBAG": lambda links: LinkBag(map(RID.parse, links)), "ROW": decode_engine_row,
+    "LINKBAG": lambda links: LinkBag(map(RID, links)), "ROW": decode_engine_row,
 }  # fmt: skip
 
 
@@ -150,7 +151,7 @@ def _typed(value: Any) -> list[Any]:
         return ["DATETIME", to_milliseconds(value)]
     if isinstance(value, bytes):
         return ["BINARY", base64.b64encode(value).decode()]
-    if isinstance(value, str):
+    if is_string(value):
         return ["STRING", value]
     if isinstance(value, RID):
         return ["LINK", str(value)]

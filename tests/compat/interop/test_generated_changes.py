@@ -62,7 +62,7 @@ class DatabasePair:
     def read_engine_records(self) -> dict[RID, Record]:
         """Return the records of the engine as Quiesce would store them."""
         records = (
-            Record(RID.parse(row["rid"]), row["version"], RecordKind.DOCUMENT, encode_document(decode_engine_row(row)))
+            Record(RID(row["rid"]), row["version"], RecordKind.DOCUMENT, encode_document(decode_engine_row(row)))
             for row in self.run_on_engine(_SELECT_RECORDS)
         )
         return {record.rid: record for record in records}

@@ -77,7 +77,7 @@ def test_graph_merges_into_database_with_conflicting_ids(cluster: Cluster, graph
         assert (answer.failure, error["fields"]["count"]) == (reasons.duplicate_key_in_export, "10510"), answer.error
         named = [line["shared_key"] for line in map(json.loads, answer.output.splitlines()) if "shared_key" in line]
         assert len(named) == 1_000
-        assert all(one["in_database"] and RID.parse(one["rid"]) in before for one in named)
+        assert all(one["in_database"] and RID(one["rid"]) in before for one in named)
         assert contents(client) == before
         client.drop_database(DATABASE)
 

@@ -155,7 +155,7 @@ def test_lagging_standby_is_not_promoted_and_cancel_restores_writes(primary: Clu
     # Even without the marker of the cancellation.
     next((primary.repository / "promotions").rglob("*.json")).unlink()
     assert "was cancelled" in read_refusal(standby, "standby", "promote", "--after", token)
-    cluster_id, position = WatchToken.parse(token)
+    cluster_id, position = WatchToken(token).parts
     mistyped = str(WatchToken(cluster_id, position.previous()))
     assert "was not demoted at" in read_refusal(standby, "standby", "promote", "--after", mistyped)
 

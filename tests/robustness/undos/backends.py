@@ -73,15 +73,15 @@ class Outcome:
         outcome.statement_id = int(report.get("statement_id") or "0", 16)
         for record in part.get("skipped_records", ()):
             assert record["detail"], f"no reason is given: {record}"
-            outcome.listed.add(RID.parse(record["id"]))
+            outcome.listed.add(RID(record["id"]))
         for change in changes:
             if change["action"] == "conflict":
-                outcome.listed.add(RID.parse(change["id"]))
+                outcome.listed.add(RID(change["id"]))
             elif change["action"] == "written since":
-                outcome.written_since.add(RID.parse(change["id"]))
+                outcome.written_since.add(RID(change["id"]))
             # Only notes have a reason.
             elif not change.get("detail"):
-                outcome.planned.add(RID.parse(change["id"]))
+                outcome.planned.add(RID(change["id"]))
         return outcome
 
     def lists(self, key: Key) -> bool:

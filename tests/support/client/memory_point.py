@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Iterator
 
-from quiesce.records import Record
+from quiesce.records import RawRecord
 from quiesce.records.point_database import PageSummary
 from quiesce.v1 import record_pb2
 from quiesce.v1.database_pb2 import Database
@@ -15,13 +15,13 @@ PAGE_POSITIONS = 4
 
 
 class MemoryPointDatabase:
-    def __init__(self, definition: Database, records: Iterable[Record]) -> None:
+    def __init__(self, definition: Database, records: Iterable[RawRecord]) -> None:
         self.definition = Database()
         self.definition.CopyFrom(definition)
         self.pages_read: list[PageSummary] = []
         self._pages: dict[tuple[int, int], list[record_pb2.Record]] = {}
         for record in sorted(records, key=lambda record: record.rid):
-            cluster, position = record.rid
+            cluster, position = record.rid.parts
             message = record_pb2.Record(cluster=cluster, position=position, version=record.version, body=record.body)
             message.kind = record_pb2.RecordKind.ValueType(record.kind)
             self._pages.setdefault((cluster, position // PAGE_POSITIONS), []).append(message)

@@ -11,12 +11,12 @@ from quiesce.client import WriteResult
 from quiesce.client.blocking import LoopThread
 from quiesce.client.statements import ClientDatabase, ClientView
 from quiesce.errors import QuiesceError
-from quiesce.records import RID, Record
+from quiesce.records import RID, RawRecord
 from quiesce.records.schema import TIME_ZONE_SECTION, Schema
 from quiesce.sql.execution import run_command, run_query
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.record_writes import RecordWrite
-from quiesce.sql.rows import RecordRow, Row
+from quiesce.sql.rows import RecordRow, SqlRow
 from quiesce.sql.syntax import Select
 from quiesce.v1 import record_pb2
 from quiesce.v1.database_pb2 import Database, PreserveSection, SchemaChange
@@ -103,16 +103,16 @@ class SqlDatabase:
         with self.cluster.open_store() as view:
             return Schema(view.get_database(NAME))
 
-    def read_all(self) -> dict[RID, Record]:
-        return {RID(*rid): Record.from_proto(record) for rid, record in self.cluster.databases[NAME].records.items()}
+    def read_all(self) -> dict[RID, RawRecord]:
+        return {RID(*rid): RawRecord.from_proto(record) for rid, record in self.cluster.databases[NAME].records.items()}
 
-    def load_records(self, records: Mapping[RID, Record], definition: Database | None = None) -> None:
+    def load_records(self, records: Mapping[RID, RawRecord], definition: Database | None = None) -> None:
         """Replace all records, and optionally the definition. New records get ids far behind theirs."""
         renamed = Database()
         renamed.CopyFrom(definition or self.schema.definition)
         renamed.name = NAME
         messages = (
-            record_pb2.Record(**rid._asdict(), version=record.version, kind=int(record.kind), body=record.body)  # type: ignore[arg-type]
+            record_pb2.Record(cluster=rid.cluster, position=rid.position, version=record.version, kind=int(record.kind), body=record.body)  # type: ignore[arg-type]
             for rid, record in sorted(records.items())
         )
         self.cluster.drop_database(NAME)
@@ -148,7 +148,7 @@ class SqlDatabase:
         return self._access.alter_schema(changes)
 
 
-def row_to_dict(row: Row) -> dict[str, Any]:
+def row_to_dict(row: SqlRow) -> dict[str, Any]:
     """Return a row as a dictionary; of a record with `@rid` and `@version`."""
     record = {"@rid": row.rid, "@version": row.version} if isinstance(row, RecordRow) else {}
     return {**record, **row}

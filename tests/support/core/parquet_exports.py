@@ -82,4 +82,4 @@ def _to_field_value(value: Any, property_type: str) -> Any:
         return value
     if isinstance(value, dict):
         return {key: _to_field_value(item, "LINK") for key, item in value.items()}
-    return [_to_field_value(item, "LINK") for item in value] if isinstance(value, list) else RID.parse(value)
+    return [_to_field_value(item, "LINK") for item in value] if isinstance(value, list) else RID(value)

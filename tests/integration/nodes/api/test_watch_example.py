@@ -129,7 +129,7 @@ def draw_commands(rng: random.Random, replica: LoggingReplica, records: dict[RID
     operations = [entries.create(name) for name in CLASSES]
     operations += [entries.fill(key, (number, 1, b"{}")) for key in schema.clusters if schema.is_cluster_importing(key)]
     for rid in rng.sample(sorted(records), min(len(records), 1)):
-        operations += [entries.delete(*rid), entries.update(*rid, records[rid].body)]
+        operations += [entries.delete(*rid.parts), entries.update(*rid.parts, records[rid].body)]
     return [entries.write(rng.choice(operations))]
 
 

@@ -15,10 +15,10 @@ from quiesce import reasons
 from quiesce.errors import UnfitValue
 from quiesce.records import RID, Document, LinkList, Record, RecordKind, create
 from quiesce.records.decoding import decode_document
-from quiesce.sql.execution import CommandResult, run_command, run_query
+from quiesce.sql.execution import StatementResult, run_command, run_query
 from quiesce.sql.parsing.parameters import Parameters
 from quiesce.sql.parsing.parser import parse_statement
-from quiesce.sql.rows import Row
+from quiesce.sql.rows import SqlRow
 from tests.support.client import strategies
 from tests.support.client.strategies import typed
 from tests.support.cluster.database import SqlDatabase
@@ -38,11 +38,11 @@ def memory() -> SqlDatabase:
     return found
 
 
-def query(memory: SqlDatabase, text: str, *values: Any, **named: Any) -> list[Row]:
+def query(memory: SqlDatabase, text: str, *values: Any, **named: Any) -> list[SqlRow]:
     return list(run_query(memory, parse_statement(text, parameters=Parameters(values, named))))
 
 
-def command(memory: SqlDatabase, text: str, *values: Any, **named: Any) -> CommandResult:
+def command(memory: SqlDatabase, text: str, *values: Any, **named: Any) -> StatementResult:
     return run_command(memory, parse_statement(text, parameters=Parameters(values, named)))
 
 

@@ -24,7 +24,7 @@ from quiesce.errors import (
 )
 from quiesce.records import RID
 from quiesce.sql import scripts, transactions
-from quiesce.sql.execution import CommandResult, run_command
+from quiesce.sql.execution import StatementResult, run_command
 from quiesce.sql.parsing.parser import is_script, parse_script, parse_statement, split_script
 from quiesce.sql.reads.queries import MemoryLimits
 from quiesce.sql.scripts import ScriptSession, check_script, run_as_transaction, run_script
@@ -78,7 +78,7 @@ def bank() -> SqlDatabase:
     return create_bank()
 
 
-def run(database: SqlDatabase, script: str) -> CommandResult:
+def run(database: SqlDatabase, script: str) -> StatementResult:
     statements = parse_script(script)
     check_script(statements)
     return run_script(database, statements)

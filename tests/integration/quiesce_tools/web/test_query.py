@@ -16,7 +16,7 @@ from quiesce.client import AsyncClient
 from quiesce.errors import DeadlineExceeded, NotAuthenticated
 from quiesce.limits import HTTP_STATEMENT_S
 from quiesce.records import RID, Document, RecordKind
-from quiesce.sql.rows import ComputedRow, RecordRow, Row
+from quiesce.sql.rows import ComputedRow, RecordRow, SqlRow
 from quiesce.v1.query_pb2 import CommandRequest, SelectRequest
 from quiesce_core.server.certificates import create_authority
 from quiesce_tools.web.capacity import WebCapacity
@@ -71,7 +71,7 @@ async def test_a_call_without_a_token_never_has_the_rights_of_this_process(
 async def test_query_times_out_and_holds_its_slot_until_its_thread_stops(monkeypatch: pytest.MonkeyPatch) -> None:
     has_begun, may_end = threading.Event(), threading.Event()
 
-    def wait(*_: object) -> Generator[Row]:
+    def wait(*_: object) -> Generator[SqlRow]:
         has_begun.set()
         may_end.wait()
         yield ComputedRow({"n": 1})

@@ -301,7 +301,7 @@ def test_replay_of_any_commands_gives_the_store(sent: list[Command]) -> None:
 @settings(max_examples=20)
 def test_positions_tokens_and_ids_survive_their_text_form(log_index: int, number: int) -> None:
     token = WatchToken("a:b", ChangePosition(log_index, number))
-    assert WatchToken.parse(str(token)) == WatchToken.from_message(token.to_message()) == token
+    assert WatchToken(str(token)) == WatchToken.from_message(token.to_message()) == token
     statement_id = derive_statement_id(log_index, number)
     assert parse_statement_id(format_statement_id(statement_id)) == statement_id > 0
 

@@ -52,7 +52,7 @@ def client() -> Client:
         (lambda _: update(ADA, {}, expected_version=-1), "`expected_version` must be a whole number"),
         (lambda _: delete("#9:1"), "`rid` must be a RID"),
         (lambda _: expect_free_key("C.name", "Ada"), "`key` must be a list of values"),
-        (lambda _: RID.parse(12), "12 is not a record id"),
+        (lambda _: RID(12), "12 is not a record id"),
         (lambda _: Client("db1"), "`addresses` must be host and port, such as 127.0.0.1:7101, not the str 'db1'"),
         (
             lambda _: asyncio.run(AsyncCoordinator("localhost:1").snapshots.restore("latest", ANY)),

@@ -27,7 +27,7 @@ from quiesce.records import (
     LinkList,
     LinkSet,
     Long,
-    Record,
+    RawRecord,
     RecordKind,
     Short,
     create,
@@ -312,13 +312,13 @@ def test_index_keys() -> None:
 
 @given(st.builds(RID, st.integers(-1, 32767), st.integers(-1, (1 << 63) - 1)))
 def test_record_ids_round_trip(rid: RID) -> None:
-    assert RID.parse(str(rid)) == rid
+    assert RID(str(rid)) == rid
 
 
 @pytest.mark.parametrize("text", ["", "5:1", "#5", "#5:", "#5:1 ", "#a:1", "#5:1:2", "#5:1\n", "#٥:1"])
 def test_invalid_record_ids_are_refused(text: str) -> None:
     with pytest.raises(InvalidRequest):
-        RID.parse(text)
+        RID(text)
 
 
 def test_create_puts_the_class_into_the_body() -> None:
@@ -352,10 +352,10 @@ def test_operations_other_than_create() -> None:
 
 
 def test_record_from_proto() -> None:
-    record = Record.from_proto(record_pb2.Record(cluster=1, position=2, version=3, kind=1, body=b'{"a":1}'))
+    record = RawRecord.from_proto(record_pb2.Record(cluster=1, position=2, version=3, kind=1, body=b'{"a":1}'))
     assert (record.rid, record.document()) == (RID(1, 2), {"a": 1})
     with pytest.raises(InvalidRequest, match="blob"):
-        Record(RID(1, 2), 1, RecordKind.BLOB, b"").document()
+        RawRecord(RID(1, 2), 1, RecordKind.BLOB, b"").document()
 
 
 @given(st.lists(BODIES, max_size=6))

@@ -60,7 +60,7 @@ def replace_links_with_names(value: Any, by_id: dict[RID, Document], field: str)
         links = not isinstance(value, Document)
         return {
             key: replace_links_with_names(
-                RID.parse(item) if links and isinstance(item, str) and item[:1] == "#" else item, by_id, field
+                RID(item) if links and isinstance(item, str) and item[:1] == "#" else item, by_id, field
             )
             for key, item in value.items()
         }
@@ -77,7 +77,7 @@ def read_exported_documents(path: Path) -> dict[RID, Document]:
     text = (gzip.decompress(data) if data[:2] == b"\x1f\x8b" else data).decode().replace(",,", ",")
     found = {}
     for one in json.loads(text)["records"]:
-        rid = RID.parse(one["@rid"])
+        rid = RID(one["@rid"])
         if one["@type"] == "d" and rid.cluster > 2:
             found[rid] = decode_document(json.dumps(one).encode())
     return found

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quiesce.errors import UnknownClass
-from quiesce.records import RID, Record, RecordKind
+from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.sql.point_queries import PointView
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 from quiesce_core.recovery.diff import DatabaseDiff
@@ -47,14 +47,14 @@ def build_definition(owners: Owners) -> Database:
     )
 
 
-def build_record(rid: RID, content: Content, *, rewritten: bool) -> Record:
+def build_record(rid: RID, content: Content, *, rewritten: bool) -> RawRecord:
     """A rewritten record has another version, and other bytes with the same meaning."""
     if isinstance(content, bytes):
-        return Record(rid, 1 + rewritten, RecordKind.BLOB, content)
+        return RawRecord(rid, 1 + rewritten, RecordKind.BLOB, content)
     fields = dict(reversed(content.items())) if rewritten else dict(content)
     if "bag" in fields:
         fields |= {"bag": fields["bag"][:: -1 if rewritten else 1], "@fieldTypes": "bag=g"}
-    return Record(rid, 1 + rewritten, RecordKind.DOCUMENT, json.dumps(fields, ensure_ascii=rewritten).encode())
+    return RawRecord(rid, 1 + rewritten, RecordKind.DOCUMENT, json.dumps(fields, ensure_ascii=rewritten).encode())
 
 
 def normalize(content: Content) -> dict[str, str] | bytes:
@@ -141,7 +141,7 @@ def test_diff_equals_a_naive_diff(
     ],
 )
 def test_diff_and_recovery_agree_about_numbers(old: str, new: str, differs: bool) -> None:
-    records = [Record(RID(1, 0), 1, RecordKind.DOCUMENT, f"{{{fields}}}".encode()) for fields in (old, new)]
+    records = [RawRecord(RID(1, 0), 1, RecordKind.DOCUMENT, f"{{{fields}}}".encode()) for fields in (old, new)]
     before, after = (MemoryPointDatabase(build_definition({1: "A"}), [record]) for record in records)
     diff = DatabaseDiff(PointView(before), PointView(after))
     assert [len(record.list_fields()) for record in diff.iter_records()] == [1] * differs

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from nodes.offline.check import measure_extent
 from quiesce import reasons
 from quiesce.errors import InvalidDocument, UnfitValue
-from quiesce.records import RID, Record, decode_document
+from quiesce.records import RID, RawRecord, decode_document
 from quiesce.sql.rows import RecordRow
 from quiesce.v1 import record_pb2
 from quiesce.v1.database_pb2 import PreserveSection, RecordCluster, SchemaChange
@@ -186,7 +186,7 @@ async def copy_by_export(cluster: InProcessCluster, path: Path) -> tuple[bytes, 
     return cluster.databases["copy"].records[4, 0].body, report
 
 
-def run_statements(memory: SqlDatabase, record: Record) -> None:
+def run_statements(memory: SqlDatabase, record: RawRecord) -> None:
     rid = RID(CLASSLESS, 0)
     with store_invalid_keys():
         memory.write([create_in(CLASSLESS, record.body)])
@@ -204,7 +204,7 @@ def run_statements(memory: SqlDatabase, record: Record) -> None:
 async def run_readers(body: bytes, folder: Path) -> bytes:
     """Give a stored document to every reader. Return it after an export and an import."""
     cluster = database_with(body)
-    record = Record.from_proto(cluster.databases["source"].records[4, 0])
+    record = RawRecord.from_proto(cluster.databases["source"].records[4, 0])
     encode_json(row_to_json(RecordRow.from_record(record, UTC)))
     with SqlDatabase(InProcessCluster()) as memory:
         run_statements(memory, record)

@@ -1,0 +1,54 @@
+"""The base class of identifiers that are strings with parts, such as the record id `#6:0`."""
+
+from __future__ import annotations
+
+from typing import Any, Generic, Self, TypeVar
+
+from quiesce.errors import InvalidRequest
+
+Parts = TypeVar("Parts", bound=tuple[Any, ...])
+
+
+class StructuredId(str, Generic[Parts]):
+    """A string that is ordered by its parts, so that `#6:9` comes before `#6:10`. Subclasses parse it in `__new__`.
+
+    It is a `str` because that is the only kind of object that `json`, FastAPI, pandas and Polars all show as its text.
+    """
+
+    __slots__ = ("parts",)
+    parts: Parts
+
+    def __lt__(self, other: str) -> bool:
+        return self.parts < other.parts if type(other) is type(self) else NotImplemented
+
+    def __le__(self, other: str) -> bool:
+        return self.parts <= other.parts if type(other) is type(self) else NotImplemented
+
+    def __gt__(self, other: str) -> bool:
+        return self.parts > other.parts if type(other) is type(self) else NotImplemented
+
+    def __ge__(self, other: str) -> bool:
+        return self.parts >= other.parts if type(other) is type(self) else NotImplemented
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({str(self)!r})"
+
+    def __reduce__(self) -> tuple[type[Self], Parts]:
+        return type(self), self.parts
+
+    def __deepcopy__(self, _memo: object) -> Self:
+        return self
+
+    @classmethod
+    def __get_pydantic_core_schema__(cls, _source: object, handler: Any) -> dict[str, Any]:
+        """Let pydantic and FastAPI parse fields and path parameters of this type."""
+
+        def parse_text(text: str) -> Self:
+            try:
+                return cls(text)
+            except InvalidRequest as error:
+                # pydantic reports only a ValueError as invalid input.
+                raise ValueError(str(error)) from None
+
+        validator = {"type": "no-info", "function": parse_text}
+        return {"type": "function-after", "function": validator, "schema": handler(str)}

@@ -1,0 +1,57 @@
+"""Converts the values of applications to the types that records hold, for documents, SQL parameters and index keys.
+
+NumPy and pandas are recognized by the modules of their classes, so that neither has to be installed or imported.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime
+from enum import Enum
+from typing import Any
+from uuid import UUID
+
+from quiesce.records.types import RID
+
+# The types of NumPy that stand for a day or a longer period. They become a `date`.
+_NUMPY_DATE_TYPES = frozenset(f"datetime64[{unit}]" for unit in "YMWD")
+NAIVE_TIME_REMEDY = 'add one with `replace(tzinfo=UTC)`, or in pandas with `tz_localize("UTC")`'
+
+
+def normalize_value(value: Any) -> Any:
+    """Return the value that is stored for `value`. A record becomes a link to it.
+
+    The items of a collection are not converted. A value without a conversion is returned as it is, so that the caller
+    can name it in an error.
+    """
+    if isinstance(value, Enum):
+        return normalize_value(value.value)
+    if isinstance(value, str):
+        return value if isinstance(value, RID) else str.__str__(value)
+    if isinstance(value, UUID):
+        return str(value)
+    match type(value).__module__.partition(".")[0]:
+        case "numpy" if hasattr(value, "dtype"):
+            return _convert_numpy_value(value)
+        case "pandas":
+            return _convert_pandas_value(value)
+    rid = getattr(value, "rid", None)
+    return rid if isinstance(rid, RID) else value
+
+
+def _convert_numpy_value(value: Any) -> Any:
+    """Convert a scalar or an array."""
+    # `tolist` would turn times and durations in nanoseconds into plain integers.
+    if value.dtype.kind == "M" and value.dtype.name not in _NUMPY_DATE_TYPES:
+        value = value.astype("datetime64[us]")
+    elif value.dtype.kind == "m":
+        value = value.astype("timedelta64[us]")
+    return value.tolist()
+
+
+def _convert_pandas_value(value: Any) -> Any:
+    """Convert a missing value, a Timestamp, a Series, an Index or an array."""
+    if type(value).__name__ in ("NAType", "NaTType"):
+        return None
+    if isinstance(value, datetime):
+        return datetime.combine(value.date(), value.timetz())
+    return value.tolist() if hasattr(type(value), "tolist") else value

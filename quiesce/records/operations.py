@@ -1,0 +1,196 @@
+"""The operations of a write, one for each record."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import Any, cast
+
+from quiesce.errors import InvalidRequest
+from quiesce.records import arguments
+from quiesce.records.decoding import decode_document
+from quiesce.records.encoding import encode_document, encode_key
+from quiesce.records.record import remove_assigned_keys
+from quiesce.records.temporary_ids import is_valid_temporary_id
+from quiesce.records.types import RID, Document
+from quiesce.v1 import record_pb2
+from quiesce.v1.record_pb2 import Operation
+
+
+_DOCUMENT = record_pb2.RECORD_KIND_DOCUMENT
+
+
+def create(
+    document: Mapping[str, Any] | bytes,
+    *,
+    class_name: str | None = None,
+    cluster: int | None = None,
+    position: int | None = None,
+    temporary_id: RID | str | None = None,
+) -> Operation:
+    """Return an operation that creates a document.
+
+    Args:
+        document: its fields, or its encoded body. An encoded body contains `@class` if the document has a class.
+            The keys `@rid` and `@version` are ignored, so a record that was read can be copied.
+        class_name: its class. Without `cluster`, the record is stored in the default record cluster of the class.
+        cluster: the id of the record cluster to store it in.
+        position: the position that the record must get, so that the batch can link to it. If the position is not free,
+            the batch is refused with PositionTaken.
+        temporary_id: an id with a position below -1, such as `RID(-1, -2)`. The documents of the batch use it to link
+            to the record, and the cluster replaces it by the record's id.
+
+    Returns:
+        The operation. It has no effect until it is passed to `write`.
+
+    Raises:
+        InvalidDocument: a field's name or value cannot be written.
+        InvalidRequest: neither class nor record cluster is given, or the class differs from the document's own.
+
+    Example:
+        >>> [alan] = shop.write([create({"name": "Alan", "born": 1912}, class_name="Person")])
+        >>> alan.version
+        1
+    """
+    if class_name is not None:
+        arguments.check_text("class_name", class_name, "the name of a class")
+    document = arguments.check_record_content("document", document)
+    if isinstance(document, bytes):
+        body = document
+    else:
+        document_class = document.get("@class")
+        if class_name is not None and document_class is not None and document_class != class_name:
+            raise InvalidRequest(detail=f"a document of class {document_class} cannot be created in class {class_name}")
+        class_name = class_name or document_class
+        body = encode_document(remove_assigned_keys(document) | {"@class": class_name})
+    if cluster is None and class_name is None:
+        raise InvalidRequest(detail="a new record needs a class or a record cluster: pass `class_name`")
+    destination: dict[str, Any] = {"class_name": class_name} if cluster is None else {"cluster": cluster}
+    if temporary_id is not None:
+        if not is_valid_temporary_id(str(temporary_id)):
+            expected = "a RID with a position below -1, such as `RID(-1, -2)`"
+            raise arguments.build_argument_error("temporary_id", expected, temporary_id)
+        destination["temporary_id"] = str(temporary_id)
+    return arguments.build_operation("create", kind=_DOCUMENT, body=body, position=position, **destination)
+
+
+def create_blob(content: bytes, *, cluster: int, position: int | None = None) -> Operation:
+    """Return an operation that creates a blob (a record of plain bytes).
+
+    Args:
+        content: the bytes.
+        cluster: the id of the record cluster to store it in.
+        position: as in `create`.
+
+    Returns:
+        The operation. It has no effect until it is passed to `write`.
+
+    Raises:
+        InvalidRequest: an argument has the wrong type.
+
+    Example:
+        >>> operation = quiesce.records.create_blob(b"GIF89a", cluster=3)
+    """
+    kind = record_pb2.RECORD_KIND_BLOB
+    return arguments.build_operation("create", cluster=cluster, kind=kind, body=content, position=position)
+
+
+def update(rid: RID | str, document: Mapping[str, Any] | bytes, *, expected_version: int | None = None) -> Operation:
+    """Return an operation that replaces a record's whole content.
+
+    Args:
+        rid: the id of the record.
+        document: all its fields, with `@class` if it has a class. Bytes are a blob's content, or a document's encoded
+            body. The keys `@rid` and `@version` are ignored.
+        expected_version: refuse with StaleVersion unless the record has this version.
+
+    Returns:
+        The operation. It has no effect until it is passed to `write`.
+
+    Raises:
+        InvalidDocument: a field's name or value cannot be written.
+
+    Example:
+        >>> [written] = shop.write([update(ada.rid, {**ada, "born": 1816}, expected_version=ada.version)])
+        >>> written.version
+        2
+    """
+    rid, document = arguments.check_record_id("rid", rid), arguments.check_record_content("document", document)
+    body = document if isinstance(document, bytes) else encode_document(remove_assigned_keys(document), where=rid)
+    return arguments.build_operation(
+        "update", cluster=rid.cluster, position=rid.position, body=body, expected_version=expected_version
+    )
+
+
+def delete(rid: RID | str, *, expected_version: int | None = None) -> Operation:
+    """Return an operation that deletes a record.
+
+    Args:
+        rid: the id of the record.
+        expected_version: refuse with StaleVersion unless the record has this version.
+
+    Returns:
+        The operation. It has no effect until it is passed to `write`.
+
+    Raises:
+        InvalidRequest: `rid` is not a record id.
+
+    Example:
+        >>> result = shop.write([delete(grace.rid)])
+        >>> shop.get([grace.rid])
+        {}
+    """
+    rid = arguments.check_record_id("rid", rid)
+    return arguments.build_operation(
+        "delete", cluster=rid.cluster, position=rid.position, expected_version=expected_version
+    )
+
+
+def expect(rid: RID | str, *, version: int | None = None) -> Operation:
+    """Return an operation that checks that a record exists, and has `version` if given. It changes nothing.
+
+    The check sees the records as they were before the batch. If it fails, the batch is refused with UnknownRecord or
+    StaleVersion. With it, a batch can depend on records that it only reads.
+
+    Args:
+        rid: the id of the record.
+        version: the version that it must have.
+
+    Returns:
+        The operation. It has no effect until it is passed to `write`.
+
+    Raises:
+        InvalidRequest: `rid` is not a record id.
+
+    Example:
+        >>> result = shop.write([expect(ada.rid, version=ada.version), delete(grace.rid)])
+    """
+    rid = arguments.check_record_id("rid", rid)
+    record = arguments.build_message(
+        record_pb2.ExpectRecord, cluster=rid.cluster, position=rid.position, version=version
+    )
+    return Operation(expect=record_pb2.Expect(record=record))
+
+
+def expect_free_key(index_name: str, key: Sequence[Any]) -> Operation:
+    """Return an operation that checks that no record has this key in a unique index. It changes nothing.
+
+    The check sees the index as it was before the batch. If it fails, the batch is refused with DuplicateKey.
+
+    Args:
+        index_name: the index.
+        key: one value for each field of the index.
+
+    Returns:
+        The operation. It has no effect until it is passed to `write`.
+
+    Raises:
+        InvalidDocument: a value cannot be part of a key.
+
+    Example:
+        >>> result = shop.write([expect_free_key("Person.name", ["Alan"]), delete(grace.rid)])
+    """
+    index_name = arguments.check_text("index_name", index_name, "the name of an index")
+    free_key = record_pb2.ExpectFreeKey(index_name=index_name, key=encode_key(arguments.check_index_key("key", key)))
+    return Operation(expect=record_pb2.Expect(free_key=free_key))
