@@ -6,62 +6,125 @@ Each object has the log index of its answer in `log_index`. A scan can continue 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterable, Iterator
-from typing import NamedTuple, Self
+from dataclasses import dataclass
+from typing import Self
 
 from quiesce.client.calls import CallDispatcher, is_outcome_ambiguous
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Record
 from quiesce.records.changes import WatchToken
+from quiesce.records.types import build_pydantic_hook
 from quiesce.rpc.method import Idempotency
 from quiesce.v1 import record_pb2
 from quiesce.v1.record_pb2 import ScanRequest, ScanResponse
 
 
 class GetResult(dict[RID, Record]):
-    """Records by their ids, as of the log index `log_index`."""
+    """A `dict` of the records that exist, by their ids. To build a DataFrame, pass `list(result.values())`.
 
-    def __init__(self, log_index: int, records: Iterable[Record]) -> None:
-        super().__init__((record.rid, record) for record in records)
-        self.log_index = log_index
+    Attributes:
+        log_index: the log index of the state that was read.
+
+    Example:
+        >>> shop.get([ada.rid, grace.rid])[ada.rid]["name"]
+        'Ada'
+    """
+
+    log_index = 0
+    __get_pydantic_core_schema__ = build_pydantic_hook(dict[RID, Record])
+
+    @classmethod
+    def from_records(cls, log_index: int, records: Iterable[Record]) -> Self:
+        """Build the result of a read."""
+        result = cls((record.rid, record) for record in records)
+        result.log_index = log_index
+        return result
 
 
 class Matches(list[Record]):
-    """The records found under one key of an index."""
+    """A `list` of the records that have one key of an index.
 
-    def __init__(self, match: record_pb2.LookupMatch) -> None:
-        super().__init__(map(Record.from_proto, match.records))
-        # The index contains more records with this key than the call asked for.
-        self.truncated = match.truncated
+    Attributes:
+        truncated: whether the index contains more records with this key than the call asked for.
+
+    Example:
+        >>> [matches] = shop.lookup("Person.name", [["Ada"]])
+        >>> matches[0]["born"], matches.truncated
+        (1815, False)
+    """
+
+    truncated = False
+    __get_pydantic_core_schema__ = build_pydantic_hook(list[Record])
+
+    @classmethod
+    def from_proto(cls, match: record_pb2.LookupMatch) -> Self:
+        """Convert from the protocol message."""
+        matches = cls(map(Record.from_proto, match.records))
+        matches.truncated = match.truncated
+        return matches
 
 
 class LookupResult(list[Matches]):
-    """The matches of each key, in the order of the keys, as of the log index `log_index`."""
+    """A `list` with the matches of each key, in the order of the keys.
 
-    def __init__(self, response: record_pb2.LookupResponse) -> None:
-        super().__init__(map(Matches, response.matches))
-        self.log_index = response.index
+    Attributes:
+        log_index: the log index of the state that was read.
+
+    Example:
+        >>> [len(matches) for matches in shop.lookup("Person.name", [["Ada"], ["Alan"]])]
+        [1, 0]
+    """
+
+    log_index = 0
+    __get_pydantic_core_schema__ = build_pydantic_hook(list[Matches])
+
+    @classmethod
+    def from_proto(cls, response: record_pb2.LookupResponse) -> Self:
+        """Convert from the protocol message."""
+        result = cls(map(Matches.from_proto, response.matches))
+        result.log_index = response.index
+        return result
 
 
-class WrittenRecord(NamedTuple):
-    """The id of a record, and its version after the write. For `expect_free_key`, both are 0."""
+@dataclass(frozen=True, slots=True)
+class WrittenRecord:
+    """The result of one operation of a write. It does not contain the fields of the record.
+
+    Attributes:
+        rid: the id of the record. For `expect_free_key`, it is `#0:0`.
+        version: the version of the record after the write.
+
+    Example:
+        >>> [alan] = shop.write([create({"name": "Alan"}, class_name="Person")])
+        >>> alan.version, shop.get([alan.rid])[alan.rid]["name"]
+        (1, 'Alan')
+    """
 
     rid: RID
     version: int
 
 
 class WriteResult(list[WrittenRecord]):
-    """The record of each operation of a write, in order. `log_index` is the place of the write in the log."""
+    """A `list` with the result of each operation of a write, in order.
 
-    def __init__(self, log_index: int, records: Iterable[WrittenRecord]) -> None:
-        super().__init__(records)
-        self.log_index = log_index
+    Attributes:
+        log_index: the log index of the write. A stale read with this `min_index` sees the write.
+
+    Example:
+        >>> result = shop.write([delete(grace.rid)])
+        >>> shop.get([grace.rid], stale=True, min_index=result.log_index)
+        {}
+    """
+
+    log_index = 0
+    __get_pydantic_core_schema__ = build_pydantic_hook(list[WrittenRecord])
 
     @classmethod
     def from_proto(cls, response: record_pb2.WriteResponse) -> Self:
         """Convert from the protocol message."""
-        return cls(
-            response.index, (WrittenRecord(RID.from_proto(record), record.version) for record in response.written)
-        )
+        result = cls(WrittenRecord(RID.from_proto(record), record.version) for record in response.written)
+        result.log_index = response.index
+        return result
 
 
 class _ScanProgress:
@@ -85,6 +148,10 @@ class AsyncScan(_ScanProgress, AsyncIterator[Record]):
     Attributes:
         log_index: the log index of the last record.
         watch_token: `watch` continues from this token with exactly the later changes. None: the change log is off.
+
+    Example:
+        >>> [person["name"] for person in shop.scan(class_name="Person")]
+        ['Ada', 'Grace']
     """
 
     def __init__(self, batches: AsyncGenerator[bytes, None]) -> None:
@@ -103,7 +170,12 @@ class AsyncScan(_ScanProgress, AsyncIterator[Record]):
 
 
 class Scan(_ScanProgress, Iterator[Record]):
-    """The blocking form of AsyncScan."""
+    """The records of a scan, one by one. It has the attributes `log_index` and `watch_token` of AsyncScan.
+
+    Example:
+        >>> [person["name"] for person in shop.scan(class_name="Person")]
+        ['Ada', 'Grace']
+    """
 
     def __init__(self, batches: Generator[bytes, None, None]) -> None:
         """Read the records from serialized messages ScanResponse."""

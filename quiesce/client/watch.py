@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncGenerator, Iterator, Sequence
+from collections.abc import AsyncGenerator, Iterator
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Literal
 
 from quiesce.client.calls import CallDispatcher, is_outcome_ambiguous
 from quiesce.client.connections import build_selector
 from quiesce.errors import QuiesceError
-from quiesce.records import RID, Record, RecordKind, arguments
-from quiesce.records.changes import ChangePosition, WatchToken
+from quiesce.records import RID, RawRecord, Record, RecordKind, arguments
+from quiesce.records.changes import ChangePosition, WatchToken, describe_schema_change
+from quiesce.records.encoding import EPOCH, MILLISECOND
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency
 from quiesce.v1.change_pb2 import Change, DefinitionChange, WatchRequest, WatchResponse
@@ -22,43 +24,108 @@ _MAX_FRUITLESS_STREAMS = 10
 
 @dataclass(frozen=True, slots=True)
 class WatchedRecord:
-    """What a transaction has done to one record. Old values are not known: `quiesce history --record` has them."""
+    """What a transaction has done to one record. Old values are not known: `quiesce history --record` has them.
+
+    Attributes:
+        action: "create", "update" or "delete".
+        rid: the id of the record.
+        class_name: its class, or an empty string if its record cluster belongs to no class.
+        record: the record after the transaction, or None if it was deleted.
+
+    Example:
+        >>> token = next(shop.watch(progress=True)).token
+        >>> result = shop.write([delete(grace.rid)])
+        >>> [changed] = next(shop.watch(after=token)).records
+        >>> changed.action, changed.record
+        ('delete', None)
+    """
 
     action: Literal["create", "update", "delete"]
     rid: RID
-    # Empty: the record cluster belongs to no class.
     class_name: str
-    # The record after the transaction. None if it was deleted.
     record: Record | None
 
 
 @dataclass(frozen=True, slots=True)
 class WatchEvent:
-    """One committed transaction, or one change of the schema. A report of progress has only `token` and `time_ms`."""
+    """One committed transaction, or one change of the schema. A report of progress has only `token` and `time`.
 
-    # Pass it as `after` to continue with the next event.
+    Attributes:
+        token: a string. Pass it as `after` to continue with the next event.
+        time: the time of the commit, in UTC. It never decreases.
+        database_id: it changes if another database gets the name.
+        user: who made the change, or an empty string if the cluster has no users.
+        statement_id: the id that the transactions of one statement share, as in `CommandResult.statement_ids`.
+        records: the changed records, sorted by id.
+        schema_change: what was done to the schema, such as "drop class Order", or None.
+        rescan: whether records may have appeared, gone or changed their class without events. Then scan again.
+
+    Example:
+        >>> token = next(shop.watch(progress=True)).token
+        >>> shop.create_class("Order")
+        >>> next(shop.watch(after=token)).schema_change
+        'create class Order'
+    """
+
     token: WatchToken
-    # Unix milliseconds. It never decreases.
-    time_ms: int
-    # It changes if another database gets the name.
-    database_id: int = 0
-    # Empty: the cluster has no users.
-    user: str = ""
-    # The transactions of one statement share it. `quiesce.records.changes.format_statement_id` gives its text.
-    statement_id: int = 0
-    # Sorted by id.
-    records: Sequence[WatchedRecord] = ()
-    schema: DefinitionChange | None = None
-
-    @property
-    def rescan(self) -> bool:
-        """Whether records may have appeared, gone or changed their class without events. Then scan again."""
-        return self.schema is not None and self.schema.rescan
+    time: datetime
+    database_id: int
+    user: str
+    statement_id: int
+    records: list[WatchedRecord]
+    schema_change: str | None
+    rescan: bool
 
     @property
     def is_progress(self) -> bool:
         """Whether this event only reports that nothing has changed up to `token`."""
         return not self.statement_id
+
+
+@dataclass(frozen=True, slots=True)
+class RawWatchedRecord:
+    """A WatchedRecord whose body is not decoded."""
+
+    action: Literal["create", "update", "delete"]
+    rid: RID
+    class_name: str
+    record: RawRecord | None
+
+    def decode(self) -> WatchedRecord:
+        """Return the form for applications."""
+        record = None if self.record is None else self.record.decode()
+        return WatchedRecord(self.action, self.rid, self.class_name, record)
+
+
+@dataclass(frozen=True, slots=True)
+class RawWatchEvent:
+    """A WatchEvent as a node has sent it. The change of a report of progress has only its time."""
+
+    token: WatchToken
+    change: Change
+
+    @property
+    def records(self) -> Iterator[RawWatchedRecord]:
+        """The changed records, sorted by id."""
+        return _iterate_records(self.change)
+
+    @property
+    def schema(self) -> DefinitionChange | None:
+        """The change of the schema, if the event is one."""
+        return self.change.schema if self.change.HasField("schema") else None
+
+    def decode(self) -> WatchEvent:
+        """Return the form for applications."""
+        return WatchEvent(
+            token=self.token,
+            time=EPOCH + self.change.time_ms * MILLISECOND,
+            database_id=self.change.database_id,
+            user=self.change.user,
+            statement_id=self.change.statement_id,
+            records=[changed.decode() for changed in self.records],
+            schema_change=None if self.schema is None else describe_schema_change(self.schema),
+            rescan=self.change.schema.rescan,
+        )
 
 
 def build_watch_request(database: str, after: WatchToken | str | None) -> WatchRequest:
@@ -120,6 +187,14 @@ async def stream_events(
     calls: CallDispatcher, request: WatchRequest, *, progress: bool
 ) -> AsyncGenerator[WatchEvent, None]:
     """Yield the events of a watch, as described in `AsyncClient.watch`."""
+    async with contextlib.aclosing(stream_raw_events(calls, request)) as events:
+        async for event in events:
+            if progress or event.change.statement_id:
+                yield event.decode()
+
+
+async def stream_raw_events(calls: CallDispatcher, request: WatchRequest) -> AsyncGenerator[RawWatchEvent, None]:
+    """Yield the events of a watch, including the reports of progress, without decoding their records."""
     time_ms = 0
     async with contextlib.aclosing(stream_changes(calls, request)) as responses:
         async for response in responses:
@@ -127,25 +202,19 @@ async def stream_events(
             # If a database is replaced, only the new one gives an event. So each event has a token of its own.
             changes = {ChangePosition.from_message(change.position): change for change in response.changes}
             for position, change in changes.items():
-                yield _build_event(WatchToken(token.cluster_id, position), change)
+                yield RawWatchEvent(WatchToken(token.cluster_id, position), change)
             time_ms = max(time_ms, response.time_ms)
-            if progress and not changes:
-                yield WatchEvent(token, time_ms)
+            if not changes:
+                yield RawWatchEvent(token, Change(time_ms=time_ms))
 
 
-def _build_event(token: WatchToken, change: Change) -> WatchEvent:
-    schema = change.schema if change.HasField("schema") else None
-    records = list(_iterate_records(change))
-    return WatchEvent(token, change.time_ms, change.database_id, change.user, change.statement_id, records, schema)
-
-
-def _iterate_records(change: Change) -> Iterator[WatchedRecord]:
+def _iterate_records(change: Change) -> Iterator[RawWatchedRecord]:
     for columns in change.clusters:
         rows = zip(columns.positions, columns.versions, columns.kinds, columns.created, columns.bodies, strict=True)
         for position, version, kind, is_created, body in rows:
             rid = RID(columns.cluster, position)
             if kind:
-                record = Record(rid, version, RecordKind(kind), body)
-                yield WatchedRecord("create" if is_created else "update", rid, columns.class_name, record)
+                record = RawRecord(rid, version, RecordKind(kind), body)
+                yield RawWatchedRecord("create" if is_created else "update", rid, columns.class_name, record)
             else:
-                yield WatchedRecord("delete", rid, columns.class_name, None)
+                yield RawWatchedRecord("delete", rid, columns.class_name, None)

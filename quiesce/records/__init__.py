@@ -8,8 +8,8 @@ or writes a database.
 from quiesce.records.decoding import decode_document
 from quiesce.records.encoding import encode_columns, encode_document, encode_key
 from quiesce.records.json_text import to_json
-from quiesce.records.record import RawRecord, Record, RecordKind, Row
 from quiesce.records.operations import create, create_blob, delete, expect, expect_free_key, update
+from quiesce.records.record import CommandResult, RawRecord, Record, RecordKind, Row
 from quiesce.records.types import (
     RID,
     Byte,
@@ -29,6 +29,7 @@ from quiesce.records.types import (
 __all__ = [
     "RID",
     "Byte",
+    "CommandResult",
     "Custom",
     "Document",
     "EmbeddedSet",

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple, Self
 from quiesce import reasons
 from quiesce.errors import InvalidRequest
 from quiesce.limits import HISTORY_NAMES
-from quiesce.text import clock_ms
 from quiesce.records.identifiers import StructuredId
+from quiesce.text import clock_ms
 from quiesce.v1 import change_pb2
 
 # The number of the position after all commands of a log entry.
@@ -119,7 +119,6 @@ class WatchToken(StructuredId[tuple[str, ChangePosition]]):
     def to_message(self) -> change_pb2.WatchToken:
         """Return the token as a message."""
         return change_pb2.WatchToken(cluster_id=self.cluster_id, position=self.position.to_message())
-
 
 
 def generate_statement_id() -> int:

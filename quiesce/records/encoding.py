@@ -142,9 +142,7 @@ def _encode_value(value: Any) -> _EncodedValue:
     encode = _ENCODERS.get(type(value))
     if encode is None:
         value = normalize_value(value)
-        encode = next(
-            (_ENCODERS[base] for base in type(value).__mro__ if base in _ENCODERS), _reject_unsupported_type
-        )
+        encode = next((_ENCODERS[base] for base in type(value).__mro__ if base in _ENCODERS), _reject_unsupported_type)
     return encode(value)
 
 

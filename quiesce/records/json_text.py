@@ -12,7 +12,7 @@ from decimal import Decimal
 from typing import Any
 
 from quiesce.records.arguments import build_argument_error
-from quiesce.records.normalization import normalize_value
+from quiesce.records.normalization import convert_foreign_value
 from quiesce.records.types import Float
 
 
@@ -45,7 +45,7 @@ def to_json_compatible(value: Any) -> Any:
     if dataclasses.is_dataclass(value):
         names = (field.name for field in dataclasses.fields(value) if not field.name.startswith("_"))
         return {name: to_json_compatible(getattr(value, name)) for name in names}
-    match value := normalize_value(value):
+    match value := convert_foreign_value(value):
         case None | bool():
             return value
         case str() | Decimal():
@@ -76,7 +76,7 @@ def _convert_float(number: float) -> float | str:
 
 def _make_sort_key(item: Any) -> tuple[str, Any]:
     """Order the items of a set by their kind and value, so that equal sets have the same text."""
-    item = normalize_value(item)
+    item = convert_foreign_value(item)
     is_nan = isinstance(item, float) and math.isnan(item)
     is_number = isinstance(item, int | float | Decimal) and not is_nan
     return ("" if is_number else type(item).__name__, item)

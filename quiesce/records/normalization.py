@@ -23,8 +23,15 @@ def normalize_value(value: Any) -> Any:
     The items of a collection are not converted. A value without a conversion is returned as it is, so that the caller
     can name it in an error.
     """
+    value = convert_foreign_value(value)
+    rid = getattr(value, "rid", None)
+    return rid if isinstance(rid, RID) else value
+
+
+def convert_foreign_value(value: Any) -> Any:
+    """Return an Enum, a UUID, or a value of NumPy or pandas as a built-in value. Return other values as they are."""
     if isinstance(value, Enum):
-        return normalize_value(value.value)
+        return convert_foreign_value(value.value)
     if isinstance(value, str):
         return value if isinstance(value, RID) else str.__str__(value)
     if isinstance(value, UUID):
@@ -34,8 +41,7 @@ def normalize_value(value: Any) -> Any:
             return _convert_numpy_value(value)
         case "pandas":
             return _convert_pandas_value(value)
-    rid = getattr(value, "rid", None)
-    return rid if isinstance(rid, RID) else value
+    return value
 
 
 def _convert_numpy_value(value: Any) -> Any:

@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from enum import IntEnum
-from typing import Any, cast
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from quiesce.errors import InvalidRequest
 from quiesce.records import arguments
-from quiesce.records.decoding import decode_document
 from quiesce.records.encoding import encode_document, encode_key
 from quiesce.records.record import remove_assigned_keys
 from quiesce.records.temporary_ids import is_valid_temporary_id
-from quiesce.records.types import RID, Document
+from quiesce.records.types import RID
 from quiesce.v1 import record_pb2
 from quiesce.v1.record_pb2 import Operation
-
 
 _DOCUMENT = record_pb2.RECORD_KIND_DOCUMENT
 

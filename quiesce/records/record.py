@@ -1,4 +1,4 @@
-"""Rows and records as applications get them, and the undecoded form of a record."""
+"""Rows, records and results of statements as applications get them, and the undecoded form of a record."""
 
 from __future__ import annotations
 
@@ -54,6 +54,10 @@ class RawRecord(Mapping[str, Any]):
         """
         _check_has_fields(self)
         return decode_document(self.body, where=str(self.rid))
+
+    def decode(self) -> Record:
+        """Return the form for applications. Raises InvalidDocument."""
+        return Record.from_body(self.rid, self.version, self.kind, self.body)
 
     def __getitem__(self, name: str) -> Any:
         return self._get_cached_fields()[name]
@@ -177,6 +181,32 @@ class Record(Row):
         """
         _check_has_fields(self)
         return Document(_copy_value(remove_assigned_keys(self)))
+
+
+@dataclass(frozen=True, slots=True)
+class CommandResult:
+    """The result of a statement that changes something, or of a script.
+
+    Attributes:
+        count: the number of records that were created, changed or deleted.
+        records: the new records.
+        rows: the rows of RETURN. For a script, the rows of its last statement.
+        schema_changed: whether the schema was changed.
+        batches: the number of writes. If it is above 1, other clients and snapshots may have seen a part of them.
+        statement_ids: the ids with which the changes can be undone. A script has one for each statement or transaction.
+
+    Example:
+        >>> result = shop.command("INSERT INTO Person SET name = 'Alan'")
+        >>> result.count, result.records[0]["name"]
+        (1, 'Alan')
+    """
+
+    count: int
+    records: list[Record]
+    rows: list[Row]
+    schema_changed: bool
+    batches: int
+    statement_ids: list[int]
 
 
 def remove_assigned_keys(document: Mapping[str, Any]) -> dict[str, Any]:

@@ -6,8 +6,8 @@ import json
 import re
 from typing import Any
 
-from quiesce.records.types import is_string
 from quiesce.records import RID, Float, Long
+from quiesce.records.types import is_string
 from quiesce.sql import syntax
 
 _PLAIN_NAME = re.compile(r"[^\W\d][\w$]*\Z|\$[\w$]+\Z")

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from datetime import UTC, tzinfo
 from typing import Any, TypeVar
 
-from quiesce.records.types import is_string
 from quiesce import reasons
 from quiesce.records import RID, Document, RawRecord, RecordKind
+from quiesce.records.types import is_string
 from quiesce.sql.times import localize_times
 
 Value = TypeVar("Value")
@@ -23,7 +23,7 @@ _CONTAINERS = (list, set, dict)
 
 
 class SqlRow:
-    """A row of a result. It reads like a dict: `row["name"]`, `row.get("name")`, `"name" in row`, `dict(row)`.
+    """A row inside the engine. It reads like a dict: `row["name"]`, `row.get("name")`, `"name" in row`, `dict(row)`.
 
     A record has its id, version and class too. In a row of computed values, these are None.
     """

@@ -239,7 +239,9 @@ class StagedTransaction:
         for rid, (final_id, version) in written.items():
             staged = records[rid]
             body = replace_temporary_ids(staged.record.body, final_ids_by_text)
-            self._changes.put(rid, _StagedRecord(RawRecord(final_id, version, RecordKind.DOCUMENT, body), staged.deleted))
+            self._changes.put(
+                rid, _StagedRecord(RawRecord(final_id, version, RecordKind.DOCUMENT, body), staged.deleted)
+            )
         return bool(writes)
 
     def refresh_value(self, value: Any) -> Any:
@@ -302,7 +304,9 @@ class _OverlayView(DatabaseView):
         # The view runs one scan at a time, so a scan that a failed statement has left would block the next statement.
         return self._cleanup.enter_context(contextlib.closing(self._overlay_batches(batches, new_records)))
 
-    def _overlay_batches(self, batches: Iterator[list[RawRecord]], new_records: list[RawRecord]) -> Generator[list[RawRecord]]:
+    def _overlay_batches(
+        self, batches: Iterator[list[RawRecord]], new_records: list[RawRecord]
+    ) -> Generator[list[RawRecord]]:
         try:
             for batch in batches:
                 yield self._overlay_records(batch)

@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 from quiesce.errors import InvalidRequest, UnfitValue
 from quiesce.records import RID, Document
 from quiesce.sql.formatting import format_expression, get_column_name
-from quiesce.sql.rows import ITEM_BYTES, RecordRow, SqlRow, SizeMeter
+from quiesce.sql.rows import ITEM_BYTES, RecordRow, SizeMeter, SqlRow
 from quiesce.sql.syntax import (
     BUILTIN_VARIABLES,
     CURRENT,

@@ -264,7 +264,9 @@ def _read_old_records(source: SnapshotDatabase, ids: list[RID]) -> Iterator[list
         for page, page_ids in groupby(sorted(ids), lambda rid: (rid.cluster, rid.position // PAGE_POSITIONS))
     )
     for batch in batch_items(pages, lambda page: source.estimate_page_bytes(page[0])):
-        yield list(map(RawRecord.from_proto, source.get_records(rid.parts for _, page_ids in batch for rid in page_ids)))
+        yield list(
+            map(RawRecord.from_proto, source.get_records(rid.parts for _, page_ids in batch for rid in page_ids))
+        )
 
 
 def _add_tasks(sheet: Worksheet, rules: PlanRules, drops: dict[int, str], attempt: RecoveryAttempt) -> None:

@@ -136,7 +136,9 @@ class RecoveryProcesses:
             QuiesceError: the snapshot cannot be pinned, or the directory cannot be created.
         """
         async with self._hold_source(job) as source, contextlib.AsyncExitStack() as resources:
-            task = RecoveryTask(self._cluster, source, job.SerializeToString(), None if document is None else document.parts)
+            task = RecoveryTask(
+                self._cluster, source, job.SerializeToString(), None if document is None else document.parts
+            )
             directory, deadline_s = resources.enter_context(self._scratch.allocate()), time.monotonic() + RECOVERY_S
             try:
                 child = await resources.enter_async_context(

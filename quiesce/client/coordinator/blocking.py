@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
-import functools
-import inspect
-import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator, Sequence
-from contextlib import AbstractContextManager
-from contextvars import Context
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Concatenate, TypeVar
 
-from quiesce.client.admin import AsyncAdmin, AsyncAuditLog, AsyncUsers
-from quiesce.client.blocking import AsyncClientT_co, Blocking, BlockingClient, Parameters, _copy_signature, make_blocking_iterator, make_blocking_method
-from quiesce.client.calls import ATTEMPT_TIMEOUT_S
-from quiesce.client.client import AsyncClient
+from quiesce.client.blocking import (
+    AsyncClientT_co,
+    Blocking,
+    BlockingClient,
+    Parameters,
+    _copy_signature,
+    make_blocking_iterator,
+    make_blocking_method,
+)
 from quiesce.client.coordinator.client import AsyncCoordinator
 from quiesce.client.coordinator.jobs import AsyncJobClient, AsyncJobHandle
 from quiesce.client.coordinator.recoveries import AsyncRecoveries
@@ -29,18 +28,9 @@ from quiesce.client.coordinator.services import (
     AsyncStandby,
 )
 from quiesce.client.coordinator.snapshot_records import AsyncSnapshotRecords, ServedDatabase
-from quiesce.client.record_change import ChangeFunction, RecordChange
-from quiesce.client.results import AsyncScan, Scan
-from quiesce.records import RID, Record
-from quiesce.rpc.credentials import Credentials, TokenSource
+from quiesce.rpc.credentials import TokenSource
 
 if TYPE_CHECKING:
-    from quiesce.client.transactions import Transaction
-    from quiesce.sql.database_access import DatabaseView
-    from quiesce.sql.execution import CommandResult, WriteStatement
-    from quiesce.sql.rows import Row
-    from quiesce.sql.scripts import ScriptSession
-    from quiesce.sql.syntax import Select
     from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 
@@ -225,5 +215,3 @@ class OrientDbFiles(Blocking[AsyncOrientDbFiles]):
 
     import_file = make_blocking_method(AsyncOrientDbFiles.import_file)
     export = make_blocking_iterator(AsyncOrientDbFiles.export)
-
-

@@ -15,7 +15,7 @@ from quiesce.sql.expressions.conversion import get_type, is_number, to_hashable,
 from quiesce.sql.expressions.functions import cast_value
 from quiesce.sql.expressions.operators import apply_arithmetic, compute_average
 from quiesce.sql.expressions.values import ORDER_KEYS, compare_values, get_wider_type, list_values
-from quiesce.sql.rows import SqlRow, SizeMeter
+from quiesce.sql.rows import SizeMeter, SqlRow
 from quiesce.sql.syntax import Expression, Field, FunctionCall, Star, replace_subexpressions, walk_expression
 from quiesce.unicode import to_lower_case
 

@@ -10,9 +10,9 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
-from quiesce.records.types import is_string
 from quiesce.errors import UnfitValue
 from quiesce.records import EmbeddedSet
+from quiesce.records.types import is_string
 from quiesce.sql.expressions.conversion import ValueType, get_type, is_collection, list_items, to_hashable, to_text
 from quiesce.sql.expressions.values import is_multi_value, list_values
 

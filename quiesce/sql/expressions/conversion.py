@@ -17,10 +17,10 @@ from enum import StrEnum
 from itertools import product
 from typing import Any, TypeAlias
 
-from quiesce.records.types import is_string
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, Instant, Long, Short
 from quiesce.records.encoding import EPOCH, MILLISECOND
+from quiesce.records.types import is_string
 from quiesce.sql.times import MONTH_NAMES, WEEKDAY_NAMES, attach_time_zone
 from quiesce.unicode import to_lower_case
 

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from typing import Any, TypeAlias
 
-from quiesce.records.types import is_string
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, Long
 from quiesce.records.schema import Schema
+from quiesce.records.types import is_string
 from quiesce.sql import syntax
 from quiesce.sql.expressions.conversion import (
     ValueType,
@@ -35,7 +35,7 @@ from quiesce.sql.expressions.operators import (
     negate_number,
 )
 from quiesce.sql.expressions.patterns import RegexMatcher
-from quiesce.sql.rows import ComputedRow, RecordRow, SqlRow, SizeMeter
+from quiesce.sql.rows import ComputedRow, RecordRow, SizeMeter, SqlRow
 from quiesce.sql.times import localize_times
 from quiesce.unicode import to_lower_case
 

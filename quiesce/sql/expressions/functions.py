@@ -9,10 +9,10 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
-from quiesce.records.types import is_string
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records import EmbeddedSet, Float
 from quiesce.records.schema import load_time_zone
+from quiesce.records.types import is_string
 from quiesce.sql.expressions import collection_functions
 from quiesce.sql.expressions.conversion import (
     JAVA_WHITESPACE,

@@ -16,7 +16,7 @@ from quiesce.limits import BATCH_BYTES
 from quiesce.records import RID, Document, LinkBag, LinkList, LinkSet
 from quiesce.records.schema import Schema
 from quiesce.sql.database_access import DatabaseView
-from quiesce.sql.expressions.conversion import is_collection
+from quiesce.sql.expressions.conversion import is_collection, list_items
 from quiesce.sql.expressions.link_cache import LinkCache
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import ITEM_BYTES, RecordRow, check_computed_size
@@ -119,7 +119,7 @@ def _make_endpoints_function(directions: Sequence[str]) -> GraphFunction:
 def _list_links(value: Any) -> list[RID]:
     if isinstance(value, RID):
         return [value]
-    return [item for item in value if isinstance(item, RID)] if is_collection(value) else []
+    return [item for item in list_items(value) if isinstance(item, RID)] if is_collection(value) else []
 
 
 GRAPH_FUNCTIONS: dict[str, GraphFunction] = {

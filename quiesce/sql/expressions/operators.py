@@ -13,9 +13,9 @@ from datetime import tzinfo
 from decimal import ROUND_HALF_UP, Context, Decimal
 from typing import Any
 
-from quiesce.records.types import is_string
 from quiesce.errors import UnfitValue
 from quiesce.records import Float, Long
+from quiesce.records.types import is_string
 from quiesce.sql.expressions.conversion import (
     INTEGER_TYPES,
     TIME_TYPES,
@@ -290,9 +290,7 @@ COMPARISONS: dict[Comparator, Callable[[Any, Any], bool]] = {
     Comparator.CONTAINS: _contains_item,
     Comparator.CONTAINS_ALL: _make_items_test(all),
     Comparator.CONTAINS_ANY: _make_items_test(any),
-    Comparator.CONTAINS_KEY: lambda value, key: (
-        get_type(value) is ValueType.MAP and is_string(key) and key in value
-    ),
+    Comparator.CONTAINS_KEY: lambda value, key: get_type(value) is ValueType.MAP and is_string(key) and key in value,
     Comparator.CONTAINS_VALUE: lambda value, operand: (
         get_type(value) is ValueType.MAP and any(are_same(item, operand) for item in value.values())
     ),

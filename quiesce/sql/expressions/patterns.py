@@ -6,10 +6,10 @@ import re
 from collections.abc import Callable
 from functools import lru_cache
 
-from quiesce.records.types import is_string
 from quiesce import reasons
 from quiesce.errors import UnfitValue
 from quiesce.limits import PATTERN_STEPS
+from quiesce.records.types import is_string
 from quiesce.unicode import format_short_repr, to_lower_case
 
 _MAX_LIKE_CHARACTERS = 4_096

@@ -8,9 +8,9 @@ from datetime import UTC, datetime
 from decimal import ROUND_HALF_UP, Context, Decimal
 from typing import Any
 
-from quiesce.records.types import is_string
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records.schema import load_time_zone
+from quiesce.records.types import is_string
 from quiesce.sql.expressions.conversion import (
     INTEGER_TYPES,
     TIME_TYPES,

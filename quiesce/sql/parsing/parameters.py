@@ -8,7 +8,7 @@ from decimal import Decimal
 from typing import Any
 
 from quiesce import reasons
-from quiesce.records import RID, Document, EmbeddedSet, LinkBag, LinkList, LinkMap, LinkSet
+from quiesce.records import Document, EmbeddedSet, LinkBag, LinkList, LinkMap, LinkSet
 from quiesce.records.normalization import NAIVE_TIME_REMEDY, normalize_value
 from quiesce.sql.expressions.conversion import is_collection
 from quiesce.sql.syntax import Expression, ListLiteral, Literal
@@ -84,7 +84,9 @@ def _normalize_value(parameter: str, value: Any) -> Any:
         return value
     field_type: Any = type(value) if isinstance(value, _COLLECTIONS) else None
     if isinstance(value, dict):
-        return (field_type or dict)((normalize_value(key), _normalize_value(parameter, item)) for key, item in value.items())
+        return (field_type or dict)(
+            (normalize_value(key), _normalize_value(parameter, item)) for key, item in value.items()
+        )
     if is_collection(value):
         builtin_type = set if isinstance(value, set | frozenset) else list
         return (field_type or builtin_type)(_normalize_value(parameter, item) for item in value)

@@ -11,11 +11,10 @@ from typing import Any, TypeVar, cast
 
 from lark import ParseTree, Token
 
-from quiesce.records.types import is_string
 from quiesce import reasons
 from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Long
-from quiesce.records.types import MAX_CLUSTER_ID
+from quiesce.records.types import MAX_CLUSTER_ID, is_string
 from quiesce.sql import syntax
 from quiesce.sql.expressions.conversion import RoundedDouble, parse_double
 from quiesce.sql.expressions.values import to_float32

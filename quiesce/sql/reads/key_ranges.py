@@ -12,7 +12,6 @@ from collections.abc import Iterable, Sequence
 from datetime import UTC
 from typing import Any, NamedTuple
 
-from quiesce.records.types import is_string
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.indexing import (
     AFTER_PREFIX,
@@ -26,6 +25,7 @@ from quiesce.indexing import (
     encode_key,
 )
 from quiesce.records.schema import Schema
+from quiesce.records.types import is_string
 from quiesce.sql.expressions.conversion import (
     INTEGER_TYPES,
     NUMBER_TYPES,

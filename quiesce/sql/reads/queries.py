@@ -52,7 +52,7 @@ from quiesce.sql.reads.planner import (
     UnwoundRows,
     plan_query,
 )
-from quiesce.sql.rows import ComputedRow, RecordRow, SqlRow, SizeMeter
+from quiesce.sql.rows import ComputedRow, RecordRow, SizeMeter, SqlRow
 from quiesce.sql.syntax import (
     DEPTH,
     Expression,
@@ -406,7 +406,9 @@ class QueryExecutor:
             rows = self._add_row_variable(rows, let, context.add_variables(lets[:position]))
         return rows
 
-    def _add_row_variable(self, rows: Iterator[SqlRow], let: QueryVariable, context: EvaluationContext) -> Iterator[SqlRow]:
+    def _add_row_variable(
+        self, rows: Iterator[SqlRow], let: QueryVariable, context: EvaluationContext
+    ) -> Iterator[SqlRow]:
         values: Iterator[tuple[SqlRow, Any]]
         if isinstance(subquery := let.expression, Subquery) and is_correlated(subquery):
             names = {name for name, definition in context.variables.items() if isinstance(definition, Subquery)}

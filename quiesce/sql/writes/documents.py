@@ -6,11 +6,11 @@ import copy
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from quiesce.records.types import is_string
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, LinkBag
 from quiesce.records.schema import Schema
 from quiesce.records.temporary_ids import NO_TARGET
+from quiesce.records.types import is_string
 from quiesce.sql.expressions.conversion import (
     INTEGER_TYPES,
     SCALAR_TYPES,

@@ -9,10 +9,10 @@ from datetime import UTC, date
 from functools import lru_cache
 from typing import Any
 
-from quiesce.records.types import is_string
 from quiesce.errors import QuiesceError, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Document, EmbeddedSet, LinkBag, LinkList, LinkMap, LinkSet
 from quiesce.records.schema import Schema
+from quiesce.records.types import is_string
 from quiesce.sql.expressions.conversion import (
     SCALAR_TYPES,
     RoundedDouble,

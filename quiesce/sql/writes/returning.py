@@ -15,7 +15,7 @@ from quiesce.sql.expressions.evaluation import EvaluationContext
 from quiesce.sql.expressions.link_cache import LinkCache
 from quiesce.sql.reads.queries import MemoryLimits, compile_projections, split_into_batches
 from quiesce.sql.record_writes import RecordWrite
-from quiesce.sql.rows import ComputedRow, RecordRow, SqlRow, SizeMeter
+from quiesce.sql.rows import ComputedRow, RecordRow, SizeMeter, SqlRow
 from quiesce.sql.syntax import Returning, find_subqueries
 
 

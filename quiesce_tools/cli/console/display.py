@@ -5,17 +5,12 @@ The functions for LIST and INFO return the text and the data for JSON.
 
 from __future__ import annotations
 
-import base64
-import math
 from collections.abc import Mapping, Sequence
-from datetime import date, datetime
-from decimal import Decimal
 from typing import Any
 
 import msgspec
 
 from quiesce.errors import InvalidRequest
-from quiesce.records import RID
 from quiesce.records.json_text import to_json_compatible
 from quiesce.records.schema import Schema
 from quiesce.sql.expressions.conversion import is_collection, list_items, to_text

@@ -15,9 +15,9 @@ from decimal import Decimal
 from itertools import combinations, permutations, product
 from typing import Any, TypeAlias
 
-from quiesce.records.types import is_string
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Document, Float, LinkBag
+from quiesce.records.types import is_string
 from quiesce.sql.expressions.aggregates import is_aggregate
 from quiesce.sql.expressions.collection_functions import build_intersection
 from quiesce.sql.expressions.conversion import (

@@ -9,8 +9,8 @@ from datetime import UTC
 from decimal import Decimal
 from typing import Any, get_args
 
-from quiesce.records.types import is_string
 from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, LinkBag, LinkSet, Long, Record, Short
+from quiesce.records.types import is_string
 from quiesce.sql.expressions.conversion import (
     TIME_TYPES,
     ValueType,

@@ -112,7 +112,13 @@ class SqlDatabase:
         renamed.CopyFrom(definition or self.schema.definition)
         renamed.name = NAME
         messages = (
-            record_pb2.Record(cluster=rid.cluster, position=rid.position, version=record.version, kind=int(record.kind), body=record.body)  # type: ignore[arg-type]
+            record_pb2.Record(
+                cluster=rid.cluster,
+                position=rid.position,
+                version=record.version,
+                kind=int(record.kind),
+                body=record.body,
+            )  # type: ignore[arg-type]
             for rid, record in sorted(records.items())
         )
         self.cluster.drop_database(NAME)
