@@ -186,7 +186,7 @@ async def stream_changes(calls: CallDispatcher, request: WatchRequest) -> AsyncG
 async def stream_events(
     calls: CallDispatcher, request: WatchRequest, *, progress: bool
 ) -> AsyncGenerator[WatchEvent, None]:
-    """Yield the events of a watch, as described in `AsyncClient.watch`."""
+    """Yield the events of a watch, as described in `AsyncDatabase.watch`."""
     async with contextlib.aclosing(stream_raw_events(calls, request)) as events:
         async for event in events:
             if progress or event.change.statement_id:

@@ -136,7 +136,11 @@ class FakeClient:
     def close(self) -> None:
         self.closed = True
 
-    def database(self, name: str) -> Database:
+    @property
+    def raw(self) -> FakeClient:
+        return self
+
+    def get_definition(self, name: str) -> Database:
         if name not in self._databases:
             raise UnknownDatabase(database=name)
         return Database(name=name)
@@ -146,7 +150,7 @@ class FakeClient:
         return Database(name=name)
 
     def drop_database(self, name: str) -> None:
-        self.database(name)
+        self.get_definition(name)
         self._databases.remove(name)
 
     def list_databases(self) -> list[Database]:
@@ -210,7 +214,7 @@ def test_a_drop_that_cannot_tell_the_clusters_apart_drops_nothing(
     def gone(_: str) -> Database:
         raise NoLeader
 
-    monkeypatch.setattr(console.session.client, "database", gone)
+    monkeypatch.setattr(console.session.client, "get_definition", gone)
     with pytest.raises(NoLeader):
         console.run("DROP DATABASE remote:there:2/shop")
     assert FakeClient.clusters == {"here:1": {"shop"}, "there:2": {"shop"}}
