@@ -15,6 +15,7 @@ import structlog
 
 from quiesce import reasons, records
 from quiesce.client import AsyncClient
+from quiesce.client.raw import unpack_records
 from quiesce.errors import (
     DuplicateKey,
     InvalidSchemaChange,
@@ -211,7 +212,8 @@ class DocumentStore(Generic[Value]):
 
     async def _read_records(self) -> list[RawRecord]:
         try:
-            return [record async for record in self._client.database(SYSTEM).scan(class_name=self._class.name)]
+            batches = self._client.raw.scan_packed(SYSTEM, class_name=self._class.name)
+            return [record async for batch in batches for record in unpack_records(batch)]
         except (UnknownDatabase, UnknownClass):
             return []
 

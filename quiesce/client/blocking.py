@@ -19,15 +19,14 @@ from quiesce.client.database import AsyncDatabase
 from quiesce.client.raw import AsyncRawClient
 from quiesce.client.record_change import ChangeFunction, RecordChange
 from quiesce.client.results import AsyncScan, Scan
-from quiesce.records import RID, Record
+from quiesce.records import RID, CommandResult, Record, Row
 from quiesce.records.arguments import Duration, SqlParameters
 from quiesce.rpc.credentials import Credentials, TokenSource
 
 if TYPE_CHECKING:
     from quiesce.client.sql.transactions import Transaction
     from quiesce.sql.database_access import DatabaseView
-    from quiesce.sql.execution import CommandResult, WriteStatement
-    from quiesce.sql.rows import Row
+    from quiesce.sql.execution import WriteStatement
     from quiesce.sql.scripts import ScriptSession
     from quiesce.sql.syntax import Select
 
@@ -348,7 +347,7 @@ class Database(Blocking[AsyncDatabase]):
     drop_class = make_blocking_method(AsyncDatabase.drop_class)
     drop_index = make_blocking_method(AsyncDatabase.drop_index)
 
-    def change(self, rid: RID, function: ChangeFunction, *, timeout: Duration | None = None) -> Record:
+    def change(self, rid: RID | str, function: ChangeFunction, *, timeout: Duration | None = None) -> Record:
         """Change a record with a function."""
         change = RecordChange(self._async_client, rid, function, self._raw.resolve_timeout(timeout))
         while change.record is None:
@@ -361,14 +360,18 @@ class Database(Blocking[AsyncDatabase]):
         """Run a SELECT, and yield its rows."""
         # The SQL engine takes long to import.
         from quiesce.client.sql.statements import execute_query, split_parameters
+        from quiesce.sql.public_results import convert_rows
 
-        return execute_query(self._raw, self._thread, self.name, statement, *split_parameters(parameters))
+        return convert_rows(execute_query(self._raw, self._thread, self.name, statement, *split_parameters(parameters)))
 
     def command(self, statement: str | WriteStatement, parameters: SqlParameters | None = None) -> CommandResult:
         """Run a statement that changes something."""
         from quiesce.client.sql.statements import execute_command, split_parameters
+        from quiesce.sql.public_results import convert_result
 
-        return execute_command(self._raw, self._thread, self.name, statement, *split_parameters(parameters))
+        return convert_result(
+            execute_command(self._raw, self._thread, self.name, statement, *split_parameters(parameters))
+        )
 
     def transaction(self) -> Transaction:
         """Return a transaction, for `with`."""
@@ -386,6 +389,8 @@ class RawClient(Blocking[AsyncRawClient]):
     publish_database = make_blocking_method(AsyncRawClient.publish_database)
     write = make_blocking_method(AsyncRawClient.write)
     alter_schema = make_blocking_method(AsyncRawClient.alter_schema)
+    get = make_blocking_method(AsyncRawClient.get)
+    watch = make_blocking_iterator(AsyncRawClient.watch)
     scan_packed = make_blocking_iterator(AsyncRawClient.scan_packed)
     scan_index = make_blocking_iterator(AsyncRawClient.scan_index)
 

@@ -12,7 +12,7 @@ from quiesce.client.record_change import ChangeFunction, RecordChange
 from quiesce.client.results import AsyncScan, GetResult, LookupResult, WriteResult
 from quiesce.client.watch import WatchEvent, build_watch_request, stream_events
 from quiesce.limits import MESSAGE_BYTES
-from quiesce.records import RID, Record, arguments, encode_key
+from quiesce.records import RID, CommandResult, Record, Row, arguments, encode_key
 from quiesce.records.arguments import Duration, SqlParameters
 from quiesce.records.changes import WatchToken
 from quiesce.rpc.method import Idempotency
@@ -22,8 +22,7 @@ from quiesce.v1.record_pb2 import Operation
 
 if TYPE_CHECKING:
     from quiesce.client.sql.transactions import AsyncTransaction
-    from quiesce.sql.execution import CommandResult, WriteStatement
-    from quiesce.sql.rows import Row
+    from quiesce.sql.execution import WriteStatement
     from quiesce.sql.syntax import Select
 
 
@@ -41,7 +40,7 @@ class AsyncDatabase:
 
     async def get(
         self,
-        ids: Iterable[RID],
+        ids: Iterable[RID | str],
         *,
         stale: bool = False,
         min_index: int = 0,
@@ -56,24 +55,9 @@ class AsyncDatabase:
                 another read.
             timeout: the time for this call (default: the client's timeout).
         """
-        request = arguments.build_message(
-            record_pb2.GetRequest,
-            database=self.name,
-            ids=[
-                arguments.check_record_id(f"ids[{index}]", rid).to_proto()
-                for index, rid in enumerate(arguments.check_list("ids", ids, "RIDs"))
-            ],
-            consistency=to_read_consistency(stale),
-            min_index=min_index,
-            max_response_bytes=MESSAGE_BYTES,
-        )
-        attempts = self._raw.calls.new_retry_state(
-            "the read", Idempotency.READ_ONLY, self._raw.resolve_timeout(timeout)
-        )
-        if not stale:
-            await self._raw.writes.wait_until_settled(attempts)
-        response = await self._raw.calls.call_with_retries(lambda node: node.get, request, attempts)
-        return GetResult(response.index, map(Record.from_proto, response.records))
+        timeout_s = self._raw.resolve_timeout(timeout)
+        response = await self._raw.get(self.name, ids, stale=stale, min_index=min_index, timeout_s=timeout_s)
+        return GetResult.from_records(response.index, map(Record.from_proto, response.records))
 
     async def lookup(
         self,
@@ -117,7 +101,7 @@ class AsyncDatabase:
         if not stale:
             await self._raw.writes.wait_until_settled(attempts)
         response = await self._raw.calls.call_with_retries(lambda node: node.lookup, request, attempts)
-        return LookupResult(response)
+        return LookupResult.from_proto(response)
 
     def scan(
         self,
@@ -126,7 +110,7 @@ class AsyncDatabase:
         cluster: int | None = None,
         stale: bool = False,
         min_index: int = 0,
-        after: RID | None = None,
+        after: RID | str | None = None,
         limit: int = 0,
         resume: bool = False,
         timeout: Duration | None = None,
@@ -184,7 +168,7 @@ class AsyncDatabase:
         """
         return await self._raw.write(self.name, operations, timeout_s=self._raw.resolve_timeout(timeout))
 
-    async def change(self, rid: RID, function: ChangeFunction, *, timeout: Duration | None = None) -> Record:
+    async def change(self, rid: RID | str, function: ChangeFunction, *, timeout: Duration | None = None) -> Record:
         """Change a record with a function, without losing the changes of other clients.
 
         The function gets the fields of the record as a dict, and returns all new fields. If another client changes the
@@ -254,11 +238,14 @@ class AsyncDatabase:
         """
         # The SQL engine takes long to import.
         from quiesce.client.sql.statements import StatementThread, execute_query, split_parameters
+        from quiesce.sql.public_results import convert_rows
 
         thread = StatementThread()
         async with contextlib.aclosing(
             thread.stream_rows(
-                lambda: execute_query(self._raw, thread, self.name, statement, *split_parameters(parameters))
+                lambda: convert_rows(
+                    execute_query(self._raw, thread, self.name, statement, *split_parameters(parameters))
+                )
             )
         ) as rows:
             async for row in rows:
@@ -276,10 +263,13 @@ class AsyncDatabase:
             OutcomeUnknown: it may or may not have been applied.
         """
         from quiesce.client.sql.statements import StatementThread, execute_command, split_parameters
+        from quiesce.sql.public_results import convert_result
 
         thread = StatementThread()
         return await thread.run_statement(
-            lambda: execute_command(self._raw, thread, self.name, statement, *split_parameters(parameters))
+            lambda: convert_result(
+                execute_command(self._raw, thread, self.name, statement, *split_parameters(parameters))
+            )
         )
 
     def transaction(self) -> AsyncTransaction:

@@ -6,13 +6,14 @@ import asyncio
 import contextlib
 import time
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from quiesce import reasons
 from quiesce.client import schema
 from quiesce.client.calls import LOST_ATTEMPT, CallDispatcher, fetch_pages
 from quiesce.client.results import WriteResult, scan_batches
+from quiesce.client.watch import RawWatchEvent, build_watch_request, stream_raw_events
 from quiesce.client.writes import SessionWriter, check_batch
 from quiesce.errors import (
     FailedAfterChange,
@@ -22,7 +23,7 @@ from quiesce.errors import (
     wrap_errors_after_change,
 )
 from quiesce.limits import MESSAGE_BYTES
-from quiesce.records import RID, arguments
+from quiesce.records import RID, RawRecord, arguments
 from quiesce.records.arguments import Duration
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency
@@ -133,6 +134,36 @@ class AsyncRawClient:
             )
         )
 
+    async def get(
+        self,
+        database: str,
+        ids: Iterable[RID | str],
+        *,
+        stale: bool = False,
+        min_index: int = 0,
+        timeout_s: float | None = None,
+    ) -> record_pb2.GetResponse:
+        """Read records without decoding them. `AsyncDatabase.get` has the arguments."""
+        request = arguments.build_message(
+            record_pb2.GetRequest,
+            database=arguments.check_database_name(database),
+            ids=[
+                arguments.check_record_id(f"ids[{index}]", rid).to_proto()
+                for index, rid in enumerate(arguments.check_list("ids", ids, "RIDs"))
+            ],
+            consistency=to_read_consistency(stale),
+            min_index=min_index,
+            max_response_bytes=MESSAGE_BYTES,
+        )
+        attempts = self.calls.new_retry_state("the read", Idempotency.READ_ONLY, timeout_s)
+        if not stale:
+            await self.writes.wait_until_settled(attempts)
+        return await self.calls.call_with_retries(lambda node: node.get, request, attempts)
+
+    def watch(self, database: str, *, after: str | None = None) -> AsyncGenerator[RawWatchEvent, None]:
+        """Follow the changes of a database, with reports of progress, without decoding their records."""
+        return stream_raw_events(self.calls, build_watch_request(arguments.check_database_name(database), after))
+
     def scan_packed(
         self,
         database: str,
@@ -141,7 +172,7 @@ class AsyncRawClient:
         cluster: int | None = None,
         stale: bool = False,
         min_index: int = 0,
-        after: RID | None = None,
+        after: RID | str | None = None,
         limit: int = 0,
         resume: bool = False,
         timeout_s: float | None = None,
@@ -304,6 +335,11 @@ class AsyncRawClient:
                 detail = f"index `{min(dropped_names)}` was dropped while it was being built"
                 raise InvalidSchemaChange(database=database.name, detail=detail)
         return database
+
+
+def unpack_records(batch: bytes) -> Iterator[RawRecord]:
+    """Return the records in a batch of `scan_packed`, without decoding them."""
+    return map(RawRecord.from_proto, record_pb2.ScanResponse.FromString(batch).records)
 
 
 def to_read_consistency(stale: bool) -> record_pb2.ReadConsistency.ValueType:

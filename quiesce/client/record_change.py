@@ -9,6 +9,7 @@ from typing import Any, Protocol, TypeAlias
 from quiesce.client.results import GetResult, WriteResult
 from quiesce.errors import InvalidRequest, NotApplied, OutcomeUnknown, QuiesceError, StaleVersion, UnknownRecord
 from quiesce.records import RID, Document, Record, arguments, encode_document, update
+from quiesce.records.record import remove_assigned_keys
 from quiesce.v1.record_pb2 import Operation
 
 # Returns the new fields of a record, or None if the record must stay as it is.
@@ -34,7 +35,7 @@ class RecordChange:
     The function is called by the caller, because a blocking client calls it in another thread than its own requests.
     """
 
-    def __init__(self, database: RecordAccess, rid: RID, function: ChangeFunction, timeout_s: float) -> None:
+    def __init__(self, database: RecordAccess, rid: RID | str, function: ChangeFunction, timeout_s: float) -> None:
         if not callable(function):
             raise arguments.build_argument_error("function", _FUNCTION_HINT, function)
         self.function = function
@@ -95,7 +96,7 @@ class RecordChange:
             )
         if "@class" in self._base_record:
             new_fields = {"@class": self._base_record["@class"], **new_fields}
-        body = encode_document(new_fields, where=str(self._rid))
+        body = encode_document(remove_assigned_keys(new_fields), where=str(self._rid))
         if body == old_body:
             self.record = self._base_record
             return
@@ -105,7 +106,7 @@ class RecordChange:
         except (StaleVersion, OutcomeUnknown) as error:
             self._failure = error
         else:
-            self.record = Record(self._rid, written.version, self._base_record.kind, body)
+            self.record = Record.from_body(self._rid, written.version, self._base_record.kind, body)
 
     def _check_remaining_s(self) -> float:
         remaining_s = self._deadline_s - time.monotonic()

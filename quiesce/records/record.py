@@ -136,7 +136,7 @@ class Record(Row):
         """Decode a stored record. Raises InvalidDocument."""
         fields = {"value": body} if kind is RecordKind.BLOB else decode_document(body, where=rid)
         record = cls.from_fields(rid, version, kind, fields)
-        record._body = body
+        record._body = body  # noqa: SLF001  its own class
         return record
 
     @classmethod

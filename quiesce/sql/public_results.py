@@ -31,10 +31,12 @@ def convert_rows(rows: Generator[SqlRow]) -> Generator[Row]:
 
 def convert_result(result: StatementResult) -> CommandResult:
     """Return the result of a statement or a script."""
+    # A new record that is also among the rows stays one object, because a commit gives it its final id in place.
+    records: dict[SqlRow, Record] = {row: convert_record(row) for row in result.records if isinstance(row, RecordRow)}
     return CommandResult(
         count=result.count,
-        records=[convert_record(row) for row in result.records if isinstance(row, RecordRow)],
-        rows=[convert_row(row) for row in result.rows],
+        records=list(records.values()),
+        rows=[records.get(row) or convert_row(row) for row in result.rows],
         schema_changed=result.database is not None,
         batches=result.batches,
         statement_ids=list(result.statement_ids),

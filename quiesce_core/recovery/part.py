@@ -157,7 +157,7 @@ class PartRecovery:
                 async for event in events:
                     self._attempt.report_progress("select")
                     # A user who undoes the unfinished run, and then repeats it, wants its records back.
-                    self._sheet.add_later_writes(() if is_undo(event.statement_id) else event.records)
+                    self._sheet.add_later_writes(() if is_undo(event.change.statement_id) else event.records)
         selector = PartSelector(source, self._live, self._sheet, self.rules, self._attempt)
         await selector.select_records(self._request.selection)
         await selector.add_related_records(self._request.selection.with_links)

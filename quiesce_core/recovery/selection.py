@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator, Iterator
 from typing import TypeVar
 
 from quiesce import reasons
+from quiesce.client.raw import unpack_records
 from quiesce.errors import InvalidRequest
 from quiesce.records import RID, RawRecord
 from quiesce.records.point_database import PointDatabase
@@ -173,12 +174,13 @@ class PartSelector:
         for cluster in sorted(self._graph.edge_labels.keys() & live.clusters.keys()) if clusters else ():
             old_end = self._schema.clusters[cluster].next_position if cluster in self._schema.clusters else 0
             after = RID(cluster, old_end - 1) if old_end else None
-            scan = self._live.client.database(live.name).scan(cluster=cluster, after=after, resume=True)
+            scan = self._live.client.raw.scan_packed(live.name, cluster=cluster, after=after, resume=True)
             async with contextlib.aclosing(scan):
-                async for edge in scan:
+                async for batch in scan:
                     self._attempt.report_progress("select")
                     self._sheet.add_link_tasks(
                         LinkTask(end, f"{direction}_{self._graph.edge_labels[cluster]}", edge.rid, 1)
+                        for edge in unpack_records(batch)
                         for direction, end in self._graph.find_ends(edge).items()
                         if end.cluster in clusters
                         and is_record_id(end)

@@ -18,7 +18,7 @@ from itertools import groupby
 from typing import Any, TypeVar
 
 from quiesce import reasons
-from quiesce.client import WatchedRecord
+from quiesce.client.watch import RawWatchedRecord
 from quiesce.limits import RECOVERY_STEP_BYTES, RECOVERY_STEP_RECORDS
 from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.text import format_size
@@ -140,7 +140,7 @@ class Worksheet:
 
     # --- the writes since an unfinished recovery began
 
-    def add_later_writes(self, writes: Iterable[WatchedRecord]) -> None:
+    def add_later_writes(self, writes: Iterable[RawWatchedRecord]) -> None:
         """Add writes, in the order of the log."""
         for write in writes:
             old_version = write.record.version - 1 if write.record is not None and write.action == "update" else None

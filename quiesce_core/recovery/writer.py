@@ -14,7 +14,8 @@ from collections.abc import AsyncGenerator, Iterable, Sequence
 from itertools import chain
 
 from quiesce import reasons
-from quiesce.client import AsyncClient, WatchEvent
+from quiesce.client import AsyncClient
+from quiesce.client.watch import RawWatchEvent
 from quiesce.errors import (
     BatchTooLarge,
     ChangesTrimmed,
@@ -31,7 +32,7 @@ from quiesce.errors import (
 )
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, RECOVERY_STEP_RECORDS
 from quiesce.records import RID, RawRecord, RecordKind, delete, expect
-from quiesce.records.changes import ChangePosition
+from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1 import record_pb2
 from quiesce.v1.recovery_pb2 import ON_CONFLICT_OVERWRITE, RECORD_ACTION_CONFLICT, RECORD_ACTION_RELINK
 from quiesce_core.base.failpoints import hit_failpoint
@@ -98,14 +99,14 @@ class LiveDatabase:
         while chunks:
             chunk = chunks.pop()
             try:
-                records = await self.client.database(self.schema.name).get(chunk)
+                response = await self.client.raw.get(self.schema.name, chunk)
             except ReadTooLarge:
                 chunks += (chunk[: len(chunk) // 2], chunk[len(chunk) // 2 :])
             else:
-                versions = (record.version for record in records.values())
+                versions = (record.version for record in response.records)
                 self.highest_read_version = max([self.highest_read_version, *versions])
-                self.last_read_index = records.log_index
-                yield records
+                self.last_read_index = response.index
+                yield {record.rid: record for record in map(RawRecord.from_proto, response.records)}
 
     async def find_missing(self, ids: Iterable[RID]) -> set[RID]:
         """Return the ids without a record."""
@@ -114,15 +115,13 @@ class LiveDatabase:
             missing.difference_update(records)
         return missing
 
-    async def read_events(self, after_index: int) -> AsyncGenerator[WatchEvent]:
+    async def read_events(self, after_index: int) -> AsyncGenerator[RawWatchEvent]:
         """Yield the transactions from a log index up to now, as far as the change log has them."""
         with suppress_errors(reasons.change_log_off, ChangesTrimmed):
-            async with contextlib.aclosing(self.client.database(self.schema.name).watch(progress=True)) as events:
+            async with contextlib.aclosing(self.client.raw.watch(self.schema.name)) as events:
                 end = (await anext(events)).token
-            after = end._replace(position=ChangePosition(after_index))
-            async with contextlib.aclosing(
-                self.client.database(self.schema.name).watch(after=after, progress=True)
-            ) as events:
+            after = WatchToken(end.cluster_id, ChangePosition(after_index))
+            async with contextlib.aclosing(self.client.raw.watch(self.schema.name, after=after)) as events:
                 async for event in events:
                     yield event
                     if event.token.position >= end.position:

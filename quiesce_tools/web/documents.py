@@ -19,7 +19,7 @@ from starlette.responses import Response
 
 from quiesce.client.sql.statements import ClientDatabase, StatementThread, execute_command
 from quiesce.errors import InvalidRequest, StaleVersion, StatementNotSupported, UnknownClass, UnknownRecord
-from quiesce.records import RID, Document
+from quiesce.records import RID, Document, RawRecord
 from quiesce.records.schema import Schema
 from quiesce.records.temporary_ids import find_temporary_links
 from quiesce.sql.database_access import DatabaseAccess
@@ -136,7 +136,8 @@ async def _read_record(request: WebRequest, rid: RID, expected_version: int | No
         StaleVersion: it does not have the expected version.
     """
     session = request.session
-    record = (await session.client.database(session.database).get([rid])).get(rid)
+    response = await session.client.raw.get(session.database, [rid])
+    record = next(map(RawRecord.from_proto, response.records), None)
     if record is None:
         raise UnknownRecord(rid=rid, database=session.database)
     if expected_version is not None and record.version != expected_version:

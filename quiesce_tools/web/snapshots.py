@@ -21,7 +21,7 @@ from quiesce.limits import HTTP_STATEMENT_S, STATUS_DIFFERENCES, STATUS_REQUEST_
 from quiesce.records import RID, RawRecord
 from quiesce.records.changes import ChangePosition
 from quiesce.records.schema import Schema
-from quiesce.sql.point_queries import PointView
+from quiesce.sql.point_queries import PointView, query_point_database
 from quiesce.sql.rows import SqlRow
 from quiesce.sql.syntax import Select
 from quiesce.text import format_amount
@@ -123,7 +123,7 @@ class SnapshotExecution(StatementExecution):
         self._view = PointView(self._database)
 
     def _execute_select(self, select: Select) -> Iterator[SqlRow]:
-        return self._database.query(select)
+        return query_point_database(self._database, select)
 
     def _fetch_schema(self) -> Schema:
         return self._view.schema

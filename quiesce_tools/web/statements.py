@@ -194,7 +194,8 @@ class StatementExecution:
         return {record.rid: RecordRow.from_record(record, schema.time_zone) for record in records}
 
     def _get_records(self, rids: Sequence[RID]) -> Iterable[RawRecord]:
-        return self._thread.run(self._session.client.database(self._session.database).get(rids)).values()
+        response = self._thread.run(self._session.client.raw.get(self._session.database, rids))
+        return map(RawRecord.from_proto, response.records)
 
     # --- the rows
 

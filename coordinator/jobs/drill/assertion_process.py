@@ -18,7 +18,7 @@ from quiesce_core.daemon.children import ChildProgram
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 
 if TYPE_CHECKING:
-    from quiesce.sql.rows import Row
+    from quiesce.records import Row
 
 ASSERTION_CHECK = ChildProgram(
     "assertions", f"{__name__}:check_assertions", str, ASSERTION_MEMORY_BYTES, may_quote_records=True
@@ -35,7 +35,7 @@ class AssertionTask(msgspec.Struct, frozen=True):
 def _judge_rows(rows: Iterable[Row]) -> str:
     problem = "it returns no row"
     for row in rows:
-        values = [value for _, value in row.items()]
+        values = [value for name, value in row.items() if name not in ("@rid", "@version", "@class")]
         if not values or not all(isinstance(value, bool) for value in values):
             return "it returns other values than true and false. An example is `SELECT count(*) > 0 FROM V`"
         if not all(values):

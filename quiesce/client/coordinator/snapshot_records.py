@@ -16,7 +16,7 @@ from quiesce.client.calls import fetch_pages
 from quiesce.client.coordinator.calls import ServiceClient
 from quiesce.errors import InvalidRequest, QuiesceError, ReadTooLarge
 from quiesce.limits import MESSAGE_BYTES
-from quiesce.records import RID, arguments
+from quiesce.records import RID, Row, arguments
 from quiesce.records.arguments import SqlParameters
 from quiesce.records.point_database import PageSummary
 from quiesce.records.recovery_target import to_target
@@ -28,7 +28,6 @@ from quiesce.v1.history_pb2 import GetHistoryResponse
 
 if TYPE_CHECKING:
     from quiesce.client.sql.statements import CoroutineRunner
-    from quiesce.sql.rows import Row
     from quiesce.sql.syntax import Select
     from quiesce.v1.database_pb2 import Database
     from quiesce.v1.recovery_target_pb2 import RecoveryTarget
@@ -90,7 +89,7 @@ class AsyncSnapshotRecords(ServiceClient):
         self,
         database: str,
         *,
-        record: RID | None = None,
+        record: RID | str | None = None,
         since_ms: int = 0,
         until_ms: int = 0,
         user: str = "",
@@ -197,8 +196,9 @@ class ServedDatabase:
         """Run a SELECT, and yield its rows. AsyncServedDatabase.query describes the errors."""
         from quiesce.client.sql.statements import parse_argument, split_parameters
         from quiesce.sql.point_queries import query_point_database
+        from quiesce.sql.public_results import convert_rows
 
-        return query_point_database(self, parse_argument(statement, *split_parameters(parameters)))
+        return convert_rows(query_point_database(self, parse_argument(statement, *split_parameters(parameters))))
 
     def list_pages(self) -> Sequence[PageSummary]:
         """Return the pages that have records, in the order of their record ids."""

@@ -334,7 +334,7 @@ class ClientDatabase:
     ) -> Sequence[tuple[RID, int]]:
         """Apply all writes exactly once, or none."""
         operations = build_operations(writes)
-        return self._send_change(
+        written = self._send_change(
             self._client.write(
                 self._name,
                 operations,
@@ -344,6 +344,7 @@ class ClientDatabase:
                 statement_continues=continues,
             )
         )
+        return [(record.rid, record.version) for record in written]
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
         """Apply all changes to the schema, or none."""

@@ -18,10 +18,11 @@ from quiesce.client.sql.statements import (
     split_parameters,
 )
 from quiesce.errors import InvalidRequest
-from quiesce.records import RID
+from quiesce.records import RID, CommandResult, Record, Row
 from quiesce.records.arguments import SqlParameters
-from quiesce.sql.execution import CommandResult, WriteStatement
-from quiesce.sql.rows import Row
+from quiesce.sql.execution import StatementResult, WriteStatement
+from quiesce.sql.public_results import convert_result, convert_row
+from quiesce.sql.rows import SqlRow
 from quiesce.sql.scripts import ScriptSession
 from quiesce.sql.syntax import Begin, Commit, Let, Select
 
@@ -44,6 +45,8 @@ class Transaction:
     def __init__(self, client: StatementClient, loop: CoroutineRunner, database: str) -> None:
         self._session = ScriptSession(ClientDatabase(client, loop, database))
         self._lock = threading.Lock()
+        # The engine's row of each new record, and the dict that the caller has got for it.
+        self._new_records: list[tuple[SqlRow, Record]] = []
 
     def __enter__(self) -> Self:
         with self._lock:
@@ -54,6 +57,9 @@ class Transaction:
         with self._lock:
             if error is None and self._session.in_transaction:
                 self._session.execute(Commit())
+                for committed_row, record in self._new_records:
+                    record.clear()
+                    record.update(convert_row(committed_row))
             self._session.close()
 
     def query(self, statement: str | Select, parameters: SqlParameters | None = None) -> Iterator[Row]:
@@ -61,7 +67,7 @@ class Transaction:
         select = parse_argument(statement, *split_parameters(parameters))
         if not isinstance(select, Select):
             raise InvalidRequest(detail="`query` takes a SELECT; use `command` for statements that change something")
-        return iter(self._execute(select).rows)
+        return map(convert_row, self._execute(select).rows)
 
     def command(self, statement: str | WriteStatement, parameters: SqlParameters | None = None) -> CommandResult:
         """Run a statement that changes records, or LET. If it fails, it has no effect, and the transaction continues.
@@ -78,18 +84,22 @@ class Transaction:
                 detail="`command` takes a statement that changes records. Use `query` for a SELECT; the end of the "
                 "block commits"
             )
-        return self._execute(change)
+        result = self._execute(change)
+        converted = convert_result(result)
+        self._new_records += zip(result.records, converted.records, strict=True)
+        return converted
 
     def rollback(self) -> None:
         """Discard all changes, and end the transaction."""
         with self._lock:
             self._session.close()
 
-    def get_final_id(self, rid: RID) -> RID:
+    def get_final_id(self, rid: RID | str) -> RID:
         """After the commit, return the id that has replaced a temporary id. Other ids are returned as they are."""
+        rid = RID(rid)
         return self._session.final_ids.get(rid, rid)
 
-    def _execute(self, statement: Select | WriteStatement | Let) -> CommandResult:
+    def _execute(self, statement: Select | WriteStatement | Let) -> StatementResult:
         with self._lock:
             if not self._session.in_transaction:
                 raise reasons.invalid_transaction(
@@ -138,7 +148,7 @@ class AsyncTransaction:
         """Discard all changes, and end the transaction."""
         await self._run_in_thread(self._transaction.rollback)
 
-    def get_final_id(self, rid: RID) -> RID:
+    def get_final_id(self, rid: RID | str) -> RID:
         """After the commit, return the id that has replaced a temporary id. Other ids are returned as they are."""
         return self._transaction.get_final_id(rid)
 

@@ -6,11 +6,12 @@ records of its class. Blocks and checksums are checked by the shell's `quiesce n
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
 from quiesce import reasons
+from quiesce.client.raw import unpack_records
 from quiesce.errors import InvalidDocument
 from quiesce.records import RID, Document, RawRecord, RecordKind
 from quiesce.records.schema import Schema
@@ -53,7 +54,7 @@ def check_database(session: ConsoleSession, output: Output) -> None:
     schema = session.fetch_schema()
     state = _CheckState()
     output.print_message("Checking records...")
-    for record in session.client.database(session.database_name).scan():
+    for record in _scan_records(session):
         state.records.add([record.rid])
         state.record_count += 1
     state.records.close()
@@ -83,7 +84,7 @@ def _check_links(session: ConsoleSession, schema: Schema, state: _CheckState) ->
     """Check the targets of links. Records can change during the scan, so each missing target is looked up once more."""
     suspect_links: list[tuple[RID, str, RID]] = []
     edges: list[tuple[RID, Document]] = []
-    for record in session.client.database(session.database_name).scan():
+    for record in _scan_records(session):
         if record.kind is RecordKind.BLOB:
             continue
         try:
@@ -123,7 +124,15 @@ def _find_missing_records(session: ConsoleSession, rids: list[RID]) -> set[RID]:
 
 
 def _read_records(session: ConsoleSession, rids: list[RID]) -> Iterator[RawRecord]:
-    return fetch_records(lambda batch: session.client.database(session.database_name).get(batch).values(), rids)
+    def fetch_batch(batch: Iterable[RID]) -> Iterator[RawRecord]:
+        return map(RawRecord.from_proto, session.client.raw.get(session.database_name, batch).records)
+
+    return fetch_records(fetch_batch, rids)
+
+
+def _scan_records(session: ConsoleSession) -> Iterator[RawRecord]:
+    for batch in session.client.raw.scan_packed(session.database_name):
+        yield from unpack_records(batch)
 
 
 def _check_edges(session: ConsoleSession, edges: list[tuple[RID, Document]], state: _CheckState) -> None:

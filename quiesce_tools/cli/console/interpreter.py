@@ -453,7 +453,8 @@ def run_schema_statement(statement: SchemaStatement, session: ConsoleSession, ou
     Raises:
         QuiesceError: the statement failed, and the schema was not changed.
     """
-    changed_database = session.client.database(session.database_name).command(statement).database
+    with contextlib.closing(session.client.raw.open_script_session(session.database_name)) as script:
+        changed_database = script.execute(statement).database
     if changed_database is None:
         output.print_result({"changed": False}, "Nothing to do.")
         return

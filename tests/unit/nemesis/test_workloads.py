@@ -33,7 +33,7 @@ def account(rid, balance):
 
 
 def record(rid, document):
-    return Record(rid, 1, RecordKind.DOCUMENT, encode_document(document))
+    return Record.from_body(rid, 1, RecordKind.DOCUMENT, encode_document(document))
 
 
 def done(bank, number, position=0):
@@ -221,6 +221,6 @@ def test_a_cut_has_exactly_the_transfers_before_it(bank, cut, has_transfer, says
 def test_a_cut_has_the_version_of_a_register_at_its_index(tmp_path, index, version, value, is_valid):
     key = RegisterKey(A, "a", 5, recorder := Recorder(tmp_path / "log"))
     key.changed(9, 2, "b", "writer")
-    stored = Record(A, version, RecordKind.DOCUMENT, encode_document({"value": value})) if version else None
+    stored = Record.from_body(A, version, RecordKind.DOCUMENT, encode_document({"value": value})) if version else None
     key.judge_cut(HistoryCut("point", index, index), stored)
     assert bool(recorder.violations) is not is_valid

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from quiesce.client import WatchedRecord, WatchEvent
+from quiesce.client.watch import RawWatchedRecord, RawWatchEvent
 from quiesce.records import RecordKind
 from quiesce.records.changes import describe_schema_change, format_statement_id
 from quiesce.text import escape_to_single_line, format_rfc3339, format_size, format_time
@@ -35,10 +35,10 @@ def watch_database(output: Output, database: str, after: str | None, limit: int 
     count, token = 0, None
     client = connect_cluster(cluster, LONG_TIMEOUT_S)
     try:
-        for event in client.database(database).watch(after=after, progress=True):
+        for event in client.raw.watch(database, after=after):
             if token is None:
                 output.print_message(f"Watching after {event.token}", token=str(event.token))
-            if not event.is_progress:
+            if event.change.statement_id:
                 _print_event(output, event)
                 count += 1
             token = event.token
@@ -50,21 +50,22 @@ def watch_database(output: Output, database: str, after: str | None, limit: int 
         raise
 
 
-def _print_event(output: Output, event: WatchEvent) -> None:
+def _print_event(output: Output, event: RawWatchEvent) -> None:
     if output.structured:
         output.print_item("change", _event_to_json(event), "")
         return
-    user = f" by {event.user}" if event.user else ""
-    statement = format_statement_id(event.statement_id)
-    lines = [f"{format_time(event.time_ms)} statement {statement}{user}, token {event.token}"]
+    user = f" by {event.change.user}" if event.change.user else ""
+    statement = format_statement_id(event.change.statement_id)
+    lines = [f"{format_time(event.change.time_ms)} statement {statement}{user}, token {event.token}"]
     if event.schema is not None:
-        lines.append(f"  {escape_to_single_line(describe_schema_change(event.schema))}{': scan again' * event.rescan}")
+        advice = ": scan again" if event.schema.rescan else ""
+        lines.append(f"  {escape_to_single_line(describe_schema_change(event.schema))}{advice}")
     is_wide = output.output_format == "wide"
     lines += [f"  {_describe_record(changed, is_wide=is_wide)}" for changed in event.records]
     output.print_text("\n".join(lines))
 
 
-def _describe_record(changed: WatchedRecord, *, is_wide: bool) -> str:
+def _describe_record(changed: RawWatchedRecord, *, is_wide: bool) -> str:
     words = [changed.action, str(changed.rid), changed.class_name]
     if (record := changed.record) is not None:
         is_blob = record.kind is RecordKind.BLOB
@@ -75,22 +76,22 @@ def _describe_record(changed: WatchedRecord, *, is_wide: bool) -> str:
     return escape_to_single_line(" ".join(filter(None, words)))
 
 
-def _event_to_json(event: WatchEvent) -> dict[str, Any]:
+def _event_to_json(event: RawWatchEvent) -> dict[str, Any]:
     return {
         "token": str(event.token),
         "position": str(event.token.position),
-        "time_ms": event.time_ms,
-        "time": format_rfc3339(event.time_ms),
-        "database_id": event.database_id,
-        "user": event.user,
-        "statement_id": format_statement_id(event.statement_id),
+        "time_ms": event.change.time_ms,
+        "time": format_rfc3339(event.change.time_ms),
+        "database_id": event.change.database_id,
+        "user": event.change.user,
+        "statement_id": format_statement_id(event.change.statement_id),
         "records": list(map(_record_to_json, event.records)),
-        "rescan": event.rescan,
+        "rescan": event.change.schema.rescan,
         "schema": event.schema,
     }
 
 
-def _record_to_json(changed: WatchedRecord) -> dict[str, Any]:
+def _record_to_json(changed: RawWatchedRecord) -> dict[str, Any]:
     json_form: dict[str, Any] = {"action": changed.action, "rid": str(changed.rid), "class": changed.class_name or None}
     if (record := changed.record) is None:
         return json_form

@@ -25,7 +25,7 @@ class SingleRecordClient:
     def __init__(self, **fields: object) -> None:
         self.name = "d"
         self.timeout_s = 10.0
-        self.record: Record | None = Record(
+        self.record: Record | None = Record.from_body(
             ADA, 1, RecordKind.DOCUMENT, encode_document({"@class": "Person", **fields})
         )
         self.troubles: list[Trouble] = []
@@ -33,7 +33,7 @@ class SingleRecordClient:
     async def get(self, ids: Iterable[RID], *, timeout: float) -> GetResult:
         assert list(ids) == [ADA]
         assert 0 < timeout <= self.timeout_s
-        return GetResult(1, [] if self.record is None else [self.record])
+        return GetResult.from_records(1, [] if self.record is None else [self.record])
 
     async def write(self, operations: Sequence[Operation], *, timeout: float) -> WriteResult:
         assert 0 < timeout <= self.timeout_s
@@ -47,11 +47,11 @@ class SingleRecordClient:
         self.put(operation.update.body)
         if self.troubles and self.troubles[0] is lose_response:
             self.troubles.pop(0)(self)
-        return WriteResult(2, [WrittenRecord(ADA, self.record.version)])
+        return WriteResult([WrittenRecord(ADA, self.record.version)])
 
     def put(self, body: bytes) -> None:
         assert self.record is not None
-        self.record = Record(ADA, self.record.version + 1, RecordKind.DOCUMENT, body)
+        self.record = Record.from_body(ADA, self.record.version + 1, RecordKind.DOCUMENT, body)
 
 
 def lose_response(_cluster: SingleRecordClient) -> None:

@@ -27,8 +27,8 @@ def client() -> Client:
     [
         (lambda c: c.database("").get([ADA]), "`database` must be the name of a database, not the str ''"),
         (lambda c: c.database("d").get(ADA), "`ids` must be a list of RIDs, not the RID #9:1"),
-        (lambda c: c.database("d").get(["#9:1"]), r"`ids\[0\]` must be a RID, such as .*, not the str '#9:1'"),
-        (lambda c: c.database("d").get([RID(9, True)]), r"`ids\[0\]` must be a RID with a position between 0 and"),
+        (lambda c: c.database("d").get(["9"]), r"`ids\[0\]` must be a record id, such as .*, not the str '9'"),
+        (lambda c: c.database("d").get([RID(9, -1)]), r"`ids\[0\]` must be a RID with a position between 0 and"),
         (
             lambda c: c.database("d").get([RID(1 << 20, 1)]),
             r"`ids\[0\]` must be a RID with a record cluster between 0 and 32767",
@@ -53,7 +53,7 @@ def client() -> Client:
         (lambda _: create("Ada", class_name="P"), "`document` must be a dict"),
         (lambda _: create({}, class_name="P", position="1"), "`position` must be a whole number"),
         (lambda _: update(ADA, {}, expected_version=-1), "`expected_version` must be a whole number"),
-        (lambda _: delete("#9:1"), "`rid` must be a RID"),
+        (lambda _: delete("9"), "`rid` must be a record id"),
         (lambda _: expect_free_key("C.name", "Ada"), "`key` must be a list of values"),
         (lambda _: RID(12), "12 is not a record id"),
         (lambda _: Client("db1"), "`addresses` must be host and port, such as 127.0.0.1:7101, not the str 'db1'"),
