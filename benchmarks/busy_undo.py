@@ -106,7 +106,8 @@ def _read_graph(client: Client, database: str) -> dict[RID, dict[str, object]]:
     """Return the fields of all records. Bags are sorted, because an undo does not keep their order."""
     return {
         record.rid: {
-            name: sorted(value, key=str) if isinstance(value, LinkBag) else value for name, value in record.items()
+            name: sorted(value, key=str) if isinstance(value, LinkBag) else value
+            for name, value in record.document().items()
         }
         for record in client.database(database).scan()
     }

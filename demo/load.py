@@ -100,7 +100,7 @@ class Load:
         ]
         answer = await self._client.database(self._database).write(operations)
         self._note(answer, [operation.create.body for operation in operations])
-        self._made += answer
+        self._made += [(written.rid, written.version) for written in answer]
 
     async def _remove(self) -> None:
         rid, version = self._made.pop(self._random.randrange(len(self._made)))
@@ -108,7 +108,9 @@ class Load:
 
     def _note(self, answer: WriteResult, bodies: Sequence[bytes | None]) -> None:
         for (rid, version), body in zip(answer, bodies, strict=True):
-            self.acknowledged.append(Acknowledged(time.time(), answer.log_index, *rid.parts, version, body))
+            self.acknowledged.append(
+                Acknowledged(time.time(), answer.log_index, rid.cluster, rid.position, version, body)
+            )
 
     def pick(self) -> tuple[str, Callable[[], Awaitable[None]]]:
         """Return what the next request is."""

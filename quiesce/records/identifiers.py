@@ -43,7 +43,7 @@ class StructuredId(str, Generic[Parts]):
     def __get_pydantic_core_schema__(cls, _source: object, handler: Any) -> dict[str, Any]:
         """Let pydantic and FastAPI parse fields and path parameters of this type."""
 
-        def parse_text(text: str) -> Self:
+        def parse_text(text: str) -> str:
             try:
                 return cls(text)
             except InvalidRequest as error:

@@ -127,7 +127,7 @@ class PointView(DatabaseView):
         """Return the records that exist at the recovery point, with one read."""
         self._on_read(0, 0)
         ids = [rid for rid in rids if rid.cluster in self.schema.clusters]
-        return list(map(RawRecord.from_proto, self._database.get_records(ids))) if ids else []
+        return list(map(RawRecord.from_proto, self._database.get_records([rid.parts for rid in ids]))) if ids else []
 
     def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> NoReturn:  # noqa: ARG002
         """Raise IndexNotInSnapshot. The planner never chooses an index here."""

@@ -274,7 +274,7 @@ def _iterate_versions(
         if 0 < request.until_ms < snapshot.log_position.time_ms:
             continue
         record = _read_snapshot_record(archive.repository, snapshot, database_id, rid)
-        changes = read_record_changes(ranges, database_id, [rid])
+        changes = read_record_changes(ranges, database_id, [rid.parts])
         yield from reversed(deque(filter(is_selected, _follow_record(rid, record, changes)), maxlen=limit))
         if snapshot.log_position.time_ms < request.since_ms:
             return

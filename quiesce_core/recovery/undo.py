@@ -199,7 +199,7 @@ class _StatementTracer:
         *,
         has_selected: bool,
     ) -> None:
-        changes = read_record_changes(ranges, self._database_id, ids)
+        changes = read_record_changes(ranges, self._database_id, [rid.parts for rid in ids])
         async for batch in iterate_in_thread(batch_items(changes, Change.ByteSize)):
             for change in batch:
                 self._report_reading()

@@ -37,7 +37,7 @@ def _parse_record_id(text: str) -> RID:
         rid = RID("#" + text.removeprefix("#"))
     except InvalidRequest:
         rid = None
-    if rid is None or min(rid) < 0:
+    if rid is None or min(rid.parts) < 0:
         raise ValueError(f"`{text}` is not a record id; an example is '#12:3'")
     return rid
 

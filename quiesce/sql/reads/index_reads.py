@@ -225,4 +225,4 @@ def _build_tie_range(order: IndexOrder, key: bytes) -> KeyInterval:
 
 def _get_scan_position(rid: RID) -> tuple[int, int]:
     """Return a key that sorts records as a scan does. The new records of a transaction come last."""
-    return rid if rid.position >= 0 else (MAX_CLUSTER_ID + 1, rid.position)
+    return rid.parts if rid.position >= 0 else (MAX_CLUSTER_ID + 1, rid.position)

@@ -55,7 +55,7 @@ def check_database(session: ConsoleSession, output: Output) -> None:
     state = _CheckState()
     output.print_message("Checking records...")
     for record in _scan_records(session):
-        state.records.add([record.rid])
+        state.records.add([record.rid.parts])
         state.record_count += 1
     state.records.close()
     _check_links(session, schema, state)
@@ -94,7 +94,7 @@ def _check_links(session: ConsoleSession, schema: Schema, state: _CheckState) ->
             continue
         for path, link in _iter_links(document, ""):
             state.link_count += 1
-            if link not in state.records:
+            if link.parts not in state.records:
                 suspect_links.append((record.rid, path, link))
         class_name = document.class_name
         if class_name is not None and schema.is_subclass(class_name, "E"):
@@ -178,7 +178,7 @@ def _check_index(session: ConsoleSession, schema: Schema, index: IndexDefinition
         for rid in (RID.from_proto(entry.id) for entry in response.entries):
             if rid.cluster not in clusters:
                 state.add_problem(f"index `{index.name}` names {rid}, which is not of class `{index.class_name}`")
-            elif rid not in state.records:
+            elif rid.parts not in state.records:
                 suspect_rids.append(rid)
         missing = _find_missing_records(session, suspect_rids)
         for rid in suspect_rids:

@@ -5,6 +5,7 @@ EXPORT, IMPORT, BACKUP and RESTORE run the corresponding commands of the shell.
 
 from __future__ import annotations
 
+import contextlib
 import re
 import shlex
 import sys

@@ -9,7 +9,20 @@ from datetime import UTC
 from decimal import Decimal
 from typing import Any, get_args
 
-from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, LinkBag, LinkSet, Long, Record, Short
+from quiesce.records import (
+    RID,
+    Byte,
+    Document,
+    EmbeddedSet,
+    Float,
+    LinkBag,
+    LinkSet,
+    Long,
+    RawRecord,
+    Record,
+    Row,
+    Short,
+)
 from quiesce.records.types import is_string
 from quiesce.sql.expressions.conversion import (
     TIME_TYPES,
@@ -51,7 +64,7 @@ def run_on_orientdb(statement: Statement, rows: list[dict[str, Any]]) -> Outcome
     return len(rows)
 
 
-def format_row(row: SqlRow) -> str:
+def format_row(row: SqlRow | Row) -> str:
     """Return a row of Quiesce with the types of its values, as text."""
     return _text(_plain_row(row))
 
@@ -87,7 +100,7 @@ def _decode_engine_value(typed: dict[str, Any]) -> Any:
     return _SCALAR_DECODERS[kind](value) if kind in _SCALAR_DECODERS else value
 
 
-def describe_records(records: Mapping[RID, Record], before: Mapping[RID, Record]) -> dict[str, Any]:
+def describe_records(records: Mapping[RID, RawRecord], before: Mapping[RID, RawRecord]) -> dict[str, Any]:
     """Return each field of some records with its type. Records that are not in `before` are numbered from 0."""
     new_ids = {f'"{rid}"': f'"new {number}"' for number, rid in enumerate(sorted(records.keys() - before.keys()))}
     fields = {}
@@ -100,7 +113,7 @@ def describe_records(records: Mapping[RID, Record], before: Mapping[RID, Record]
     return fields
 
 
-def _normalize_links(value: Any, records: Mapping[RID, Record]) -> Any:
+def _normalize_links(value: Any, records: Mapping[RID, RawRecord]) -> Any:
     """Sort a bag. The engine shows a link to a deleted record as null in a set or a map, so leave such links out."""
     if isinstance(value, LinkBag):
         return sorted(filter(None, value))
@@ -131,6 +144,8 @@ def _text(row: Any) -> str:
 
 
 def _plain_row(row: Any) -> dict[str, Any]:
+    if isinstance(row, Record):
+        row = RecordRow(row.rid, row.version, row.document())
     fields = {name: _typed(value) for name, value in row.items()}
     return {"rid": str(row.rid), "class": row.class_name, **fields} if isinstance(row, RecordRow) else fields
 

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue, UnknownRecord
-from quiesce.records import RID, Record, RecordKind, encode_document
+from quiesce.records import RID, RawRecord, RecordKind, encode_document
 from quiesce.sql.execution import run_command, run_query
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.syntax import get_returning
@@ -59,15 +59,15 @@ class DatabasePair:
         self.memory.load_records({}, Database(clusters=survey.clusters, classes=survey.classes))
         self.memory.run(UPSERT_INDEX)
 
-    def read_engine_records(self) -> dict[RID, Record]:
+    def read_engine_records(self) -> dict[RID, RawRecord]:
         """Return the records of the engine as Quiesce would store them."""
         records = (
-            Record(RID(row["rid"]), row["version"], RecordKind.DOCUMENT, encode_document(decode_engine_row(row)))
+            RawRecord(RID(row["rid"]), row["version"], RecordKind.DOCUMENT, encode_document(decode_engine_row(row)))
             for row in self.run_on_engine(_SELECT_RECORDS)
         )
         return {record.rid: record for record in records}
 
-    def compare_change(self, text: str, before: dict[RID, Record]) -> tuple[str, str, dict[RID, Record]]:
+    def compare_change(self, text: str, before: dict[RID, RawRecord]) -> tuple[str, str, dict[RID, RawRecord]]:
         """Run a change on both sides. Return the verdict, the details, and the records that the engine has now."""
         self.memory.load_records(before)
         try:
@@ -113,7 +113,7 @@ def compare_changes(pair: DatabasePair, seed: int, count: int) -> Iterator[tuple
     """Yield the verdict on each change of a seed, with the details."""
     random = Random(seed)
     rids: list[RID] = []
-    records: dict[RID, Record] = {}
+    records: dict[RID, RawRecord] = {}
     for number in range(count):
         # The engine does not show all links to deleted records, so they could not be copied.
         if number % CHANGES_PER_ROUND == 0 or not records.keys() >= set(rids):
@@ -160,7 +160,7 @@ def test_metadata_is_that_of_the_engine(pair: DatabasePair) -> None:
 def test_times_follow_the_time_zone_of_the_database(pair: DatabasePair) -> None:
     pair.run_on_engine("ALTER DATABASE TIMEZONE 'Europe/Rome'")
     pair.memory.set_time_zone("Europe/Rome")
-    records: dict[RID, Record] = {}
+    records: dict[RID, RawRecord] = {}
     for text in (
         "INSERT INTO D SET k = 1",
         "INSERT INTO T SET k = 1, day = '1990-05-17', t = '2020-01-02 00:30:00'",

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -18,10 +18,13 @@ from typing import Any
 
 import pytest
 
+from quiesce.client.raw import unpack_records
 from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue
+from quiesce.records import Row
 from quiesce.records.schema import Schema
 from quiesce.sql.execution import run_query
 from quiesce.sql.parsing.parser import parse_statement
+from quiesce.sql.rows import SqlRow
 from quiesce.sql.scripts import build_plan_row
 from quiesce.sql.syntax import Select
 from quiesce.sql.variables import walk_syntax_tree
@@ -46,7 +49,7 @@ MAX_REFUSED_SHARE = 0.05
 MAX_EXCUSED_SHARE = 0.15 if QUERY_COUNT <= QUERIES_PER_SEED else 0.1
 
 
-def run_or_refuse(text: str, run_select: RunSelect) -> list[str] | None:
+def run_or_refuse(text: str, run_select: Callable[[Select], Iterable[SqlRow | Row]]) -> list[str] | None:
     """Return the rows of a query here, or None if it is refused."""
     try:
         return [format_row(row) for row in run_select(parse_statement(text))]  # type: ignore[arg-type]
@@ -84,7 +87,8 @@ def compare_queries(
         generators = (generator.index_query, generator.query, generator.query, clauses.clause_query)
         memory = SqlDatabase()
         memory.load_records(
-            {record.rid: record for record in client.database(name).scan()}, client.raw.get_definition(name)
+            {record.rid: record for batch in client.raw.scan_packed(name) for record in unpack_records(batch)},
+            client.raw.get_definition(name),
         )
         for statement in INDEXES:
             client.database(name).command(statement)

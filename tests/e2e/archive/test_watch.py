@@ -41,17 +41,17 @@ class Follower:
         self._events = client.database(DATABASE).watch(after=scan.watch_token, progress=True)
 
     def follow(self, stop: threading.Event) -> None:
-        time_ms = 0
+        time_s = 0.0
         for event in self._events:
             assert event.token.position >= self.position
-            assert event.time_ms >= time_ms
+            assert event.time.timestamp() >= time_s
             for changed in event.records:
                 version, _ = self.records.pop(changed.rid, (0, b""))
                 assert (version == 0) == (changed.action == "create")
                 if changed.record is not None:
                     assert changed.record.version == version + 1
                     self.records[changed.rid] = version + 1, changed.record.body
-            self.position, time_ms = event.token.position, event.time_ms
+            self.position, time_s = event.token.position, event.time.timestamp()
             self.transactions += not event.is_progress
             if stop.is_set():
                 return

@@ -14,8 +14,7 @@ import pytest
 
 from quiesce import AsyncClient, reasons
 from quiesce.errors import NoAnswer, OutOfService, QuiesceError, UnknownClass, is_error
-from quiesce.records import create, update
-from quiesce.sql.rows import SqlRow
+from quiesce.records import Row, create, update
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
 from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
@@ -154,7 +153,7 @@ def test_a_query_survives_the_drain_of_its_node(cluster: Cluster) -> None:
     cluster.wait_until_serving()
 
 
-def rest(rows: Iterator[SqlRow]) -> int | QuiesceError:
+def rest(rows: Iterator[Row]) -> int | QuiesceError:
     """Read the other rows of a query. Return their number, or the error with which it ends."""
     try:
         return sum(1 for _ in rows)

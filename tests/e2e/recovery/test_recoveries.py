@@ -144,7 +144,7 @@ def create_hub(client: Client) -> RID:
     """Create a vertex with 1,000 edges, and return its id."""
     orders = client.database("orders")
     orders.create_class("Customer", extends="V")
-    hub, *others = (rid for rid, _ in orders.write([create({}, class_name="Customer")] * 1_001))
+    hub, *others = (written.rid for written in orders.write([create({}, class_name="Customer")] * 1_001))
     # One statement creates 500 edges at most.
     for half in (others[:500], others[500:]):
         orders.command(f"CREATE EDGE E FROM {hub} TO [{', '.join(map(str, half))}]")

@@ -14,6 +14,7 @@ import pytest
 from quiesce import RID, Client, reasons
 from quiesce.client import Coordinator
 from quiesce.errors import ErrorKind, InvalidStatement, NotAllowed, NotAuthenticated, StatementNotSupported, UnfitValue
+from quiesce.records import Row
 from quiesce.sql.point_queries import query_point_database
 from quiesce.sql.rows import SqlRow
 from quiesce_core.repository import open_repository
@@ -46,7 +47,7 @@ def fill_generated_database(client: Client, seed: int) -> list[RID]:
     )
 
 
-def run_or_refuse(query: Callable[[str], Iterable[SqlRow]], text: str) -> list[str] | ErrorKind:
+def run_or_refuse(query: Callable[[str], Iterable[SqlRow | Row]], text: str) -> list[str] | ErrorKind:
     try:
         return list(map(format_row, query(text)))
     except (InvalidStatement, StatementNotSupported, UnfitValue) as error:

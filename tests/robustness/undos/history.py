@@ -60,7 +60,9 @@ def parse_graph(stored: Iterable[Record]) -> Records:
     records: Records = {}
     bags: Records = {}
     for record in stored:
-        records[record.rid] = {name: value for name, value in record.items() if not name.startswith(_BAG_PREFIXES)}
+        records[record.rid] = {
+            name: value for name, value in record.document().items() if not name.startswith(_BAG_PREFIXES)
+        }
         bags[record.rid] = {name: sorted(bag) for name, bag in record.items() if name.startswith(_BAG_PREFIXES) and bag}
         for target, count in Counter(record.get("out_", ())).items():
             records[Link(record.rid, target)] = {"count": count}

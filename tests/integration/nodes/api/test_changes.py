@@ -152,21 +152,21 @@ def names_in(events: list[WatchEvent]) -> list[str]:
 async def test_watch_has_the_transactions_of_its_database(replica: LoggingReplica, client: DaemonClient) -> None:
     replica.apply_ok(write(create("Person", name="before")))
     events = client.database("people").watch(progress=True)
-    assert (await take(events, 1))[0] == WatchEvent(token_of(replica), 0)
+    [progress] = await take(events, 1)
+    assert (progress.token, progress.is_progress, progress.records) == (token_of(replica), True, [])
     start = token_of(replica)
     by_ada = write(create("Person", name="Ada"), update(PERSON, 0, body("Person", name="Bob")), statement_id=7)
     by_ada.user, by_ada.time_ms = "ada", 50
     replica.apply_ok(new_database("other"), by_ada, write(delete(PERSON, 1)), alter(new_class("City")))
     first, second, third = await take(client.database("people").watch(after=str(start)), 3)
-    assert (first.user, first.statement_id, first.time_ms, first.token.position.number) == ("ada", 7, 50, 1)
+    assert (first.user, first.statement_id, first.time.timestamp(), first.token.position.number) == ("ada", 7, 0.05, 1)
     assert [(r.action, str(r.rid), r.class_name) for r in (*first.records, *second.records)] == [
         ("update", "#6:0", "Person"),
         ("create", "#6:1", "Person"),
         ("delete", "#6:1", "Person"),
     ]
     assert names_in([first, second]) == ["Bob", "Ada"]
-    assert third.schema is not None
-    assert "City" in [definition.name for definition in third.schema.definition.classes]
+    assert third.schema_change == "create class City"
 
 
 async def test_resume_from_each_token_loses_nothing(replica: LoggingReplica, client: DaemonClient) -> None:
@@ -254,9 +254,8 @@ async def test_only_the_archiver_sees_an_import_before_its_publication(
     mixed, _, published, dropped = await take(events, 4)
     assert names_in([mixed]) == ["visible"]
     assert len(mixed.records) == 1
-    assert (published.schema and published.schema.published, published.database_id) == (True, 2)
-    assert dropped.schema
-    assert dropped.schema.dropped
+    assert (published.schema_change, published.database_id) == ("import or recover database", 2)
+    assert dropped.schema_change == "drop database"
     with pytest.raises(UnknownDatabase):
         await take(events, 1)
     # The archiver needs a majority.

@@ -360,7 +360,7 @@ def test_a_failure_after_the_first_write_says_so(site: Site, monkeypatch: pytest
 @pytest.mark.long
 def test_records_that_are_too_large_for_one_write_are_divided(site: Site) -> None:
     site.sql("CREATE CLASS Note")
-    ids = [site.write([create({"text": "x" * (6 << 20)}, class_name="Note")])[0][0] for _ in range(3)]
+    ids = [site.write([create({"text": "x" * (6 << 20)}, class_name="Note")])[0].rid for _ in range(3)]
     point = site.back_up()
     site.write([update(rid, {"@class": "Note", "text": "y" * (6 << 20)}) for rid in ids[:2]] + [delete(ids[2])])
     report = site.recover(point, "Note", on_conflict="overwrite")

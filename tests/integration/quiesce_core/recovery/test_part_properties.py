@@ -77,7 +77,7 @@ CASES = st.builds(
 
 
 def read_fields(record: Record) -> dict[str, Any]:
-    return {name: value for name, value in record.items() if not is_bag(name)}
+    return {name: value for name, value in record.document().items() if not is_bag(name)}
 
 
 def select(records: Records, *class_names: str) -> list[RID]:

@@ -124,7 +124,11 @@ class PaymentWorkload:
                     self._check_expected(name, error)
                 else:
                     recorder.count("sql audit", "ok")
-                    ledger.check(name, {row.rid: dict(row) for row in rows if row.rid}, acknowledged)
+                    ledger.check(
+                        name,
+                        {row.rid: {name: row[name] for name in row if name[0] != "@"} for row in rows if row.rid},
+                        acknowledged,
+                    )
 
     def _check_expected(self, name: str, error: QuiesceError) -> None:
         if not (
