@@ -15,7 +15,7 @@ import pytest
 
 from quiesce import Client, reasons
 from quiesce.errors import suppress_errors
-from quiesce.records import RID, Record
+from quiesce.records import RID, RawRecord
 from quiesce.sql.execution import run_command
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.v1.recovery_pb2 import OnConflict, PartChanges, PartReport, PlannedRecord, RecoverRequest, RecoveryReport
@@ -122,11 +122,11 @@ class Site(SqlDatabase):
         self.cluster.calls.clear()
         return self.cluster.run_with_client(lambda client: engine(client, point, request, attempt))
 
-    def get(self, rids: Sequence[RID]) -> list[Record]:
+    def get(self, rids: Sequence[RID]) -> list[RawRecord]:
         with self.cluster.open_store() as view:
-            return list(map(Record.from_proto, view.get(NAME, [rid.to_proto() for rid in rids]).records))
+            return list(map(RawRecord.from_proto, view.get(NAME, [rid.to_proto() for rid in rids]).records))
 
-    def read(self, rid: RID) -> Record:
+    def read(self, rid: RID) -> RawRecord:
         return self.get([rid])[0]
 
     def find_problems(self) -> set[str]:
@@ -166,5 +166,5 @@ def is_bag(name: str) -> bool:
     return name.startswith(("out_", "in_"))
 
 
-def count_links(record: Record | None) -> Counter[tuple[str, RID]]:
+def count_links(record: RawRecord | None) -> Counter[tuple[str, RID]]:
     return Counter((name, link) for name, bag in (record or {}).items() if is_bag(name) for link in bag)

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from quiesce import reasons
 from quiesce.errors import NotApplied, QuiesceError, is_error
-from quiesce.records import RID, LinkBag, Record, update
+from quiesce.records import RID, LinkBag, RawRecord, update
 from quiesce.v1.recovery_pb2 import (
     RECORD_ACTION_OMIT,
     RECORD_ACTION_OVERWRITE,
@@ -27,7 +27,7 @@ from tests.support.sampling import EXHAUSTIVE, examples
 
 pytestmark = pytest.mark.timeout(1_800 if EXHAUSTIVE else 300)
 
-Records = dict[RID, Record]
+Records = dict[RID, RawRecord]
 SCHEMA = (
     "CREATE CLASS Person EXTENDS V",
     "CREATE CLASS Pilot EXTENDS Person",
@@ -76,8 +76,8 @@ CASES = st.builds(
 )
 
 
-def read_fields(record: Record) -> dict[str, Any]:
-    return {name: value for name, value in record.document().items() if not is_bag(name)}
+def read_fields(record: RawRecord) -> dict[str, Any]:
+    return {name: value for name, value in record.items() if not is_bag(name)}
 
 
 def select(records: Records, *class_names: str) -> list[RID]:
