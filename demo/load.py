@@ -107,9 +107,10 @@ class Load:
         self._note(await self._client.database(self._database).write([delete(rid, expected_version=version)]), [None])
 
     def _note(self, answer: WriteResult, bodies: Sequence[bytes | None]) -> None:
-        for (rid, version), body in zip(answer, bodies, strict=True):
+        for written, body in zip(answer, bodies, strict=True):
+            rid = written.rid
             self.acknowledged.append(
-                Acknowledged(time.time(), answer.log_index, rid.cluster, rid.position, version, body)
+                Acknowledged(time.time(), answer.log_index, rid.cluster, rid.position, written.version, body)
             )
 
     def pick(self) -> tuple[str, Callable[[], Awaitable[None]]]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import Self
 
 from quiesce.client.calls import CallDispatcher, is_outcome_ambiguous
 from quiesce.errors import QuiesceError
@@ -102,10 +102,6 @@ class WrittenRecord:
 
     rid: RID
     version: int
-
-    def __iter__(self) -> Iterator[Any]:
-        """Allow `rid, version = written`. A named tuple would lose its names in FastAPI's JSON."""
-        return iter((self.rid, self.version))
 
 
 class WriteResult(list[WrittenRecord]):

@@ -39,7 +39,9 @@ def check_writes(client: Client) -> None:
     shop = client.database("shop")
     for statement in ("CREATE CLASS Item", "CREATE PROPERTY Item.code STRING", "CREATE INDEX Item.code UNIQUE"):
         shop.command(statement)
-    [(rid, version)] = shop.write([create({"code": "a"}, class_name="Item")])
+    [written] = shop.write([create({"code": "a"}, class_name="Item")])
+    rid = written.rid
+    version = written.version
     with pytest.raises(errors.DuplicateKey):
         shop.write([create({"code": code}, class_name="Item") for code in "ba"])
     change = update(rid, {"@class": "Item", "code": "a", "price": 1}, expected_version=version)

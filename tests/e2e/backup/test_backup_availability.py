@@ -216,7 +216,7 @@ def reads_of_one_node(stack: contextlib.ExitStack, address: str, client: Client)
     records, databases, audit = RecordsStub(channel), DatabasesStub(channel), AuditStub(channel)
 
     def read() -> None:
-        [(rid, _)] = client.database(SHOP).write([create({}, class_name="Sale")])
+        rid = client.database(SHOP).write([create({}, class_name="Sale")])[0].rid
         get = record_pb2.GetRequest(database=SHOP, ids=[rid.to_proto()])
         assert records.Get(get, timeout=30).records, "an acknowledged write is missing"
         [combined] = records.Combine(

@@ -153,7 +153,9 @@ def test_leader_that_finds_damage_in_the_apply_repairs_itself(cluster: Cluster, 
     cluster.nodes[1].start()
     cluster.wait_until_serving()
     client.admin.transfer_leadership(1)
-    [(_, version)] = client.database(DATABASE).write([update(_FIRST_PERSON, {"@class": "Person", **person(0, seen=1)})])
+    version = (
+        client.database(DATABASE).write([update(_FIRST_PERSON, {"@class": "Person", **person(0, seen=1)})])[0].version
+    )
     wait_for_repair(cluster, client, 1)
     assert version == contents(client)[_FIRST_PERSON][0] == 2
 
@@ -185,7 +187,7 @@ def test_cut_log_does_not_elect_a_leader_that_lacks_an_acknowledged_write(cluste
     cluster.wait_until_serving()
     client.admin.transfer_leadership(1)
     cluster.nodes[3].kill()
-    [(rid, _)] = client.database(DATABASE).write([create(person(_PEOPLE, note="acknowledged"), class_name="Person")])
+    rid = client.database(DATABASE).write([create(person(_PEOPLE, note="acknowledged"), class_name="Person")])[0].rid
     cluster.nodes[1].kill()
     cluster.nodes[2].kill()
     # As after a power cut, the store lacks the write too.

@@ -34,7 +34,7 @@ def fill_database(client: Client) -> tuple[RID, list[RID]]:
     database.create_class("Road", extends="E")
     database.create_class("Item", properties={"number": "INTEGER"})
     database.create_index("Item", ["number"], unique=True)
-    hub, *cities = (rid for rid, _ in database.write([create({}, class_name="City")] * (EDGES + 1)))
+    hub, *cities = (written.rid for written in database.write([create({}, class_name="City")] * (EDGES + 1)))
     for half in (cities[::2], cities[1::2]):
         database.command(f"CREATE EDGE Road FROM {hub} TO [{', '.join(map(str, half))}]")
     for numbers in (range(0, ITEMS, 2), range(1, ITEMS, 2)):
@@ -120,7 +120,7 @@ def check_wrong_update(site: Production, client: Client) -> None:
     # An operator can recover records, but learns nothing about their values.
     refused(site.try_run(*RECOVER, *part, "--where", "number < 5", *overwrite, **operator), NotAllowed, "read")
     database.command("DELETE FROM Person WHERE number = 17")
-    [(rival, _)] = database.write([create(person(17), class_name="Person")])
+    rival = database.write([create(person(17), class_name="Person")])[0].rid
     answer = site.try_run(*RECOVER, *part, *overwrite, **operator)
     assert (answer.code, f"{rival} has its key" in answer.output) == (0, True)
     database.command(f"DELETE FROM {rival}")

@@ -55,7 +55,7 @@ def test_whole_database_comes_back_while_others_serve(production: Production) ->
         writers = hammer(client, 1)
 
         orders = client.database("orders")
-        [(newest, _)] = orders.write([create(person(100), class_name="Person")])
+        newest = orders.write([create(person(100), class_name="Person")])[0].rid
         client.drop_database("orders")
         refused(site.try_run("recover", "latest", "--database", "orders"), reasons.confirmation_required, snapshot_id)
         refused(
@@ -69,7 +69,7 @@ def test_whole_database_comes_back_while_others_serve(production: Production) ->
         assert (first["state"], first["recovery"]["report"]["records"]) == ("succeeded", 20)
         assert first["recovery"]["request"]["snapshot_id"] == snapshot_id
         assert contents(client, "orders") == original
-        [(following, _)] = orders.write([create(person(100), class_name="Person")])
+        following = orders.write([create(person(100), class_name="Person")])[0].rid
         assert following.position == newest.position + 1
         refused(
             site.try_run("recover", "latest", "--database", "orders", "--yes"),

@@ -81,7 +81,7 @@ def flooder(bystanders: Bystanders) -> Iterator[Client]:
 @pytest.mark.long
 @pytest.mark.promise("P13", fault="costly writes")
 def test_expectations_on_a_large_record_harm_no_other_user(bystanders: Bystanders, flooder: Client) -> None:
-    [(large, _)] = flooder.database("mine").write([create({"text": "x" * 8_000_000}, class_name="Large")])
+    large = flooder.database("mine").write([create({"text": "x" * 8_000_000}, class_name="Large")])[0].rid
     with pytest.raises(BatchTooLarge, match="units of work"):
         flooder.database("mine").write([expect(large)] * BATCH_OPERATIONS)
     # These are small enough to share a call, and a log entry.
@@ -93,7 +93,7 @@ def test_expectations_on_a_large_record_harm_no_other_user(bystanders: Bystander
 @pytest.mark.promise("P22", fault="a flood of costly writes")
 def test_flood_of_costly_writes_harms_no_other_user(bystanders: Bystanders, flooder: Client) -> None:
     document = {"@class": "Tagged", "tags": [str(number) for number in range(100_000)]}
-    [(tagged, _)] = flooder.database("mine").write([create(document)])
+    tagged = flooder.database("mine").write([create(document)])[0].rid
     send = partial(flooder.database("mine").write, [update(tagged, document)], timeout=15)
     with flood(send, callers=16) as results, bystanders.unharmed():
         until(lambda: results["ok"] >= 3, 120, "the flood has begun")

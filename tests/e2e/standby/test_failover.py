@@ -50,7 +50,7 @@ def test_failover_uses_all_repositories_and_reports_what_is_missing(primary: Clu
             wait_until_restorable(primary)
             archived_contents = contents(client)
             primary.coordinator.stop()
-            [(_, lost_version)] = client.database(DATABASE).write([update(_FIRST_PERSON, document)])
+            lost_version = client.database(DATABASE).write([update(_FIRST_PERSON, document)])[0].version
         primary.kill()
 
         output = " ".join(Shop(standby).run(*_PROMOTE).split())

@@ -53,7 +53,8 @@ async def test_burst_is_throttled_and_stalled_node_is_not_ready(
         await client.create_database("people")
         people = client.database("people")
         await people.create_class("A")
-        [(rid, _)] = await people.write([create({"text": "x" * 100_000}, class_name="A")])
+        [written] = await people.write([create({"text": "x" * 100_000}, class_name="A")])
+        rid = written.rid
 
         # The library repeats the writes that the log has cut off. Each is applied once.
         small = [create({"text": "x" * 7_000}, class_name="A")]

@@ -268,5 +268,5 @@ class ArchiveCrashes:
 
 def _write_filler(client: Client, size_bytes: int) -> int:
     """Add about so many bytes to the change log, and none to the database. Return the log index."""
-    [(rid, _)] = client.database(DATABASE).write([create(person(-1, filler="x" * size_bytes), class_name="Person")])
+    rid = client.database(DATABASE).write([create(person(-1, filler="x" * size_bytes), class_name="Person")])[0].rid
     return client.database(DATABASE).write([delete(rid)]).log_index

@@ -69,11 +69,11 @@ class RecoveryCrashes:
             self._back_up(client, for_part=kind == "part")
             database = client.database(DATABASE)
             # Only the damaged database has this record. No later record may get its id.
-            [(newest, _)] = database.write([create(person(-1), class_name="Person")])
+            newest = database.write([create(person(-1), class_name="Person")])[0].rid
             deal_kind = {"whole": self._deal_whole, "part": self._deal_part, UNDO: self._deal_undo}[kind]
             job = deal_kind(client, failpoint, victim)
             database.command("DELETE FROM Person WHERE number = -1")
-            [(following, _)] = database.write([create(person(-1), class_name="Person")])
+            following = database.write([create(person(-1), class_name="Person")])[0].rid
             if following <= newest:
                 raise InvariantViolated(f"an id up to {newest} was given out again")
             database.write([delete(following)])

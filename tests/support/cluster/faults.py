@@ -63,8 +63,6 @@ class Faults:
                 wrapper: Any = self._call
             elif result_type.startswith(("AsyncIterator", "AsyncGenerator")):
                 wrapper = self._stream
-            elif result_type == "AsyncScan":
-                wrapper = self._scan
             else:
                 continue
             setattr(client, name, functools.partial(wrapper, name, getattr(client, name)))
@@ -81,7 +79,3 @@ class Faults:
             async for answer in answers:
                 await self.visit(f"{name}_answer", answer)
                 yield answer
-
-    def _scan(self, name: str, method: Any, /, *arguments: Any, **options: Any) -> Any:
-        scan = method(*arguments, **options)
-        return type(scan)(self._stream(name, lambda *_: scan.batches, *arguments))

@@ -98,6 +98,6 @@ class Bystanders:
 def _use_database(client: Client) -> None:
     """Write, read, and run a query, which needs a view."""
     database = client.database(DATABASE)
-    [(rid, _)] = database.write([create({"seen": True}, class_name="Visit")])
+    rid = database.write([create({"seen": True}, class_name="Visit")])[0].rid
     assert database.get([rid])
     assert list(database.query("SELECT FROM Visit LIMIT 1"))

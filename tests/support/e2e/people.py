@@ -71,11 +71,13 @@ class Writer(threading.Thread):
         number = self.first
         while not self.ended.is_set():
             try:
-                [(rid, _)] = self.client.database(DATABASE).write([create(person(number), class_name="Person")])
+                rid = self.client.database(DATABASE).write([create(person(number), class_name="Person")])[0].rid
                 self.acknowledged[number] = rid
                 if self._random.random() < 0.5:
-                    [(_, version)] = self.client.database(DATABASE).write(
-                        [update(rid, {"@class": "Person", **person(number, seen=True)})]
+                    version = (
+                        self.client.database(DATABASE)
+                        .write([update(rid, {"@class": "Person", **person(number, seen=True)})])[0]
+                        .version
                     )
                     self.changed[rid] = version
             except OutcomeUnknown:

@@ -167,7 +167,7 @@ async def test_condition_of_a_node_stays_while_it_is_down(site: Site) -> None:
     assert await site.run(a=[]) == ["a resolved disk-low", "a resolved node-down"]
 
 
-@pytest.mark.parametrize("fault", ["write", "scan", "hang"])
+@pytest.mark.parametrize("fault", ["write", "scan_packed", "hang"])
 async def test_each_coordinator_reports_once_without_the_cluster(
     site: Site, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
@@ -177,7 +177,7 @@ async def test_each_coordinator_reports_once_without_the_cluster(
     await site.run(a=[DISK_LOW], b=[DISK_LOW])
     with monkeypatch.context() as patch:
         patch.setattr(webhook_module, "SYNC_TIMEOUT_S", 0.001 if fault == "hang" else 3)
-        patch.setitem(site.cluster.hooks, *(("scan", hang) if fault == "hang" else (fault, refuse)))
+        patch.setitem(site.cluster.hooks, *(("scan_packed", hang) if fault == "hang" else (fault, refuse)))
         reports = await site.run(a=[UNREACHABLE], b=[UNREACHABLE])
     # The low disk is unknown now, not resolved.
     assert reports == ["a firing cluster-unreachable", "b firing cluster-unreachable"]

@@ -107,9 +107,9 @@ def test_an_edge_without_its_other_end_is_omitted_unless_links_are_followed(site
 
 
 def test_links_are_followed_to_their_depth_and_only_to_missing_records(site: Site) -> None:
-    [(picture, _)] = site.write([create_blob(b"\xff#", cluster=3)])
+    picture = site.write([create_blob(b"\xff#", cluster=3)])[0].rid
     site.sql("CREATE CLASS Note")
-    [(second, _)] = site.write([create({"inner": {"file": [picture]}, "author": ADA}, class_name="Note")])
+    second = site.write([create({"inner": {"file": [picture]}, "author": ADA}, class_name="Note")])[0].rid
     first = site.sql(f"INSERT INTO Note SET next = {second}")
     point = site.back_up()
     site.sql("DELETE FROM Note", f"UPDATE {ADA} SET age = 31")
@@ -272,7 +272,7 @@ def test_a_taken_index_name_is_found_before_any_change(site: Site) -> None:
 def test_records_that_exchange_keys_share_a_write(
     site: Site, monkeypatch: pytest.MonkeyPatch, circle: int, fits: bool
 ) -> None:
-    ids = [rid for rid, _ in site.write([create({"name": f"n{n}"}, class_name="Person") for n in range(20)])]
+    ids = [written.rid for written in site.write([create({"name": f"n{n}"}, class_name="Person") for n in range(20)])]
     point, old = site.back_up(), read_documents(site)
     # Every fourth record is in a circle. The others form a chain, in which a record needs the key of a later one.
     ring, line = ids[::4][:circle], [rid for rid in ids if rid not in ids[::4][:circle]]
@@ -372,7 +372,7 @@ def test_records_by_id_cost_only_their_pages(site: Site, monkeypatch: pytest.Mon
     ids = []
     for page in range(5):
         site.alter_schema([db.SchemaChange(reserve_ids=db.ReserveIds(cluster=8, next_position=page * PAGE_POSITIONS))])
-        ids += [rid for rid, _ in site.write([create({}, class_name="Note")] * 20)]
+        ids += [written.rid for written in site.write([create({}, class_name="Note")] * 20)]
     point, read_pages = site.back_up(), list[int]()
     read_segments = point.read_segments
 

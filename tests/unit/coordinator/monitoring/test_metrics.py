@@ -128,9 +128,9 @@ async def test_divergence_that_only_a_backup_knows_is_shown_until_the_node_agree
 
     await check(is_diverged=True)
     # Without the cluster, its last answers count.
-    list_backups.side_effect, cluster.fail["scan"] = NoLeader(), [NoLeader()] * 1_000
+    list_backups.side_effect, cluster.fail["scan_packed"] = NoLeader(), [NoLeader()] * 1_000
     await check(is_diverged=True, is_reachable=False)
-    list_backups.side_effect, cluster.fail["scan"] = None, []
+    list_backups.side_effect, cluster.fail["scan_packed"] = None, []
     backups.insert(0, job(confirmed_nodes=[1, 2, 3]))
     await check(is_diverged=False)
     running.cancel()

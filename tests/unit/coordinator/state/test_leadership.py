@@ -129,14 +129,14 @@ async def test_paused_coordinator_is_fenced() -> None:
     await candidates.kill("other")
 
 
-@pytest.mark.parametrize("call", ["write", "write_answer", "scan"])
+@pytest.mark.parametrize("call", ["write", "write_answer", "scan_packed"])
 async def test_lost_responses_do_not_change_leader(call: str) -> None:
     candidates = Candidates()
     one = candidates.start("one")
     await asyncio.wait_for(one.gained.wait(), 5)
     for _ in range(5):
         candidates.cluster.fail[call] = [errors.OutcomeUnknown(detail="the answer was lost")]
-        await async_until(lambda: not candidates.cluster.fail[call] or call == "scan")
+        await async_until(lambda: not candidates.cluster.fail[call] or call == "scan_packed")
         await asyncio.sleep(0.15)
     candidates.cluster.fail.clear()
     assert one.is_leader

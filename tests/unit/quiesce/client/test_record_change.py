@@ -60,7 +60,7 @@ def lose_response(_cluster: SingleRecordClient) -> None:
 
 def increment_concurrently(cluster: SingleRecordClient) -> None:
     assert cluster.record is not None
-    cluster.put(encode_document({**cluster.record, "count": cluster.record["count"] + 1}))
+    cluster.put(encode_document({**cluster.record.document(), "count": cluster.record["count"] + 1}))
 
 
 def delete_concurrently(cluster: SingleRecordClient) -> None:
@@ -91,7 +91,7 @@ async def test_the_result_of_the_function_is_written() -> None:
 
 
 async def test_a_result_without_class_keeps_the_class() -> None:
-    assert dict(await change(SingleRecordClient(a=1), lambda _: {"a": 2})) == {"@class": "Person", "a": 2}
+    assert (await change(SingleRecordClient(a=1), lambda _: {"a": 2})).document() == {"@class": "Person", "a": 2}
 
 
 async def test_concurrent_changes_are_not_lost() -> None:
