@@ -76,7 +76,7 @@ class ExampleSite:
             self.coordinator.policies.delete(policy.name)
         target = f"--coordinator={self.cluster.coordinator_address}"
         run_json("policies", "create", "nightly", *DAILY, "--keep-last=5", "--continuous=1d", target)
-        if self._snapshot_id not in [snapshot.id for snapshot in self.coordinator.snapshots.list()]:
+        if not self._snapshot_id or all(kept.id != self._snapshot_id for kept in self.coordinator.snapshots.list()):
             self._snapshot_id = run_json("policies", "run", "nightly", "--wait", target)["snapshot"]["id"]
 
 
