@@ -57,7 +57,6 @@ class _RunningLoop:
     def __init__(self, owner: LoopThread) -> None:
         self.is_stopping = False
         self.calls: set[Future[Any]] = set()
-        self.cleanups: set[Future[Any]] = set()
         self._iterators = owner.open_iterators
         self._loop = ClientLoop()
         self._stop_requested = asyncio.Event()
@@ -83,6 +82,14 @@ class _RunningLoop:
         with self._lock:
             return None if self.is_stopping else asyncio.run_coroutine_threadsafe(coroutine, self._loop)
 
+    def run_cleanup(self, coroutine: Coroutine[Any, Any, object], *, wait: bool) -> None:
+        """Run a coroutine that is unnecessary if the loop has ended."""
+        future = self.submit(coroutine)
+        if future is None:
+            coroutine.close()
+        elif wait:
+            self.wait_for({future}, _CLEANUP_TIMEOUT_S)
+
     def wait_for(self, futures: set[Future[Any]], timeout_s: float) -> None:
         """Wait for work in the loop, unless the caller is a finalizer that runs in the loop itself."""
         if futures and threading.current_thread() is not self._thread:
@@ -93,8 +100,9 @@ class _RunningLoop:
         return bool(self._iterators) or threading.current_thread() is self._thread
 
     def has_running_calls(self) -> bool:
-        """Return whether a thread waits for a call. First let the streams of finished statements close."""
-        self.wait_for(self.cleanups, _CLOSE_GRACE_S)
+        """Return whether a thread waits for a call."""
+        # Finished statements and dropped job handles have only scheduled the closing of their streams. Let it run.
+        self.run_cleanup(asyncio.sleep(0), wait=True)
         return any(not call.done() for call in self.calls.copy())
 
     def release(self) -> None:
@@ -156,14 +164,10 @@ class LoopThread:
 
     def start(self, coroutine: Coroutine[Any, Any, object], *, wait: bool = False) -> None:
         """Run a coroutine that cleans up. This is safe in finalizers: it does nothing if the loop has ended."""
-        running = self._running
-        if running is None or (future := running.submit(coroutine)) is None:
+        if self._running is None:
             coroutine.close()
-            return
-        running.cleanups.add(future)
-        future.add_done_callback(running.cleanups.discard)
-        if wait:
-            running.wait_for({future}, _CLEANUP_TIMEOUT_S)
+        else:
+            self._running.run_cleanup(coroutine, wait=wait)
 
     def iterate(self, stream: AsyncIterator[Result]) -> Generator[Result, None, None]:
         """Yield the items of an asynchronous stream."""

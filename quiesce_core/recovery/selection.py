@@ -12,8 +12,9 @@ from collections.abc import AsyncGenerator, Iterator
 from typing import TypeVar
 
 from quiesce import reasons
+from quiesce.client.raw import unpack_records
 from quiesce.errors import InvalidRequest
-from quiesce.records import RID, Record
+from quiesce.records import RID, RawRecord
 from quiesce.records.point_database import PointDatabase
 from quiesce.sql.execution import run_query
 from quiesce.sql.formatting import quote_identifier_or_keyword
@@ -98,7 +99,7 @@ class PartSelector:
                 break
         await self._add_newer_edges()
 
-    def _choose_stage(self, record: Record) -> Stage:
+    def _choose_stage(self, record: RawRecord) -> Stage:
         return Stage.EDGES if self._graph.is_edge(record.rid) else Stage.RECORDS
 
     async def _request_matches(self, class_name: str, condition: str) -> None:
@@ -158,7 +159,7 @@ class PartSelector:
                 targets = await self._live.find_missing(targets)
             self._sheet.request_records(targets, depth + 1)
 
-    def _brings_related_records(self, task: RecordTask, current: Record) -> bool:
+    def _brings_related_records(self, task: RecordTask, current: RawRecord) -> bool:
         """Return whether a record that exists gets its old edges and links. One that is skipped does not."""
         if self._rules.is_recovered(task, current):
             return True
@@ -173,12 +174,13 @@ class PartSelector:
         for cluster in sorted(self._graph.edge_labels.keys() & live.clusters.keys()) if clusters else ():
             old_end = self._schema.clusters[cluster].next_position if cluster in self._schema.clusters else 0
             after = RID(cluster, old_end - 1) if old_end else None
-            scan = self._live.client.database(live.name).scan(cluster=cluster, after=after, resume=True)
+            scan = self._live.client.raw.scan_packed(live.name, cluster=cluster, after=after, resume=True)
             async with contextlib.aclosing(scan):
-                async for edge in scan:
+                async for batch in scan:
                     self._attempt.report_progress("select")
                     self._sheet.add_link_tasks(
                         LinkTask(end, f"{direction}_{self._graph.edge_labels[cluster]}", edge.rid, 1)
+                        for edge in unpack_records(batch)
                         for direction, end in self._graph.find_ends(edge).items()
                         if end.cluster in clusters
                         and is_record_id(end)

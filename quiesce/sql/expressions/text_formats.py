@@ -10,6 +10,7 @@ from typing import Any
 
 from quiesce.errors import StatementNotSupported, UnfitValue
 from quiesce.records.schema import load_time_zone
+from quiesce.records.types import is_string
 from quiesce.sql.expressions.conversion import (
     INTEGER_TYPES,
     TIME_TYPES,
@@ -36,7 +37,7 @@ def format_values(pattern: Any, *values: Any) -> str:
         StatementNotSupported: the pattern has another specifier.
         UnfitValue: a value is missing, or does not fit its specifier.
     """
-    if not isinstance(pattern, str):
+    if not is_string(pattern):
         raise UnfitValue(detail=f"the pattern of format() must be a text, not `{to_text(pattern)[:100]}`")
     next_position = size_bytes = 0
 

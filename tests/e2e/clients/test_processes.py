@@ -82,6 +82,7 @@ def run_program(cluster: Cluster, name: str, python: str = sys.executable) -> tu
         "start_subprocesses",
         "drop_clients",
         "close_during_calls",
+        "close_while_waiting_for_job",
         "close_during_async_calls",
     ],
 )

@@ -51,14 +51,14 @@ def _raises(kind: type[Exception]) -> Iterator[None]:
 def _write_and_read(_: object = None) -> None:
     """A write in another process' session would be acknowledged with the record of that process."""
     text = uuid.uuid4().hex
-    [(rid, _)] = people.write([quiesce.create({"text": text}, class_name="Note")])
-    assert [row["text"] for row in people.query(f"SELECT text FROM {rid}")] == [text]
+    [written] = people.write([quiesce.create({"text": text}, class_name="Note")])
+    assert [row["text"] for row in people.query(f"SELECT text FROM {written.rid}")] == [text]
 
 
 async def _write_and_read_async() -> None:
     text = uuid.uuid4().hex
-    [(rid, _)] = await async_people.write([quiesce.create({"text": text}, class_name="Note")])
-    assert [row["text"] async for row in async_people.query(f"SELECT text FROM {rid}")] == [text]
+    [written] = await async_people.write([quiesce.create({"text": text}, class_name="Note")])
+    assert [row["text"] async for row in async_people.query(f"SELECT text FROM {written.rid}")] == [text]
 
 
 def _use_new_client() -> None:
@@ -180,6 +180,19 @@ def close_during_calls() -> None:
     for call in (calls[0].result, calls[1].result, _write_and_read):
         with _raises(errors.ClientClosed):
             call()
+
+
+def close_while_waiting_for_job() -> None:
+    job = coordinator.backups.create()
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(job.wait)
+        job.progress()
+        coordinator.close()
+    # The job may have ended first.
+    with suppress(errors.ClientClosed):
+        waiting.result()
+    with _raises(errors.ClientClosed):
+        job.wait()
 
 
 def close_during_async_calls() -> None:

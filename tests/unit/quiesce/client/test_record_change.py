@@ -25,7 +25,7 @@ class SingleRecordClient:
     def __init__(self, **fields: object) -> None:
         self.name = "d"
         self.timeout_s = 10.0
-        self.record: Record | None = Record(
+        self.record: Record | None = Record.from_body(
             ADA, 1, RecordKind.DOCUMENT, encode_document({"@class": "Person", **fields})
         )
         self.troubles: list[Trouble] = []
@@ -33,7 +33,7 @@ class SingleRecordClient:
     async def get(self, ids: Iterable[RID], *, timeout: float) -> GetResult:
         assert list(ids) == [ADA]
         assert 0 < timeout <= self.timeout_s
-        return GetResult(1, [] if self.record is None else [self.record])
+        return GetResult.from_records(1, [] if self.record is None else [self.record])
 
     async def write(self, operations: Sequence[Operation], *, timeout: float) -> WriteResult:
         assert 0 < timeout <= self.timeout_s
@@ -47,11 +47,11 @@ class SingleRecordClient:
         self.put(operation.update.body)
         if self.troubles and self.troubles[0] is lose_response:
             self.troubles.pop(0)(self)
-        return WriteResult(2, [WrittenRecord(ADA, self.record.version)])
+        return WriteResult([WrittenRecord(ADA, self.record.version)])
 
     def put(self, body: bytes) -> None:
         assert self.record is not None
-        self.record = Record(ADA, self.record.version + 1, RecordKind.DOCUMENT, body)
+        self.record = Record.from_body(ADA, self.record.version + 1, RecordKind.DOCUMENT, body)
 
 
 def lose_response(_cluster: SingleRecordClient) -> None:
@@ -60,7 +60,7 @@ def lose_response(_cluster: SingleRecordClient) -> None:
 
 def increment_concurrently(cluster: SingleRecordClient) -> None:
     assert cluster.record is not None
-    cluster.put(encode_document({**cluster.record, "count": cluster.record["count"] + 1}))
+    cluster.put(encode_document({**cluster.record.document(), "count": cluster.record["count"] + 1}))
 
 
 def delete_concurrently(cluster: SingleRecordClient) -> None:
@@ -91,7 +91,7 @@ async def test_the_result_of_the_function_is_written() -> None:
 
 
 async def test_a_result_without_class_keeps_the_class() -> None:
-    assert dict(await change(SingleRecordClient(a=1), lambda _: {"a": 2})) == {"@class": "Person", "a": 2}
+    assert (await change(SingleRecordClient(a=1), lambda _: {"a": 2})).document() == {"@class": "Person", "a": 2}
 
 
 async def test_concurrent_changes_are_not_lost() -> None:
