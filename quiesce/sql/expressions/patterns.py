@@ -9,6 +9,7 @@ from functools import lru_cache
 from quiesce import reasons
 from quiesce.errors import UnfitValue
 from quiesce.limits import PATTERN_STEPS
+from quiesce.records.types import is_string
 from quiesce.unicode import format_short_repr, to_lower_case
 
 _MAX_LIKE_CHARACTERS = 4_096
@@ -89,7 +90,7 @@ class RegexMatcher:
             ServerDistributionMissing: only the client is installed.
             UnfitValue: the regular expression is invalid, is not supported, or takes too long to compile.
         """
-        if not isinstance(text, str) or not isinstance(regex, str):
+        if not is_string(text) or not is_string(regex):
             return False
         if regex not in self._tests:
             self._tests[regex] = self._compile(regex)

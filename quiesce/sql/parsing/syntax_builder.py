@@ -14,7 +14,7 @@ from lark import ParseTree, Token
 from quiesce import reasons
 from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Long
-from quiesce.records.types import MAX_CLUSTER_ID
+from quiesce.records.types import MAX_CLUSTER_ID, is_string
 from quiesce.sql import syntax
 from quiesce.sql.expressions.conversion import RoundedDouble, parse_double
 from quiesce.sql.expressions.values import to_float32
@@ -300,12 +300,12 @@ class SyntaxBuilder:
         return syntax.MetadataTarget(to_lower_case(token.partition(":")[2]))
 
     def record_target(self, *rids: Token) -> syntax.RecordTarget:
-        return syntax.RecordTarget(tuple(RID.parse(str(rid)) for rid in rids))
+        return syntax.RecordTarget(tuple(RID(str(rid)) for rid in rids))
 
     def parameter_target(self, value: syntax.Expression) -> syntax.RecordTarget | syntax.ClassTarget:
         items = value.items if isinstance(value, syntax.ListLiteral) else (value,)
         values = [item.value for item in items if isinstance(item, syntax.Literal)]
-        if len(values) == 1 and isinstance(values[0], str):
+        if len(values) == 1 and is_string(values[0]):
             return syntax.ClassTarget(values[0])
         if not all(isinstance(rid, RID) for rid in values):
             raise reasons.wrong_parameters(
@@ -535,7 +535,7 @@ class SyntaxBuilder:
         return Browse(syntax.ClusterTarget(name), None if limit is None else _parse_row_count(limit))
 
     def load_record(self, rid: Token) -> LoadRecord:
-        return LoadRecord(RID.parse(rid))
+        return LoadRecord(RID(rid))
 
     def display_record(self, number: Token) -> DisplayRecord:
         return DisplayRecord(_parse_row_count(number))
@@ -637,7 +637,7 @@ class SyntaxBuilder:
         return syntax.Literal(_parse_float(token))
 
     def rid(self, token: Token) -> syntax.Literal:
-        return syntax.Literal(RID.parse(str(token)))
+        return syntax.Literal(RID(str(token)))
 
     def named_parameter(self, token: Token) -> syntax.Expression:
         return self._parameters.bind_named(token[1:])

@@ -14,8 +14,7 @@ import pytest
 
 from quiesce import AsyncClient, reasons
 from quiesce.errors import NoAnswer, OutOfService, QuiesceError, UnknownClass, is_error
-from quiesce.records import create, update
-from quiesce.sql.rows import Row
+from quiesce.records import Row, create, update
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
 from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
