@@ -675,6 +675,10 @@ class StatementNotSupported(NotApplied, status=Status.UNIMPLEMENTED):
     template = "{what} is not supported{instead}."
 
 
+class StatementTimeout(DeadlineExceeded, NotApplied):
+    """The statement did not finish within its timeout of {seconds:duration}. Increase `timeout`, or add an index."""
+
+
 class TransactionAborted(NotApplied, status=Status.ABORTED):
     """A transaction has lost its consistent view, and must be run again from its beginning."""
 

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from quiesce.client.admin import AsyncAdmin, AsyncAuditLog, AsyncUsers
-from quiesce.client.calls import ATTEMPT_TIMEOUT_S
 from quiesce.client.client import AsyncClient
 from quiesce.client.database import AsyncDatabase
 from quiesce.client.raw import AsyncRawClient
 from quiesce.client.record_change import ChangeFunction, RecordChange
 from quiesce.client.results import AsyncScan, Scan
+from quiesce.client.sql.options import StatementOptions
 from quiesce.records import RID, CommandResult, Record, Row
 from quiesce.records.arguments import Duration, SqlParameters
 from quiesce.rpc.credentials import Credentials, TokenSource
@@ -263,24 +263,66 @@ class AuditLog(Blocking[AsyncAuditLog]):
 
 
 class Client(BlockingClient[AsyncClient]):
-    """The blocking form of AsyncClient. Many threads may use one client."""
+    """The client of one cluster. It finds the nodes and the leader, avoids nodes that do not serve, and retries safely.
+
+    Create one client for your program, and call `database` to work with records and SQL. Many threads can share a
+    Client, and many tasks of one event loop can share an AsyncClient. Both are context managers.
+
+    A write is applied exactly once, even if the client has to send it several times. If the client cannot find out
+    whether a write was applied, it raises OutcomeUnknown. Errors that mean that nothing was changed are a NotApplied.
+
+    Attributes:
+        admin: manages the nodes of the cluster.
+        users: manages users and tokens.
+        audit: reads the audit log.
+
+    Example:
+        >>> with Client(f"quiesce://{address}/shop?timeout=30") as client:
+        ...     [row["name"] for row in client.database().query("SELECT name FROM Person")]
+        ['Ada', 'Grace']
+    """
 
     def __init__(
         self,
-        addresses: str | Sequence[str],
+        url: str | Sequence[str],
         *,
         ca: str | Path | None = None,
         token: TokenSource | None = None,
-        insecure: bool = False,
-        timeout: Duration = 10.0,
-        attempt_timeout: Duration = ATTEMPT_TIMEOUT_S,
+        insecure: bool | None = None,
+        timeout: Duration | None = None,
+        attempt_timeout: Duration | None = None,
         name: str = "",
-        follow_primary: bool = True,
+        follow_primary: bool | None = None,
     ) -> None:
-        """Create a client. AsyncClient describes the arguments."""
+        """Create a client. It connects on first use.
+
+        Each keyword argument can also be an option in the URL. If both are given, the argument is used.
+
+        Args:
+            url: a connection URL, such as `quiesce://db1:7101,db2:7101/shop?ca=ca.crt&timeout=5`, or only addresses,
+                such as `"localhost"` or `["db1:7101", "db2:7101"]`. One node is enough, and the default port is 7101.
+                If there is a standby, give the addresses of both sites. The client chooses the primary.
+            ca: the file with the certificate of the cluster's authority, for TLS. Empty: no TLS. The default is
+                QUIESCE_CA, or else comes from the user's context with one of the addresses.
+            token: the token of a user, or a function that returns the current one. Empty: none. The default is
+                QUIESCE_TOKEN, or else comes from that context, unless it belongs to another authority than `ca`.
+            insecure: without `ca`, use plain text, also to other machines, and take no defaults.
+            timeout: seconds or a timedelta for a call with all its attempts (default: 10 seconds).
+            attempt_timeout: the time after which the first attempt is given up and another node is asked; at most a
+                third of `timeout`. After a timeout, the next attempt gets more time.
+            name: the name of this client. The cluster stores it with the client's sessions.
+            follow_primary: move to a promoted standby at one of the addresses (default: True). Pass False in a program
+                that administers one particular cluster.
+
+        Raises:
+            InvalidRequest: the URL is malformed, or has an unknown option.
+            SecretWithoutTls: there is a token, but no TLS.
+            PlainTextRefused: an address may belong to another machine, and there is neither TLS nor `insecure`.
+            FileUnusable: the certificate, or the file with the contexts, cannot be read.
+        """
         super().__init__(
             lambda: AsyncClient(
-                addresses,
+                url,
                 ca=ca,
                 token=token,
                 insecure=insecure,
@@ -295,8 +337,6 @@ class Client(BlockingClient[AsyncClient]):
         self.users = Users(self._thread, self._async_client.users)
         self.audit = AuditLog(self._thread, self._async_client.audit)
 
-    __init__.__doc__ = AsyncClient.__init__.__doc__
-
     @property
     def credentials(self) -> Credentials:
         """The arguments `ca`, `token` and `insecure` with their defaults, for other clients of the same cluster."""
@@ -307,12 +347,42 @@ class Client(BlockingClient[AsyncClient]):
         """The id of the cluster, or None before the first call."""
         return self._async_client.cluster_id
 
-    def database(self, name: str) -> Database:
-        """Return the handle of a database."""
+    def database(self, name: str | None = None) -> Database:
+        """Return the handle of a database. This sends no request, so AsyncClient needs no `await` for it.
+
+        Args:
+            name: the name of the database (default: the database in the client's URL).
+
+        Returns:
+            The handle. If the database does not exist, its methods raise UnknownDatabase.
+
+        Raises:
+            InvalidRequest: neither `name` nor the URL names a database.
+
+        Example:
+            >>> client.database("shop")
+            Database('shop')
+        """
         return Database(self._thread, self._async_client.database(name))
 
-    def create_database(self, name: str, *, exist_ok: bool = False) -> Database:
-        """Create a database, and return its handle."""
+    def create_database(self, name: str | None = None, *, exist_ok: bool = False) -> Database:
+        """Create a database.
+
+        Args:
+            name: the name of the database (default: the database in the client's URL).
+            exist_ok: if the database exists already, keep it and raise no error.
+
+        Returns:
+            The handle of the database.
+
+        Raises:
+            DatabaseExists: the database exists, and `exist_ok` is false.
+            OutcomeUnknown: the answer was lost. With `exist_ok`, the call can be repeated safely.
+
+        Example:
+            >>> client.create_database("library", exist_ok=True)
+            Database('library')
+        """
         self._thread.run(self._async_client.create_database(name, exist_ok=exist_ok))
         return self.database(name)
 
@@ -321,7 +391,21 @@ class Client(BlockingClient[AsyncClient]):
 
 
 class Database(Blocking[AsyncDatabase]):
-    """One database of a cluster."""
+    """The handle of one database, for its records, SQL, transactions and schema.
+
+    Get it from `client.database(name)` or `client.create_database(name)`. A handle holds only its client and the name,
+    so it is cheap, can be shared like the client, and needs no closing. AsyncDatabase has the methods of Database:
+    use `async for` with `query`, `scan` and `watch`, `async with` with `transaction`, and `await` with the others.
+
+    Every method can raise UnknownDatabase, InvalidRequest for a wrong argument, and NoAnswer or NoLeader if too few
+    nodes answer. All errors that mean that nothing was changed are a NotApplied.
+
+    Example:
+        >>> shop = client.database("shop")
+        >>> [alan] = shop.write([create({"name": "Alan"}, class_name="Person")])
+        >>> shop.get_one(alan.rid)["name"]
+        'Alan'
+    """
 
     def __repr__(self) -> str:
         return f"Database({self.name!r})"
@@ -336,6 +420,7 @@ class Database(Blocking[AsyncDatabase]):
         return self._async_client._raw  # noqa: SLF001  one library
 
     get = make_blocking_method(AsyncDatabase.get)
+    get_one = make_blocking_method(AsyncDatabase.get_one)
     lookup = make_blocking_method(AsyncDatabase.lookup)
     write = make_blocking_method(AsyncDatabase.write)
     scan = make_blocking_scan(AsyncDatabase.scan)
@@ -348,7 +433,30 @@ class Database(Blocking[AsyncDatabase]):
     drop_index = make_blocking_method(AsyncDatabase.drop_index)
 
     def change(self, rid: RID | str, function: ChangeFunction, *, timeout: Duration | None = None) -> Record:
-        """Change a record with a function."""
+        """Change a record with a function, without losing the changes of other clients.
+
+        The function gets the fields of the record as a dict, and returns all new fields. If another client changes the
+        record in the meantime, the client reads it again, and calls the function again. So the function must not have
+        effects of its own. Nothing is written if it returns None or leaves the fields as they are.
+
+        Args:
+            rid: the record.
+            function: for example `lambda person: {**person, "born": 1815}`.
+            timeout: seconds or a timedelta for the whole call (default: the client's timeout).
+
+        Returns:
+            The record after the change.
+
+        Raises:
+            UnknownRecord: the record does not exist, or was deleted in the meantime.
+            StaleVersion: other clients have changed the record again and again, until the timeout.
+            NotApplied: nothing was written, for one of these or other reasons.
+            OutcomeUnknown: the change may or may not have been applied. It was not applied twice.
+
+        Example:
+            >>> shop.change(ada.rid, lambda person: {**person, "born": 1816})["born"]
+            1816
+        """
         change = RecordChange(self._async_client, rid, function, self._raw.resolve_timeout(timeout))
         while change.record is None:
             document = self._thread.run(change.read_document())
@@ -356,28 +464,144 @@ class Database(Blocking[AsyncDatabase]):
             self._thread.run(change.write_if_unchanged(change.function(document)))
         return change.record
 
-    def query(self, statement: str | Select, parameters: SqlParameters | None = None) -> Iterator[Row]:
-        """Run a SELECT, and yield its rows."""
+    def query(
+        self,
+        statement: str | Select,
+        parameters: SqlParameters | None = None,
+        *,
+        timeout: Duration | None = None,
+        stale: bool = False,
+        min_index: int = 0,
+    ) -> Iterator[Row]:
+        """Run a SELECT or TRAVERSE in OrientDB's SQL, and iterate over its rows.
+
+        All rows come from one consistent state. The query runs in this process while you iterate, so the iteration
+        raises most errors. With AsyncDatabase, use `async for`, without `await`.
+
+        Args:
+            statement: the text of the query. `SELECT FROM Person` returns whole records.
+            parameters: a list or tuple with the values of `?`, or a dict with the values of `:name`.
+            timeout: seconds or a timedelta for the whole query, including the time that you spend between rows. It is
+                checked whenever the query needs the cluster. By default a query may take any time, and each of its
+                requests has the client's timeout.
+            stale: read from any serving node without asking a quorum. The result may lack the latest writes.
+            min_index: with `stale`, see at least the log up to this index, such as the `log_index` of a write.
+
+        Returns:
+            An iterator of rows, which are dicts. Use `list(rows)` for all rows, or `next(rows, None)` for the first.
+
+        Raises:
+            InvalidStatement: the text is not valid SQL.
+            UnknownClass: the query names a class that does not exist.
+            DeadlineExceeded: `timeout` has expired. It is a NoAnswer if no node has answered, or a StatementTimeout.
+            NotApplied: the parameters do not fit, or the node failed after the first row. If a node fails earlier,
+                the client repeats the query on another node.
+
+        Example:
+            >>> [row["name"] for row in shop.query("SELECT FROM Person WHERE born < ?", [1900])]
+            ['Ada']
+            >>> next(shop.query("SELECT born FROM Person WHERE name = :name", {"name": "Grace"}, timeout=30))["born"]
+            1906
+        """
         # The SQL engine takes long to import.
         from quiesce.client.sql.statements import execute_query, split_parameters
         from quiesce.sql.public_results import convert_rows
 
-        return convert_rows(execute_query(self._raw, self._thread, self.name, statement, *split_parameters(parameters)))
+        values, named = split_parameters(parameters)
+        options = StatementOptions.start(timeout, stale=stale, min_index=min_index)
+        return convert_rows(execute_query(self._raw, self._thread, self.name, statement, values, named, options))
 
-    def command(self, statement: str | WriteStatement, parameters: SqlParameters | None = None) -> CommandResult:
-        """Run a statement that changes something."""
+    def command(
+        self,
+        statement: str | WriteStatement,
+        parameters: SqlParameters | None = None,
+        *,
+        timeout: Duration | None = None,
+    ) -> CommandResult:
+        """Run a statement that changes records or the schema: INSERT, UPDATE, DELETE, CREATE CLASS, ...
+
+        The change is committed when the call returns. A large UPDATE or DELETE is applied in several batches, so use a
+        transaction if it must be atomic. A text that begins with BEGIN or LET is a script of several statements.
+
+        Args:
+            statement: the text of the statement.
+            parameters: a list or tuple with the values of `?`, or a dict with the values of `:name`.
+            timeout: seconds or a timedelta for the whole statement. It is checked whenever the statement needs the
+                cluster, but does not end an index build that makes progress. By default a statement may take any time,
+                and each of its requests has the client's timeout.
+
+        Returns:
+            The number of changed records as `count`, the new records as `records`, and the rows of RETURN as `rows`.
+
+        Raises:
+            NotApplied: nothing was changed. Examples are InvalidStatement, DuplicateKey and StatementTimeout.
+            PartlyApplied: the statement failed or timed out after it had changed some records.
+            OutcomeUnknown: the statement may or may not have been applied.
+
+        Example:
+            >>> shop.command("UPDATE Person SET born = ? WHERE name = ?", [1816, "Ada"]).count
+            1
+            >>> [alan] = shop.command("INSERT INTO Person SET name = :name", {"name": "Alan"}).records
+        """
         from quiesce.client.sql.statements import execute_command, split_parameters
         from quiesce.sql.public_results import convert_result
 
-        return convert_result(
-            execute_command(self._raw, self._thread, self.name, statement, *split_parameters(parameters))
-        )
+        values, named = split_parameters(parameters)
+        options = StatementOptions.start(timeout)
+        return convert_result(execute_command(self._raw, self._thread, self.name, statement, values, named, options))
 
     def transaction(self) -> Transaction:
-        """Return a transaction, for `with`."""
+        """Return a transaction for a `with` block. The end of the block commits, and an exception rolls back.
+
+        A block cannot be retried. If other clients may change the same records, use `run_transaction`.
+
+        Returns:
+            The transaction. It begins when the block is entered. With AsyncDatabase, use `async with`.
+
+        Raises:
+            StaleVersion, UnknownRecord: at the commit, if another client has changed or deleted a changed record.
+
+        Example:
+            >>> with shop.transaction() as tx:
+            ...     tx.command("UPDATE Person SET born = born + 1").count
+            2
+        """
         from quiesce.client.sql.transactions import Transaction
 
         return Transaction(self._raw, self._thread, self.name)
+
+    def run_transaction(self, function: Callable[[Transaction], Result], *, timeout: Duration | None = None) -> Result:
+        """Call a function in a transaction, commit, and start again if the transaction conflicts with another one.
+
+        The function may run several times, so it should have no effects outside the transaction. It is run again if
+        another client has changed its records before the commit, or if the transaction's node has failed. Any other
+        exception rolls back and propagates, including StaleVersion for an `expected_version` that is already outdated.
+
+        Args:
+            function: takes the transaction as its only argument. With AsyncDatabase, it is an `async def` function.
+            timeout: seconds or a timedelta after which no new attempt starts (default: the client's timeout).
+
+        Returns:
+            The result of the function. Temporary ids of new records are replaced by their final ids, also inside
+            plain lists, tuples and dicts.
+
+        Raises:
+            StaleVersion, UnknownRecord, TransactionAborted: the conflicts lasted until the timeout.
+            DuplicateKey, ConstraintViolated: the commit was refused, and nothing was changed.
+            OutcomeUnknown: the commit may or may not have been applied. It is never applied twice.
+
+        Example:
+            >>> def count_visit(tx):
+            ...     person = tx.get_one(ada.rid)
+            ...     visits = person.get("visits", 0) + 1
+            ...     tx.write([update(person.rid, {**person, "visits": visits})])
+            ...     return visits
+            >>> shop.run_transaction(count_visit)
+            1
+        """
+        from quiesce.client.sql.transactions import run_transaction
+
+        return run_transaction(self.transaction, function, self._raw.resolve_timeout(timeout))
 
 
 class RawClient(Blocking[AsyncRawClient]):

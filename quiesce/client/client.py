@@ -10,13 +10,14 @@ from typing import Self
 
 from quiesce.client import schema
 from quiesce.client.admin import AsyncAdmin, AsyncAuditLog, AsyncUsers
-from quiesce.client.calls import ATTEMPT_TIMEOUT_S, CallDispatcher
-from quiesce.client.connections import split_addresses
+from quiesce.client.calls import CallDispatcher
 from quiesce.client.database import AsyncDatabase
 from quiesce.client.raw import AsyncRawClient
+from quiesce.client.url import parse_url
 from quiesce.client.writes import SessionWriter
 from quiesce.errors import (
     DatabaseExists,
+    InvalidRequest,
 )
 from quiesce.records import arguments
 from quiesce.records.arguments import Duration
@@ -27,58 +28,78 @@ from quiesce.rpc.credentials import Credentials, TokenSource, resolve_credential
 class AsyncClient:
     """The client of one cluster. It finds the nodes and the leader, avoids nodes that do not serve, and retries safely.
 
-    Many tasks of one event loop can use it at once. Use it as an asynchronous context manager, or call `close`.
+    Create one client for your program, and call `database` to work with records and SQL. Many threads can share a
+    Client, and many tasks of one event loop can share an AsyncClient. Both are context managers.
 
-    Every call ends within its timeout, with an answer or with a typed error of `quiesce.errors`. A write is applied
-    exactly once, even if the client has to send it several times. If the client cannot find out whether a write was
-    applied, it raises OutcomeUnknown.
+    A write is applied exactly once, even if the client has to send it several times. If the client cannot find out
+    whether a write was applied, it raises OutcomeUnknown. Errors that mean that nothing was changed are a NotApplied.
 
-    All methods raise InvalidRequest for a wrong argument, UnknownDatabase, and NoAnswer or NoLeader if too few nodes
-    answer. These errors, and all others that mean that nothing was changed, are a NotApplied.
+    Attributes:
+        admin: manages the nodes of the cluster.
+        users: manages users and tokens.
+        audit: reads the audit log.
+
+    Example:
+        >>> with Client(f"quiesce://{address}/shop?timeout=30") as client:
+        ...     [row["name"] for row in client.database().query("SELECT name FROM Person")]
+        ['Ada', 'Grace']
     """
 
     def __init__(
         self,
-        addresses: str | Sequence[str],
+        url: str | Sequence[str],
         *,
         ca: str | Path | None = None,
         token: TokenSource | None = None,
-        insecure: bool = False,
-        timeout: Duration = 10.0,
-        attempt_timeout: Duration = ATTEMPT_TIMEOUT_S,
+        insecure: bool | None = None,
+        timeout: Duration | None = None,
+        attempt_timeout: Duration | None = None,
         name: str = "",
-        follow_primary: bool = True,
+        follow_primary: bool | None = None,
     ) -> None:
         """Create a client. It connects on first use.
 
+        Each keyword argument can also be an option in the URL. If both are given, the argument is used.
+
         Args:
-            addresses: `host:port` of at least one node, as a list or separated by commas. The client finds the others.
+            url: a connection URL, such as `quiesce://db1:7101,db2:7101/shop?ca=ca.crt&timeout=5`, or only addresses,
+                such as `"localhost"` or `["db1:7101", "db2:7101"]`. One node is enough, and the default port is 7101.
                 If there is a standby, give the addresses of both sites. The client chooses the primary.
             ca: the file with the certificate of the cluster's authority, for TLS. Empty: no TLS. The default is
                 QUIESCE_CA, or else comes from the user's context with one of the addresses.
             token: the token of a user, or a function that returns the current one. Empty: none. The default is
                 QUIESCE_TOKEN, or else comes from that context, unless it belongs to another authority than `ca`.
             insecure: without `ca`, use plain text, also to other machines, and take no defaults.
-            timeout: the time for a call with all its attempts.
+            timeout: seconds or a timedelta for a call with all its attempts (default: 10 seconds).
             attempt_timeout: the time after which the first attempt is given up and another node is asked; at most a
                 third of `timeout`. After a timeout, the next attempt gets more time.
             name: the name of this client. The cluster stores it with the client's sessions.
-            follow_primary: move to a promoted standby at one of the addresses. Pass False in a program that administers
-                one particular cluster.
+            follow_primary: move to a promoted standby at one of the addresses (default: True). Pass False in a program
+                that administers one particular cluster.
 
         Raises:
+            InvalidRequest: the URL is malformed, or has an unknown option.
             SecretWithoutTls: there is a token, but no TLS.
             PlainTextRefused: an address may belong to another machine, and there is neither TLS nor `insecure`.
             FileUnusable: the certificate, or the file with the contexts, cannot be read.
         """
-        seeds = split_addresses(addresses)
-        credentials = resolve_credentials(",".join(seeds), ca=ca, token=token, insecure=insecure)
+        parsed = parse_url(url)
+        self._default_database = parsed.database
+        credentials = resolve_credentials(
+            ",".join(parsed.addresses),
+            ca=parsed.ca if ca is None else ca,
+            token=parsed.token if token is None else token,
+            insecure=parsed.insecure if insecure is None else insecure,
+        )
+        timeout = parsed.timeout if timeout is None else timeout
+        attempt_timeout = parsed.attempt_timeout if attempt_timeout is None else attempt_timeout
+        name = name or parsed.name
         self._calls = CallDispatcher(
-            seeds,
+            parsed.addresses,
             credentials,
             timeout_s=arguments.to_seconds("timeout", timeout),
             attempt_timeout_s=arguments.to_seconds("attempt_timeout", attempt_timeout),
-            follow_primary=follow_primary,
+            follow_primary=parsed.follow_primary if follow_primary is None else follow_primary,
         )
         name = arguments.check_text("name", name or f"{socket.gethostname()}:{os.getpid()}", "a name for this client")
         self._writes = SessionWriter(self._calls, name)
@@ -108,28 +129,82 @@ class AsyncClient:
         """The id of the cluster, or None before the first call. It changes only if the client follows the primary."""
         return self._calls.discovery.cluster_id
 
-    def database(self, name: str) -> AsyncDatabase:
-        """Return the handle of a database."""
-        return AsyncDatabase(self.raw, name)
+    def database(self, name: str | None = None) -> AsyncDatabase:
+        """Return the handle of a database. This sends no request, so AsyncClient needs no `await` for it.
+
+        Args:
+            name: the name of the database (default: the database in the client's URL).
+
+        Returns:
+            The handle. If the database does not exist, its methods raise UnknownDatabase.
+
+        Raises:
+            InvalidRequest: neither `name` nor the URL names a database.
+
+        Example:
+            >>> client.database("shop")
+            Database('shop')
+        """
+        if name is None and not self._default_database:
+            raise InvalidRequest(
+                detail="the client's URL names no database. Pass a name, or use a URL such as quiesce://db1/shop"
+            )
+        return AsyncDatabase(self.raw, self._default_database if name is None else name)
 
     async def list_databases(self) -> list[schema.DatabaseInfo]:
-        """Return the databases."""
+        """List the databases that the user may see.
+
+        Returns:
+            The description of each database, with its name, classes and indexes.
+
+        Raises:
+            NoAnswer, NoLeader: too few nodes answer.
+
+        Example:
+            >>> [database.name for database in client.list_databases()]
+            ['shop']
+        """
         return [schema.build_database_info(definition) for definition in await self.raw.list_databases()]
 
-    async def create_database(self, name: str, *, exist_ok: bool = False) -> AsyncDatabase:
-        """Create a database, and return its handle."""
+    async def create_database(self, name: str | None = None, *, exist_ok: bool = False) -> AsyncDatabase:
+        """Create a database.
+
+        Args:
+            name: the name of the database (default: the database in the client's URL).
+            exist_ok: if the database exists already, keep it and raise no error.
+
+        Returns:
+            The handle of the database.
+
+        Raises:
+            DatabaseExists: the database exists, and `exist_ok` is false.
+            OutcomeUnknown: the answer was lost. With `exist_ok`, the call can be repeated safely.
+
+        Example:
+            >>> client.create_database("library", exist_ok=True)
+            Database('library')
+        """
+        database = self.database(name)
         try:
-            await self.raw.create_database(name)
+            await self.raw.create_database(database.name)
         except DatabaseExists:
             if not exist_ok:
                 raise
-        return self.database(name)
+        return database
 
     async def drop_database(self, name: str) -> None:
         """Remove a database with all its records and definitions.
 
+        Args:
+            name: the name of the database.
+
         Raises:
+            UnknownDatabase: the database does not exist.
             OutcomeUnknown: the answer was lost. The database may be removed some seconds later.
+
+        Example:
+            >>> scratch = client.create_database("scratch")
+            >>> client.drop_database("scratch")
         """
         arguments.check_text("name", name, "the name of a database")
         await self._calls.call_leader(rpc.Databases.Drop(name=name), may_move=True)

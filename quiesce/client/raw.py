@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from quiesce import reasons
 from quiesce.client import schema
-from quiesce.client.calls import LOST_ATTEMPT, CallDispatcher, fetch_pages
+from quiesce.client.calls import LOST_ATTEMPT, CallDispatcher, RetryState, fetch_pages
 from quiesce.client.results import WriteResult, scan_batches
+from quiesce.client.sql.options import StatementOptions
 from quiesce.client.watch import RawWatchEvent, build_watch_request, stream_raw_events
 from quiesce.client.writes import SessionWriter, check_batch
 from quiesce.errors import (
@@ -149,7 +150,7 @@ class AsyncRawClient:
             database=arguments.check_database_name(database),
             ids=[
                 arguments.check_record_id(f"ids[{index}]", rid).to_proto()
-                for index, rid in enumerate(arguments.check_list("ids", ids, "RIDs"))
+                for index, rid in enumerate(arguments.check_id_list(ids))
             ],
             consistency=to_read_consistency(stale),
             min_index=min_index,
@@ -270,13 +271,20 @@ class AsyncRawClient:
                 raise
         await self._wait_for_index_builds(definition, [change], timeout_s)
 
-    async def open_view(self, database: str) -> NodeView:
+    async def open_view(self, database: str, options: StatementOptions) -> NodeView:
         """Open the current state of a database for the reads of a statement."""
         from quiesce.client.sql.single_reads import KnownDefinition
         from quiesce.client.sql.statements import NodeView
 
-        await self.writes.wait_until_settled(self.calls.new_retry_state("the query", Idempotency.READ_ONLY))
-        view = await NodeView.open(self.calls, database)
+        request = arguments.build_message(
+            record_pb2.OpenViewRequest,
+            database=database,
+            consistency=to_read_consistency(options.stale),
+            min_index=options.min_index,
+            max_response_bytes=MESSAGE_BYTES,
+        )
+        attempts = await self._start_query(options)
+        view = await NodeView.open(self.calls, request, attempts, options)
         known = self.definitions.pop(database, None)
         if digest := view.definition_digest:
             if known is None or known.digest != digest:
@@ -286,11 +294,19 @@ class AsyncRawClient:
             del self.definitions[next(iter(self.definitions))]
         return view
 
-    async def read_without_view(self, select_method: Any, request: Any) -> Any:
+    async def read_without_view(self, select_method: Any, request: Any, options: StatementOptions) -> Any:
         """Send the only read of a query."""
-        attempts = self.calls.new_retry_state("the query", Idempotency.READ_ONLY)
-        await self.writes.wait_until_settled(attempts)
-        return await self.calls.call_with_retries(select_method, request, attempts)
+        request.consistency = to_read_consistency(options.stale)
+        if options.min_index:
+            request.MergeFrom(arguments.build_message(type(request), min_index=options.min_index))
+        return await self.calls.call_with_retries(select_method, request, await self._start_query(options))
+
+    async def _start_query(self, options: StatementOptions) -> RetryState:
+        """Return the attempts for the first request of a query, once it can see this client's earlier writes."""
+        attempts = self.calls.new_retry_state("the query", Idempotency.READ_ONLY, options.check_remaining_s())
+        if not options.stale:
+            await self.writes.wait_until_settled(attempts)
+        return attempts
 
     async def _scan_after_pending_writes(
         self, batches: AsyncGenerator[Response, None], timeout_s: float | None

@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 
 from quiesce.errors import InvalidRequest
 from quiesce.limits import REQUEST_TEXT
+from quiesce.records.temporary_ids import is_allocated_id
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION, RID
 from quiesce.v1.record_pb2 import Operation
 
@@ -116,6 +117,11 @@ def check_record_id(name: str, value: RID | str) -> RID:
         rid = value if isinstance(value, RID) else RID(value)
     except InvalidRequest:
         raise build_argument_error(name, 'a record id, such as `record.rid` or "#12:3"', value) from None
+    if is_allocated_id(rid):
+        raise InvalidRequest(
+            detail=f"`{name}` is {rid}, the temporary id of a new record. Inside its transaction, change the record "
+            "with SQL. After the commit, `get_final_id` of the transaction returns its id"
+        )
     if not 0 <= rid.cluster <= MAX_CLUSTER_ID:
         raise build_argument_error(name, f"a RID with a record cluster between 0 and {MAX_CLUSTER_ID}", value)
     if not 0 <= rid.position <= MAX_POSITION:
@@ -128,6 +134,11 @@ def check_list(name: str, value: Iterable[Item], description: str) -> Sequence[I
     if isinstance(value, str | bytes | Mapping) or not isinstance(value, Iterable):
         raise build_argument_error(name, f"a list of {description}", value)
     return value if isinstance(value, Sequence) else list(value)
+
+
+def check_id_list(value: Iterable[RID | str]) -> Sequence[RID | str]:
+    """Check the argument `ids` of a read."""
+    return check_list("ids", value, "RIDs (`get_one` reads a single record)")
 
 
 def check_record_content(name: str, value: Mapping[str, Any] | bytes) -> Mapping[str, Any] | bytes:

@@ -20,6 +20,7 @@ from quiesce.records.encoding import EPOCH, MILLISECOND
 from quiesce.records.schema import Schema
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.v1.database_pb2 import Database, IndexField, SchemaChange
+from quiesce.v1.record_pb2 import Operation
 
 # The key of an entry whose place in the order is unknown, because a transaction has changed its record.
 UNORDERED_KEY = b""
@@ -101,11 +102,17 @@ class DatabaseAccess(Protocol):
         """Open the current state for reading. It contains all earlier writes."""
 
     def write_records(
-        self, writes: Sequence[RecordWrite], statement_id: int, *, continues: bool = False
+        self,
+        writes: Sequence[RecordWrite],
+        statement_id: int,
+        *,
+        continues: bool = False,
+        expectations: Sequence[Operation] = (),
     ) -> Sequence[tuple[RID, int]]:
         """Apply all writes exactly once, or none, as a part of a statement. Return each record's id and version.
 
-        `continues` says that the statement has further writes.
+        `continues` says that the statement has further writes. If one of the `expectations` fails, nothing is applied.
+        Their results follow those of the writes.
         """
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:

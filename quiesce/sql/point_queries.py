@@ -23,6 +23,7 @@ from quiesce.sql.rows import SqlRow
 from quiesce.sql.scripts import ScriptSession, ScriptStep
 from quiesce.sql.variables import walk_syntax_tree
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING, Database, SchemaChange
+from quiesce.v1.record_pb2 import Operation
 
 
 def query_point_database(database: PointDatabase, statement: object) -> Generator[SqlRow]:
@@ -153,6 +154,7 @@ class PointView(DatabaseView):
         statement_id: int,  # noqa: ARG002
         *,
         continues: bool = False,  # noqa: ARG002
+        expectations: Sequence[Operation] = (),  # noqa: ARG002
     ) -> NoReturn:
         """Raise SnapshotReadOnly."""
         raise reasons.snapshot_read_only(database=self.schema.name)

@@ -42,9 +42,14 @@ class RecordWrite(NamedTuple):
         return cls(record.rid, record.version, None)
 
 
+def choose_backoff_s(retry: int) -> float:
+    """Return a random time that grows with `retry`, from 0. Without it, the same writers would collide again."""
+    return random.uniform(0, min(_FIRST_BACKOFF_S * 2 ** min(retry, 10), _MAX_BACKOFF_S))  # noqa: S311  no secret
+
+
 def back_off_after_conflict(retry: int) -> None:
-    """Wait a random time that grows with `retry`, from 0. Otherwise the same writers would collide again."""
-    time.sleep(random.uniform(0, min(_FIRST_BACKOFF_S * 2 ** min(retry, 10), _MAX_BACKOFF_S)))  # noqa: S311  no secret
+    """Wait before the next attempt."""
+    time.sleep(choose_backoff_s(retry))
 
 
 def build_operations(writes: Sequence[RecordWrite]) -> list[Operation]:

@@ -6,7 +6,7 @@ import contextlib
 import re
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 from quiesce import reasons
 from quiesce.errors import (
@@ -16,7 +16,7 @@ from quiesce.errors import (
     TransactionAborted,
     wrap_errors_after_change,
 )
-from quiesce.records import RID, Document
+from quiesce.records import RID, Document, RawRecord
 from quiesce.records.changes import generate_statement_id
 from quiesce.records.schema import Schema
 from quiesce.records.temporary_ids import is_allocated_id
@@ -73,12 +73,15 @@ from quiesce.sql.syntax import (
 from quiesce.sql.transactions import StagedTransaction, build_schema_statement_error
 from quiesce.sql.variables import Variable, bind_variables, find_variable_names, walk_syntax_tree
 from quiesce.sql.writes.changes import StatementProgress
+from quiesce.sql.writes.operations import OperationPlan
 from quiesce.sql.writes.upserts import KeyConflicts
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import Database
+from quiesce.v1.record_pb2 import Operation
 
 # A statement, or a function that reads the database and returns the statement to run.
 ScriptStep: TypeAlias = Statement | Callable[[DatabaseAccess], Statement]
+Result = TypeVar("Result")
 _CAMEL_CASE_BOUNDARY = re.compile(r"(?<!^)(?=[A-Z])")
 
 
@@ -282,9 +285,35 @@ class ScriptSession:
 
     # --- transactions
 
-    def _run_in_transaction(
-        self, action: Callable[[_OpenTransaction], StatementResult], *, replay: bool = False
-    ) -> StatementResult:
+    @property
+    def claims_keys(self) -> bool:
+        """Whether the open transaction relies on a free key, so that DuplicateKey may mean that it has lost a race."""
+        transaction = self._get_transaction()
+        return any(map(_is_upsert, transaction.steps)) or any(
+            operation.expect.HasField("free_key") for operation in transaction.staged.expectations
+        )
+
+    def read_records(self, rids: Sequence[RID]) -> list[RawRecord]:
+        """Return the records that exist in the open transaction."""
+
+        def read(transaction: _OpenTransaction) -> list[RawRecord]:
+            with transaction.staged.open_view() as view:
+                return list(view.get(rids))
+
+        return self._run_in_transaction(read)
+
+    def stage_operations(self, operations: Sequence[Operation]) -> list[tuple[RID, int]]:
+        """Add record operations to the open transaction. COMMIT RETRY does not repeat them."""
+
+        def stage(transaction: _OpenTransaction) -> list[tuple[RID, int]]:
+            with transaction.staged.open_view() as view:
+                plan = OperationPlan(view, operations)
+            transaction.staged.write_records(plan.writes, 0, expectations=plan.expectations)
+            return plan.results
+
+        return self._run_in_transaction(stage)
+
+    def _run_in_transaction(self, action: Callable[[_OpenTransaction], Result], *, replay: bool = False) -> Result:
         """Call `action` with the open transaction. With `replay`, first run its steps again on a new view."""
         for _ in range(1 if self._interactive else MAX_ATTEMPTS):
             transaction = self._get_transaction()
@@ -332,9 +361,7 @@ class ScriptSession:
                 return self._run_in_transaction(self._commit_once, replay=retry > 0)
             except (*CONFLICTS, DuplicateKey) as error:
                 steps = self._get_transaction().steps
-                if isinstance(error, DuplicateKey) and not (
-                    any(map(_is_upsert, steps)) and key_conflicts.note_race(error)
-                ):
+                if isinstance(error, DuplicateKey) and not (self.claims_keys and key_conflicts.note_race(error)):
                     raise
                 # A new run gives the new records other temporary ids.
                 if any(map(_names_temporary_id, steps)):

@@ -26,6 +26,7 @@ from quiesce.sql.database_access import UNORDERED_KEY, DatabaseAccess, DatabaseV
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import ComputedRow, RecordRow
 from quiesce.v1.database_pb2 import Database, IndexDefinition, SchemaChange
+from quiesce.v1.record_pb2 import Operation
 
 # Decodes values as the nodes do for the keys of an index.
 _decode_exact_json = msgspec.json.Decoder(float_hook=Decimal).decode
@@ -150,6 +151,7 @@ class StagedTransaction:
         self._cleanup = contextlib.ExitStack()
         self._view = self._cleanup.enter_context(database.open_view())
         self._changes = _StagedChanges(self._view.schema)
+        self.expectations: list[Operation] = []
         # The id of each new record by its temporary id, after the commit.
         self.final_ids: dict[RID, RID] = {}
 
@@ -179,6 +181,7 @@ class StagedTransaction:
         statement_id: int,  # noqa: ARG002
         *,
         continues: bool = False,  # noqa: ARG002
+        expectations: Sequence[Operation] = (),
     ) -> list[tuple[RID, int]]:
         """Stage writes until the commit. The records keep their ids and versions.
 
@@ -193,11 +196,12 @@ class StagedTransaction:
                 changes.size_bytes += len(body or b"") - (len(previous.record.body) if previous else 0)
                 count_changes[rid.cluster] += -1 if body is None else previous is None and rid.position < 0
                 changes.put(rid, _StagedRecord(RawRecord(rid, version, RecordKind.DOCUMENT, body or b""), body is None))
-            if (count := len(changes.records)) > BATCH_OPERATIONS:
+            if (count := len(changes.records) + len(self.expectations) + len(expectations)) > BATCH_OPERATIONS:
                 raise BatchTooLarge(size=count, limit=BATCH_OPERATIONS, unit="records in one transaction")
             if changes.size_bytes > BATCH_BYTES:
                 raise BatchTooLarge(size=changes.size_bytes, limit=BATCH_BYTES, unit="bytes in one transaction")
             changes.schema = changes.schema.adjust_record_counts(count_changes)
+        self.expectations += expectations
         return [(write.rid, write.version) for write in writes]
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:  # noqa: ARG002
@@ -231,7 +235,9 @@ class StagedTransaction:
             for rid, staged in records.items()
             if rid not in final_ids
         ]
-        results = self._database.write_records(writes, statement_id) if writes else ()
+        results: Sequence[tuple[RID, int]] = ()
+        if writes or self.expectations:
+            results = self._database.write_records(writes, statement_id, expectations=self.expectations)[: len(writes)]
         written = {write.rid: result for write, result in zip(writes, results, strict=True)}
         self.final_ids = final_ids | {rid: final_id for rid, (final_id, _) in written.items() if rid.position < 0}
         final_ids_by_text = {str(rid): final_id for rid, final_id in self.final_ids.items()}

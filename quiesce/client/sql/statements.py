@@ -16,14 +16,16 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iter
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import is_dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from quiesce import reasons
 from quiesce.client.calls import CallDispatcher, RetryState, is_outcome_ambiguous
 from quiesce.client.connections import Connection, Request, Response
 from quiesce.client.results import WriteResult
+from quiesce.client.sql.options import DEFAULT_OPTIONS, StatementOptions
 from quiesce.client.sql.single_reads import KnownDefinition, SingleRead, ViewNeeded, may_need_one_read
-from quiesce.errors import ClusterReplaced, QuiesceError, ServerOverloaded, is_error
+from quiesce.errors import ClusterReplaced, QuiesceError, ServerOverloaded, StatementTimeout, is_error
 from quiesce.indexing import KeyInterval
 from quiesce.limits import INDEX_PAGE_ENTRIES, INDEX_RANGES, MESSAGE_BYTES
 from quiesce.records import RID, RawRecord, arguments, encode_key
@@ -81,16 +83,19 @@ class StatementClient(Protocol):
         database_id: int = 0,
         statement_id: int = 0,
         statement_continues: bool = False,
+        timeout_s: float | None = None,
     ) -> WriteResult:
         """Apply operations as one transaction."""
 
-    async def alter_schema(self, name: str, changes: Sequence[SchemaChange]) -> Database:
+    async def alter_schema(
+        self, name: str, changes: Sequence[SchemaChange], *, timeout_s: float | None = None
+    ) -> Database:
         """Apply all changes to the schema of a database, or none."""
 
-    async def open_view(self, database: str) -> NodeView:
+    async def open_view(self, database: str, options: StatementOptions) -> NodeView:
         """Open the current state of a database."""
 
-    async def read_without_view(self, select_method: Any, request: Any) -> Any:
+    async def read_without_view(self, select_method: Any, request: Any, options: StatementOptions) -> Any:
         """Send the only read of a query."""
 
 
@@ -101,16 +106,17 @@ def execute_query(
     statement: str | Select,
     values: Sequence[Any] = (),
     named_values: Mapping[str, Any] | None = None,
+    options: StatementOptions = DEFAULT_OPTIONS,
 ) -> Generator[SqlRow]:
     """Parse a query, and return its rows. AsyncDatabase.query describes the arguments and errors."""
-    access, select = ClientDatabase(client, loop, database), parse_argument(statement, values, named_values)
+    access, select = ClientDatabase(client, loop, database, options), parse_argument(statement, values, named_values)
     rows_of_view = run_query(access, select)
     definition = client.definitions.get(database)
     if definition is None or not isinstance(select, Select) or not may_need_one_read(select):
         return rows_of_view
 
     def try_single_read() -> Generator[SqlRow]:
-        read = SingleRead(definition, client.read_without_view)
+        read = SingleRead(definition, partial(client.read_without_view, options=options))
         view = ClientView(definition.schema, read, loop)
         rows: Iterable[SqlRow]
         try:
@@ -129,13 +135,14 @@ def execute_command(
     statement: str | WriteStatement,
     values: Sequence[Any] = (),
     named_values: Mapping[str, Any] | None = None,
+    options: StatementOptions = DEFAULT_OPTIONS,
 ) -> StatementResult:
     """Parse and run a statement that changes something, or a script. AsyncDatabase.command has the details."""
     if isinstance(statement, str) and is_script(statement):
         statements = parse_script(statement, Parameters(values, named_values))
         check_script(statements)
-        return run_script(ClientDatabase(client, loop, database), statements)
-    return run_command(ClientDatabase(client, loop, database), parse_argument(statement, values, named_values))
+        return run_script(ClientDatabase(client, loop, database, options), statements)
+    return run_command(ClientDatabase(client, loop, database, options), parse_argument(statement, values, named_values))
 
 
 def split_parameters(parameters: arguments.SqlParameters | None) -> tuple[Sequence[Any], Mapping[str, Any]]:
@@ -293,8 +300,11 @@ class ClientDatabase:
     or written. So a statement begins again only if neither it nor an earlier statement of its script has written.
     """
 
-    def __init__(self, client: StatementClient, loop: CoroutineRunner, name: str) -> None:
+    def __init__(
+        self, client: StatementClient, loop: CoroutineRunner, name: str, options: StatementOptions = DEFAULT_OPTIONS
+    ) -> None:
         self._client = client
+        self._options = options
         self._loop = loop
         self._name = arguments.check_database_name(name)
         self._open_views: set[NodeView] = set()
@@ -308,7 +318,7 @@ class ClientDatabase:
     @contextmanager
     def open_view(self) -> Iterator[ClientView]:
         """Open the current state for reading."""
-        node_view = self._loop.run(self._client.open_view(self._name))
+        node_view = self._loop.run(self._client.open_view(self._name, self._options))
         self._open_views.add(node_view)
         try:
             if self._cluster_id not in ("", node_view.cluster_id):
@@ -330,10 +340,15 @@ class ClientDatabase:
         return error is self._view_error or any(error is view.end_error for view in self._open_views)
 
     def write_records(
-        self, writes: Sequence[RecordWrite], statement_id: int, *, continues: bool = False
+        self,
+        writes: Sequence[RecordWrite],
+        statement_id: int,
+        *,
+        continues: bool = False,
+        expectations: Sequence[Operation] = (),
     ) -> Sequence[tuple[RID, int]]:
         """Apply all writes exactly once, or none."""
-        operations = build_operations(writes)
+        operations = [*build_operations(writes), *expectations]
         written = self._send_change(
             self._client.write(
                 self._name,
@@ -342,13 +357,16 @@ class ClientDatabase:
                 database_id=self._database_id,
                 statement_id=statement_id,
                 statement_continues=continues,
+                timeout_s=self._options.check_remaining_s(),
             )
         )
         return [(record.rid, record.version) for record in written]
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
         """Apply all changes to the schema, or none."""
-        return self._send_change(self._client.alter_schema(self._name, changes))
+        return self._send_change(
+            self._client.alter_schema(self._name, changes, timeout_s=self._options.check_remaining_s())
+        )
 
     def _send_change(self, call: Coroutine[Any, Any, Result]) -> Result:
         if isinstance(self._loop, StatementThread):
@@ -483,13 +501,13 @@ class NodeView:
     """
 
     @classmethod
-    async def open(cls, calls: CallDispatcher, database: str) -> NodeView:
+    async def open(
+        cls, calls: CallDispatcher, request: record_pb2.OpenViewRequest, attempts: RetryState, options: StatementOptions
+    ) -> NodeView:
         """Open the current state on any node that serves."""
-        attempts = calls.new_retry_state(_OPERATION, Idempotency.READ_ONLY)
-        request = record_pb2.OpenViewRequest(database=database, max_response_bytes=MESSAGE_BYTES)
         open_stream = calls.stream_with_retries(lambda node: node.records.OpenView, request, attempts)
         response = await anext(open_stream)
-        return cls(calls, attempts.cluster_id, attempts.address, open_stream, response)
+        return cls(calls, attempts.cluster_id, attempts.address, open_stream, response, options)
 
     def __init__(
         self,
@@ -498,7 +516,9 @@ class NodeView:
         address: str,
         open_stream: AsyncGenerator[record_pb2.OpenViewResponse, None],
         response: record_pb2.OpenViewResponse,
+        options: StatementOptions,
     ) -> None:
+        self._options = options
         self.cluster_id = cluster_id
         self.database = response.database
         self.definition_digest = response.definition_digest
@@ -545,9 +565,11 @@ class NodeView:
             any_cluster=True,
         )
         try:
-            async for response in responses:
+            while (response := await self._options.run_before_deadline(lambda: anext(responses, None))) is not None:
                 yield response
                 attempts.started_s = time.monotonic()
+        except StatementTimeout:
+            raise
         except QuiesceError as error:
             raise await self._handle_read_error(attempts, error) from None
         finally:
@@ -556,10 +578,12 @@ class NodeView:
     def _prepare_read(self, request: Any) -> RetryState:
         request.database = self.database.name
         request.view = self._id
-        return self._calls.new_retry_state(_OPERATION, Idempotency.READ_ONLY)
+        return self._calls.new_retry_state(_OPERATION, Idempotency.READ_ONLY, self._options.check_remaining_s())
 
     async def _handle_read_error(self, attempts: RetryState, error: QuiesceError) -> QuiesceError:
         """Return the error for the caller of a read. If the view has ended, it is the reason."""
+        # If the statement's own deadline has ended the read, the node is not at fault.
+        self._options.check_remaining_s()
         view_ended = is_error(error, reasons.view_closed) or error.retryable or is_outcome_ambiguous(error)
         try:
             if is_error(error, reasons.view_closed):

@@ -1,14 +1,18 @@
-"""Transactions of SQL statements for programs: `with client.transaction(database) as tx`."""
+"""The transactions of applications, and their retries after conflicts."""
 
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
-from collections.abc import AsyncGenerator, Callable, Iterator
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Self, TypeVar
+from dataclasses import replace
+from typing import Any, Self, TypeVar, cast
 
 from quiesce import reasons
+from quiesce.client.results import WrittenRecord
 from quiesce.client.sql.statements import (
     ClientDatabase,
     CoroutineRunner,
@@ -17,20 +21,27 @@ from quiesce.client.sql.statements import (
     parse_argument,
     split_parameters,
 )
-from quiesce.errors import InvalidRequest
-from quiesce.records import RID, CommandResult, Record, Row
+from quiesce.client.writes import check_batch
+from quiesce.errors import DuplicateKey, InvalidRequest, NotApplied, TransactionAborted
+from quiesce.records import RID, CommandResult, Record, Row, arguments
 from quiesce.records.arguments import SqlParameters
 from quiesce.sql.execution import StatementResult, WriteStatement
 from quiesce.sql.public_results import convert_result, convert_row
+from quiesce.sql.record_writes import CONFLICTS, choose_backoff_s
 from quiesce.sql.rows import SqlRow
 from quiesce.sql.scripts import ScriptSession
 from quiesce.sql.syntax import Begin, Commit, Let, Select
+from quiesce.sql.writes.upserts import KeyConflicts
+from quiesce.v1.record_pb2 import Operation
 
 Result = TypeVar("Result")
 
 
 class Transaction:
-    """Statements that read one view and their own changes, and commit as one write. The level is snapshot isolation.
+    """Statements and record operations that commit together, with snapshot isolation.
+
+    They read the database as it was when the transaction began, plus their own changes. `Database.transaction` and
+    `Database.run_transaction` create it.
 
     It is a context manager. The end of the block commits. An exception, or `rollback`, discards all changes.
 
@@ -40,11 +51,19 @@ class Transaction:
 
     All methods and the commit raise TransactionAborted if the view has ended: its node has failed or stopped, or has
     had no read for a minute.
+
+    Example:
+        >>> with shop.transaction() as tx:
+        ...     written = tx.write([create({"name": "Alan"}, class_name="Person")])
+        ...     len(list(tx.query("SELECT FROM Person")))
+        3
     """
 
     def __init__(self, client: StatementClient, loop: CoroutineRunner, database: str) -> None:
         self._session = ScriptSession(ClientDatabase(client, loop, database))
         self._lock = threading.Lock()
+        # The error of the commit, if another client may have caused it.
+        self._conflict: NotApplied | None = None
         # The engine's row of each new record, and the dict that the caller has got for it.
         self._new_records: list[tuple[SqlRow, Record]] = []
 
@@ -56,14 +75,27 @@ class Transaction:
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         with self._lock:
             if error is None and self._session.in_transaction:
-                self._session.execute(Commit())
-                for committed_row, record in self._new_records:
-                    record.clear()
-                    record.update(convert_row(committed_row))
+                self._commit()
             self._session.close()
 
     def query(self, statement: str | Select, parameters: SqlParameters | None = None) -> Iterator[Row]:
-        """Run a SELECT, and return its rows, at most 100,000. The arguments are those of `Database.query`."""
+        """Run a SELECT that sees the earlier changes of this transaction.
+
+        Args:
+            statement: the text of the query.
+            parameters: a list or tuple with the values of `?`, or a dict with the values of `:name`.
+
+        Returns:
+            An iterator of at most 100,000 rows.
+
+        Raises:
+            InvalidStatement, UnknownClass: the query cannot be answered.
+
+        Example:
+            >>> with shop.transaction() as tx:
+            ...     next(tx.query("SELECT FROM Person WHERE name = ?", ["Ada"]))["born"]
+            1815
+        """
         select = parse_argument(statement, *split_parameters(parameters))
         if not isinstance(select, Select):
             raise InvalidRequest(detail="`query` takes a SELECT; use `command` for statements that change something")
@@ -72,11 +104,22 @@ class Transaction:
     def command(self, statement: str | WriteStatement, parameters: SqlParameters | None = None) -> CommandResult:
         """Run a statement that changes records, or LET. If it fails, it has no effect, and the transaction continues.
 
-        The new records in the result have temporary ids. The commit gives these rows their final ids and fields.
+        Args:
+            statement: the text of the statement.
+            parameters: a list or tuple with the values of `?`, or a dict with the values of `:name`.
+
+        Returns:
+            The number of changed records as `count`, and the new records as `records`. These records have temporary
+            ids, which the commit replaces in place.
 
         Raises:
-            InvalidTransaction: the statement changes the schema.
+            NotApplied: the statement is invalid, or changes the schema.
             BatchTooLarge: the transaction would change more than 10,000 records or 16 MiB.
+
+        Example:
+            >>> with shop.transaction() as tx:
+            ...     tx.command("DELETE VERTEX Person WHERE born > :year", {"year": 1900}).count
+            1
         """
         change = parse_argument(statement, *split_parameters(parameters))
         if not isinstance(change, WriteStatement | Let):
@@ -89,23 +132,122 @@ class Transaction:
         self._new_records += zip(result.records, converted.records, strict=True)
         return converted
 
+    def get(self, ids: Iterable[RID | str]) -> dict[RID, Record]:
+        """Read several records, with the earlier changes of this transaction.
+
+        Args:
+            ids: a list of record ids. They may be temporary ids of this transaction.
+
+        Returns:
+            A dict of the records by their ids. Records that do not exist are left out.
+
+        Raises:
+            InvalidRequest: `ids` is not a list of record ids.
+
+        Example:
+            >>> with shop.transaction() as tx:
+            ...     tx.get([ada.rid, grace.rid])[grace.rid]["born"]
+            1906
+        """
+        rids = [RID(rid) for rid in arguments.check_id_list(ids)]
+        with self._lock:
+            return {record.rid: record.decode() for record in self._get_open_session().read_records(rids)}
+
+    def get_one(self, rid: RID | str) -> Record | None:
+        """Read one record, with the earlier changes of this transaction.
+
+        Args:
+            rid: a RID, or a string such as "#6:0".
+
+        Returns:
+            The record, or None if it does not exist.
+
+        Raises:
+            InvalidRequest: `rid` is not a record id.
+
+        Example:
+            >>> with shop.transaction() as tx:
+            ...     tx.get_one(ada.rid)["born"]
+            1815
+        """
+        return self.get([rid]).get(RID(rid))
+
+    def write(self, operations: Sequence[Operation]) -> list[WrittenRecord]:
+        """Add record operations to the transaction. If one fails, none has an effect, and the transaction continues.
+
+        The commit checks that no other client has changed an updated or deleted record, so you need no
+        `expected_version`. It also checks `expect` and `expect_free_key`, against the state without this transaction.
+
+        Args:
+            operations: results of `create`, `update`, `delete`, `expect` and `expect_free_key`.
+
+        Returns:
+            The id and the version of each operation's record. Versions change only at the commit. A new record has a
+            temporary id, which works in links, `get` and SQL, but not in `update` or `delete`. See `get_final_id`.
+
+        Raises:
+            UnknownRecord, StaleVersion: the transaction does not see the record, or sees another version.
+            BatchTooLarge: the transaction would change more than 10,000 records or 16 MiB.
+
+        Example:
+            >>> with shop.transaction() as tx:
+            ...     [alan] = tx.write([create({"name": "Alan"}, class_name="Person")])
+            ...     written = tx.write([update(ada.rid, {**ada, "reader": alan.rid})])
+        """
+        operations = arguments.check_list("operations", operations, "operations, such as [create(...)]")
+        check_batch(operations)
+        with self._lock:
+            results = self._get_open_session().stage_operations(operations)
+        return [WrittenRecord(rid, version) for rid, version in results]
+
     def rollback(self) -> None:
-        """Discard all changes, and end the transaction."""
+        """Discard all changes, and end the transaction.
+
+        Example:
+            >>> with shop.transaction() as tx:
+            ...     written = tx.write([delete(ada.rid)])
+            ...     tx.rollback()
+        """
         with self._lock:
             self._session.close()
 
     def get_final_id(self, rid: RID | str) -> RID:
-        """After the commit, return the id that has replaced a temporary id. Other ids are returned as they are."""
+        """After the commit, translate the temporary id of a new record.
+
+        Args:
+            rid: an id that this transaction has returned.
+
+        Returns:
+            The id under which the record is stored. Other ids are returned as they are.
+
+        Example:
+            >>> with shop.transaction() as tx:
+            ...     [alan] = tx.write([create({"name": "Alan"}, class_name="Person")])
+            >>> shop.get_one(tx.get_final_id(alan.rid))["name"]
+            'Alan'
+        """
         rid = RID(rid)
         return self._session.final_ids.get(rid, rid)
 
     def _execute(self, statement: Select | WriteStatement | Let) -> StatementResult:
         with self._lock:
-            if not self._session.in_transaction:
-                raise reasons.invalid_transaction(
-                    detail="the transaction is not open. Use it only inside its `with` block"
-                )
-            return self._session.execute(statement)
+            return self._get_open_session().execute(statement)
+
+    def _get_open_session(self) -> ScriptSession:
+        if not self._session.in_transaction:
+            raise reasons.invalid_transaction(detail="the transaction is not open. Use it only inside its `with` block")
+        return self._session
+
+    def _commit(self) -> None:
+        conflicts = (*CONFLICTS, DuplicateKey) if self._session.claims_keys else CONFLICTS
+        try:
+            self._session.execute(Commit())
+        except conflicts as error:
+            self._conflict = error
+            raise
+        for committed_row, record in self._new_records:
+            record.clear()
+            record.update(convert_row(committed_row))
 
 
 class AsyncTransaction:
@@ -136,20 +278,135 @@ class AsyncTransaction:
     async def query(
         self, statement: str | Select, parameters: SqlParameters | None = None
     ) -> AsyncGenerator[Row, None]:
-        """Yield the rows of a SELECT, as described in Transaction.query."""
+        """Run a SELECT that sees the earlier changes of this transaction.
+
+        Args:
+            statement: the text of the query.
+            parameters: a list or tuple with the values of `?`, or a dict with the values of `:name`.
+
+        Returns:
+            An iterator of at most 100,000 rows.
+
+        Raises:
+            InvalidStatement, UnknownClass: the query cannot be answered.
+
+        Example:
+            >>> with shop.transaction() as tx:
+            ...     next(tx.query("SELECT FROM Person WHERE name = ?", ["Ada"]))["born"]
+            1815
+        """
         for row in await self._run_in_thread(lambda: self._transaction.query(statement, parameters)):
             yield row
 
     async def command(self, statement: str | WriteStatement, parameters: SqlParameters | None = None) -> CommandResult:
-        """Run a statement that changes records, as described in Transaction.command."""
+        """Run a statement that changes records, or LET. If it fails, it has no effect, and the transaction continues.
+
+        Args:
+            statement: the text of the statement.
+            parameters: a list or tuple with the values of `?`, or a dict with the values of `:name`.
+
+        Returns:
+            The number of changed records as `count`, and the new records as `records`. These records have temporary
+            ids, which the commit replaces in place.
+
+        Raises:
+            NotApplied: the statement is invalid, or changes the schema.
+            BatchTooLarge: the transaction would change more than 10,000 records or 16 MiB.
+
+        Example:
+            >>> with shop.transaction() as tx:
+            ...     tx.command("DELETE VERTEX Person WHERE born > :year", {"year": 1900}).count
+            1
+        """
         return await self._run_in_thread(lambda: self._transaction.command(statement, parameters))
 
+    async def get(self, ids: Iterable[RID | str]) -> dict[RID, Record]:
+        """Read several records, with the earlier changes of this transaction.
+
+        Args:
+            ids: a list of record ids. They may be temporary ids of this transaction.
+
+        Returns:
+            A dict of the records by their ids. Records that do not exist are left out.
+
+        Raises:
+            InvalidRequest: `ids` is not a list of record ids.
+
+        Example:
+            >>> with shop.transaction() as tx:
+            ...     tx.get([ada.rid, grace.rid])[grace.rid]["born"]
+            1906
+        """
+        return await self._run_in_thread(lambda: self._transaction.get(ids))
+
+    async def get_one(self, rid: RID | str) -> Record | None:
+        """Read one record, with the earlier changes of this transaction.
+
+        Args:
+            rid: a RID, or a string such as "#6:0".
+
+        Returns:
+            The record, or None if it does not exist.
+
+        Raises:
+            InvalidRequest: `rid` is not a record id.
+
+        Example:
+            >>> with shop.transaction() as tx:
+            ...     tx.get_one(ada.rid)["born"]
+            1815
+        """
+        return await self._run_in_thread(lambda: self._transaction.get_one(rid))
+
+    async def write(self, operations: Sequence[Operation]) -> list[WrittenRecord]:
+        """Add record operations to the transaction. If one fails, none has an effect, and the transaction continues.
+
+        The commit checks that no other client has changed an updated or deleted record, so you need no
+        `expected_version`. It also checks `expect` and `expect_free_key`, against the state without this transaction.
+
+        Args:
+            operations: results of `create`, `update`, `delete`, `expect` and `expect_free_key`.
+
+        Returns:
+            The id and the version of each operation's record. Versions change only at the commit. A new record has a
+            temporary id, which works in links, `get` and SQL, but not in `update` or `delete`. See `get_final_id`.
+
+        Raises:
+            UnknownRecord, StaleVersion: the transaction does not see the record, or sees another version.
+            BatchTooLarge: the transaction would change more than 10,000 records or 16 MiB.
+
+        Example:
+            >>> with shop.transaction() as tx:
+            ...     [alan] = tx.write([create({"name": "Alan"}, class_name="Person")])
+            ...     written = tx.write([update(ada.rid, {**ada, "reader": alan.rid})])
+        """
+        return await self._run_in_thread(lambda: self._transaction.write(operations))
+
     async def rollback(self) -> None:
-        """Discard all changes, and end the transaction."""
+        """Discard all changes, and end the transaction.
+
+        Example:
+            >>> with shop.transaction() as tx:
+            ...     written = tx.write([delete(ada.rid)])
+            ...     tx.rollback()
+        """
         await self._run_in_thread(self._transaction.rollback)
 
     def get_final_id(self, rid: RID | str) -> RID:
-        """After the commit, return the id that has replaced a temporary id. Other ids are returned as they are."""
+        """After the commit, translate the temporary id of a new record.
+
+        Args:
+            rid: an id that this transaction has returned.
+
+        Returns:
+            The id under which the record is stored. Other ids are returned as they are.
+
+        Example:
+            >>> with shop.transaction() as tx:
+            ...     [alan] = tx.write([create({"name": "Alan"}, class_name="Person")])
+            >>> shop.get_one(tx.get_final_id(alan.rid))["name"]
+            'Alan'
+        """
         return self._transaction.get_final_id(rid)
 
     async def _run_in_thread(self, function: Callable[[], Result]) -> Result:
@@ -169,3 +426,79 @@ class AsyncTransaction:
             # A cancelled statement may still be running. The thread ends it first.
             self._pool.submit(self._transaction.rollback)
             self._pool.shutdown(wait=False)
+
+
+def run_transaction(
+    begin: Callable[[], Transaction], function: Callable[[Transaction], Result], timeout_s: float
+) -> Result:
+    """Run a function in new transactions until one commits, as described in `Database.run_transaction`."""
+    retries = _TransactionRetries(timeout_s)
+    while True:
+        transaction = begin()
+        try:
+            with transaction:
+                result = function(transaction)
+                # Such a function has not run yet, so an empty transaction would commit without any error.
+                if inspect.iscoroutine(result) or inspect.isgeneratorfunction(function):
+                    cast("Any", result).close()
+                    raise arguments.build_argument_error("function", "a function without `async` or `yield`", function)
+        except NotApplied as error:
+            time.sleep(retries.choose_pause_s(transaction, error))
+        else:
+            return cast("Result", _insert_final_ids(result, transaction, set()))
+
+
+async def run_async_transaction(
+    begin: Callable[[], AsyncTransaction], function: Callable[[AsyncTransaction], Awaitable[Result]], timeout_s: float
+) -> Result:
+    """Run a coroutine function in new transactions until one commits."""
+    retries = _TransactionRetries(timeout_s)
+    while True:
+        transaction = begin()
+        try:
+            async with transaction:
+                pending: object = function(transaction)
+                if not inspect.isawaitable(pending):
+                    raise arguments.build_argument_error("function", "an `async def` function", function)
+                result = await pending
+        except NotApplied as error:
+            await asyncio.sleep(retries.choose_pause_s(transaction._transaction, error))  # noqa: SLF001  one module
+        else:
+            return cast("Result", _insert_final_ids(result, transaction, set()))
+
+
+class _TransactionRetries:
+    """Decides whether and when a failed transaction runs again."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self._deadline_s = time.monotonic() + timeout_s
+        self._retry_count = 0
+        self._key_conflicts = KeyConflicts()
+
+    def choose_pause_s(self, transaction: Transaction, error: NotApplied) -> float:
+        """Return the seconds to wait before the next attempt. Raise the error if there must be none."""
+        # Before the commit, UnknownRecord and StaleVersion describe the view, and each new attempt would repeat them.
+        may_retry = error is transaction._conflict or isinstance(error, TransactionAborted)  # noqa: SLF001  one module
+        if may_retry and isinstance(error, DuplicateKey):
+            may_retry = self._key_conflicts.note_race(error)
+        pause_s = choose_backoff_s(self._retry_count)
+        if not may_retry or time.monotonic() + pause_s >= self._deadline_s:
+            raise error
+        self._retry_count += 1
+        return pause_s
+
+
+def _insert_final_ids(value: Any, transaction: Transaction | AsyncTransaction, visited: set[int]) -> Any:
+    """Replace the temporary ids in a function's result. Lists and dicts change in place, to keep their types."""
+    if isinstance(value, RID):
+        return transaction.get_final_id(value)
+    if isinstance(value, WrittenRecord):
+        return replace(value, rid=transaction.get_final_id(value.rid))
+    if type(value) is tuple:
+        return tuple(_insert_final_ids(item, transaction, visited) for item in value)
+    if isinstance(value, list | dict) and id(value) not in visited:
+        visited.add(id(value))
+        for key, item in list(value.items() if isinstance(value, dict) else enumerate(value)):
+            if (final := _insert_final_ids(item, transaction, visited)) is not item:
+                value[key] = final
+    return value

@@ -145,10 +145,15 @@ class SqlDatabase:
         return self._access.is_view_lost(error)
 
     def write_records(
-        self, writes: Sequence[RecordWrite], statement_id: int, *, continues: bool = False
+        self,
+        writes: Sequence[RecordWrite],
+        statement_id: int,
+        *,
+        continues: bool = False,
+        expectations: Sequence[Operation] = (),
     ) -> Sequence[tuple[RID, int]]:
         self.before_sql_write()
-        return self._access.write_records(writes, statement_id, continues=continues)
+        return self._access.write_records(writes, statement_id, continues=continues, expectations=expectations)
 
     def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
         return self._access.alter_schema(changes)

@@ -13,7 +13,7 @@ import pytest
 from quiesce import reasons
 from quiesce.client import AsyncClient, Client
 from quiesce.client.sql.statements import StatementThread
-from quiesce.errors import InvalidRequest, OutOfService
+from quiesce.errors import DeadlineExceeded, InvalidRequest, OutOfService
 from scripts.harness.waiting import async_until
 from tests.support.client.scripted_servers import ScriptedServers, hang, refuse
 from tests.support.errors import raises_error
@@ -159,3 +159,12 @@ async def test_cancelled_statement_that_only_computes_frees_its_thread() -> None
             assert await asyncio.wait_for(StatementThread(pool).run_statement(lambda: "next"), 30) == "next"
         finally:
             test_ended.set()
+
+
+@pytest.mark.parametrize("method", ["OpenView", "Scan"])
+async def test_query_ends_at_its_own_timeout(cluster: ScriptedServers, client: AsyncClient, method: str) -> None:
+    for node in cluster.nodes:
+        node.before[method] = [hang] * 10
+    with pytest.raises(DeadlineExceeded, match=r"0\.5 s|500 ms"):
+        await anext(client.database("d").query("SELECT FROM P", timeout=0.5))
+    await wait_until_views_closed(cluster)

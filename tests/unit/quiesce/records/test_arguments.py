@@ -26,7 +26,7 @@ def client() -> Client:
     ("call", "message"),
     [
         (lambda c: c.database("").get([ADA]), "`database` must be the name of a database, not the str ''"),
-        (lambda c: c.database("d").get(ADA), "`ids` must be a list of RIDs, not the RID #9:1"),
+        (lambda c: c.database("d").get(ADA), "`ids` must be a list of RIDs .*get_one.*, not the RID #9:1"),
         (lambda c: c.database("d").get(["9"]), r"`ids\[0\]` must be a record id, such as .*, not the str '9'"),
         (lambda c: c.database("d").get([RID(9, -1)]), r"`ids\[0\]` must be a RID with a position between 0 and"),
         (
@@ -43,7 +43,7 @@ def client() -> Client:
         (lambda c: c.database("d" * 5000), "`database` must be .* at most 4096 characters, not the str 'd{59}…"),
         (lambda c: c.database("d").lookup("i", ["Ada"]), r"`keys\[0\]` must be a list of values"),
         (lambda c: c.database("d").query(""), "`statement` must be the text of a statement"),
-        (lambda c: c.database(None).command("DELETE FROM V"), "`database` must be the name of a database, not None"),
+        (lambda c: c.database(5).command("DELETE FROM V"), "`database` must be the name of a database, not the int 5"),
         (lambda c: c.database("d").write([{"name": "Ada"}]), r"`operations\[0\]` must be an operation"),
         (lambda c: c.database("d").change(ADA, {"name": "Ada"}), "`function` must be a function"),
         (lambda c: c.database("d").create_class("C", properties=["a"]), "`properties` must be a dict"),
@@ -56,7 +56,7 @@ def client() -> Client:
         (lambda _: delete("9"), "`rid` must be a record id"),
         (lambda _: expect_free_key("C.name", "Ada"), "`key` must be a list of values"),
         (lambda _: RID(12), "12 is not a record id"),
-        (lambda _: Client("db1"), "`addresses` must be host and port, such as 127.0.0.1:7101, not the str 'db1'"),
+        (lambda _: Client("db1:x"), "the address `db1:x` must be a host with an optional port"),
         (
             lambda _: asyncio.run(AsyncCoordinator("localhost:1").snapshots.restore("latest", ANY)),
             "`members` must be a dict",

@@ -1,0 +1,121 @@
+"""Record operations inside a transaction: they become the same staged writes that statements produce.
+
+Each expected version is checked twice. It is compared with the transaction's view at once, so that a request that can
+never succeed fails early. The commit checks it again, and a failure there proves that another client has interfered.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from quiesce import reasons
+from quiesce.errors import InvalidRequest, StaleVersion, UnknownRecord
+from quiesce.records import RID, RecordKind
+from quiesce.records.temporary_ids import allocate_temporary_id, replace_temporary_ids
+from quiesce.sql.database_access import DatabaseView
+from quiesce.sql.record_writes import RecordWrite
+from quiesce.v1.record_pb2 import Create, Operation
+
+
+class OperationPlan:
+    """What a list of operations adds to a transaction.
+
+    Attributes:
+        writes: the changes to stage.
+        expectations: the operations that the commit must send unchanged.
+        results: the id and the current version of each operation's record.
+
+    Raises:
+        UnknownRecord, StaleVersion, UnknownClass: an operation does not fit the view.
+        InvalidTransaction: a transaction cannot contain one of the operations.
+    """
+
+    def __init__(self, view: DatabaseView, operations: Sequence[Operation]) -> None:
+        self.writes: list[RecordWrite] = []
+        self.expectations: list[Operation] = []
+        self.results: list[tuple[RID, int]] = []
+        self._schema = view.schema
+        targets = [_find_target(operation) for operation in operations]
+        records = view.get([rid for rid in targets if rid is not None])
+        self._versions: dict[RID, int] = {}
+        self._blobs: set[RID] = set()
+        for record in records:
+            self._versions[record.rid] = record.version
+            if record.kind is RecordKind.BLOB:
+                self._blobs.add(record.rid)
+        self._deleted: set[RID] = set()
+        # The transaction's temporary ids, by the temporary ids that the caller has chosen.
+        self._new_ids: dict[str, RID] = {}
+        for operation, rid in zip(operations, targets, strict=True):
+            self.results.append(self._add_operation(operation, rid))
+        self.writes = [
+            write._replace(body=replace_temporary_ids(write.body, self._new_ids)) if write.body else write
+            for write in self.writes
+        ]
+
+    def _add_operation(self, operation: Operation, rid: RID | None) -> tuple[RID, int]:
+        if operation.HasField("create"):
+            return self._add_create(operation.create), 0
+        if operation.HasField("expect"):
+            self.expectations.append(operation)
+            if rid is None:
+                return RID(0, 0), 0
+            expected = operation.expect.record
+            return rid, self._check_version(rid, expected.version if expected.HasField("version") else None)
+        if rid is None:
+            raise _build_unsupported_error(f"contain the operation `{operation.WhichOneof('operation')}`")
+        return rid, self._add_change(operation, rid)
+
+    def _add_change(self, operation: Operation, rid: RID) -> int:
+        if rid in self._deleted:
+            raise UnknownRecord(rid=rid, database=self._schema.name)
+        is_delete = operation.HasField("delete")
+        change = operation.delete if is_delete else operation.update
+        version = self._check_version(rid, change.expected_version if change.HasField("expected_version") else None)
+        if is_delete:
+            self._deleted.add(rid)
+        elif rid in self._blobs:
+            raise _build_unsupported_error(f"update the blob {rid}")
+        self.writes.append(RecordWrite(rid, version, None if is_delete else operation.update.body))
+        return version
+
+    def _add_create(self, create: Create) -> RID:
+        if RecordKind(create.kind) is RecordKind.BLOB or create.HasField("position"):
+            raise _build_unsupported_error("create a blob, or a record at a given position")
+        if create.HasField("cluster"):
+            cluster_id = self._schema.get_cluster(create.cluster).id
+        else:
+            definition = self._schema.get_class(create.class_name)
+            if not definition.HasField("default_cluster_id"):
+                raise InvalidRequest(detail=f"class `{definition.name}` is abstract and holds no records")
+            cluster_id = definition.default_cluster_id
+        rid = allocate_temporary_id(cluster_id)
+        if create.temporary_id in self._new_ids:
+            raise InvalidRequest(detail=f"two new records have the temporary id {create.temporary_id}")
+        if create.temporary_id:
+            self._new_ids[create.temporary_id] = rid
+        self.writes.append(RecordWrite(rid, 0, create.body))
+        return rid
+
+    def _check_version(self, rid: RID, expected_version: int | None) -> int:
+        version = self._versions.get(rid)
+        if version is None:
+            raise UnknownRecord(rid=rid, database=self._schema.name)
+        if expected_version not in (None, version):
+            raise StaleVersion(rid=rid, actual=version, expected=expected_version)
+        return version
+
+
+def _find_target(operation: Operation) -> RID | None:
+    """Return the id of the existing record that an operation names, if it names one."""
+    if operation.HasField("update"):
+        return RID(operation.update.cluster, operation.update.position)
+    if operation.HasField("delete"):
+        return RID(operation.delete.cluster, operation.delete.position)
+    if operation.expect.HasField("record"):
+        return RID(operation.expect.record.cluster, operation.expect.record.position)
+    return None
+
+
+def _build_unsupported_error(action: str) -> Exception:
+    return reasons.invalid_transaction(detail=f"a transaction cannot {action}. Use `Database.write` instead")
