@@ -676,7 +676,9 @@ class StatementNotSupported(NotApplied, status=Status.UNIMPLEMENTED):
 
 
 class StatementTimeout(DeadlineExceeded, NotApplied):
-    """The statement did not finish within its timeout of {seconds:duration}. Increase `timeout`, or add an index."""
+    """A query or a command has reached its `timeout` before it changed anything."""
+
+    template = "The statement did not finish within its timeout of {seconds:duration}. Increase `timeout`."
 
 
 class TransactionAborted(NotApplied, status=Status.ABORTED):

@@ -47,9 +47,6 @@ class StoreClient:
             node.calls, AsyncMock(), replica.state, Mock(), node.scheduler, get_limit_bytes=Mock(), stall_s=60
         )
 
-    def database(self, _name: str) -> "StoreClient":
-        return self
-
     def scan(self, **target: Any) -> Scan:
         request = ScanRequest(database=NAME, **target or {"whole_database": True})  # type: ignore[arg-type]
         token = WatchToken(self._cluster_id, self._replica.position).to_message()
@@ -148,7 +145,7 @@ def test_example_of_the_guide_keeps_a_right_copy(tmp_path: Path, project_root: P
         asyncio.Runner(loop_factory=JumpingLoop) as runner,
     ):
         client = StoreClient(replica, runner.get_loop())
-        copies, model = program["follow"](client, NAME), {replica.position: client.read_records()}
+        copies, model = program["follow"](client), {replica.position: client.read_records()}
         classes = client.read_classes()
         for step in range(5_000):
             if not EXHAUSTIVE and step >= 1_000 and applied_kinds.keys() >= KINDS:

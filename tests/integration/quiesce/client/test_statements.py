@@ -164,7 +164,7 @@ async def test_cancelled_statement_that_only_computes_frees_its_thread() -> None
 @pytest.mark.parametrize("method", ["OpenView", "Scan"])
 async def test_query_ends_at_its_own_timeout(cluster: ScriptedServers, client: AsyncClient, method: str) -> None:
     for node in cluster.nodes:
-        node.before[method] = [hang] * 10
+        node.before[method] = [hang(60)] * 10
     with pytest.raises(DeadlineExceeded, match=r"0\.5 s|500 ms"):
         await anext(client.database("d").query("SELECT FROM P", timeout=0.5))
     await wait_until_views_closed(cluster)

@@ -19,7 +19,7 @@ SECRET = "Zx9" * 14
         (["a", "10.0.0.1:2"], ConnectionUrl(["a:7101", "10.0.0.1:2"])),
         ("quiesce://[::1],[fe80::1%25eth0]:2/", ConnectionUrl(["[::1]:7101", "[fe80::1%eth0]:2"])),
         ("quiesce://a:1/my%2Dshop?ca=/a%20b+c&timeout=.5", ConnectionUrl(["a:1"], "my-shop", ca="/a b+c", timeout=0.5)),
-        ("a:1?follow_primary=false&token=x=", ConnectionUrl(["a:1"], follow_primary=False, token="x=")),
+        (f"a:1?follow_primary=false&token={SECRET}", ConnectionUrl(["a:1"], follow_primary=False, token=SECRET)),
     ],
 )
 def test_url_is_parsed(url: str, expected: ConnectionUrl) -> None:
