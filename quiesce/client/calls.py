@@ -555,7 +555,7 @@ class Discovery:
         """
         known_cluster_id = self.cluster_id
         while self.cluster_id is None:
-            self._connections.check_usable()
+            self._connections.bind_to_loop()
             attempts.contacted.update(dict.fromkeys(self._seeds))
             remaining_s = attempts.check_remaining_s(time.monotonic())
             # All callers share one task, because many tasks may make their first call at the same time.
@@ -572,7 +572,7 @@ class Discovery:
             await attempts.back_off()
         if known_cluster_id is None:
             attempts.contacted.clear()
-        self._connections.check_usable()
+        self._connections.bind_to_loop()
         if self._drain_watch_task is None:
             # This is the first call in this event loop.
             self._tracker.schedule_search()

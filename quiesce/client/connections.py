@@ -110,7 +110,13 @@ class ConnectionPool:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._loop_watcher: AsyncGenerator[None, None] | None = None
         self._disconnect_callbacks: list[Callable[[], Awaitable[None]]] = []
-        self.is_closed = False
+        self._closed = False
+        self._disconnecting = False
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether calls are refused: for good, or while the loop ends, when no background work may start again."""
+        return self._closed or self._disconnecting
 
     def check_usable(self) -> None:
         """Raise ClientClosed or UnsafeFork if no call can be made."""
@@ -130,15 +136,13 @@ class ConnectionPool:
 
     def get_connection(self, address: str) -> Connection:
         """Return the connection to an address."""
-        self.check_usable()
+        self.bind_to_loop()
         if self._authorities and self._trusted_certificates != (certificates := self._authorities.load_certificates()):
             # A channel keeps the authorities that it got at first, and could not connect to a renewed node again.
             self._trusted_certificates = certificates
             self._by_address = {}
         connection = self._by_address.get(address)
         if connection is None:
-            if self._loop is None:
-                self._bind_to_loop()
             self._channels.append(
                 open_channel(address, self.credentials, self._authorities, connect_timeout_ms=self._connect_timeout_ms)
             )
@@ -260,10 +264,18 @@ class ConnectionPool:
 
     async def close(self) -> None:
         """Close all connections. Running and later calls raise ClientClosed."""
-        self.is_closed = True
+        self._closed = True
         await self._disconnect()
 
-    def _bind_to_loop(self) -> None:
+    def bind_to_loop(self) -> None:
+        """Arrange to disconnect when the running loop ends. Call this before starting a background task.
+
+        Raises:
+            ClientClosed, UnsafeFork: no call can be made.
+        """
+        self.check_usable()
+        if self._loop is not None:
+            return
         self._loop = asyncio.get_running_loop()
         process.add_user(self)
         # asyncio has no callback for the end of a loop, but it closes all asynchronous generators that have started.
@@ -281,6 +293,7 @@ class ConnectionPool:
     async def _disconnect(self) -> None:
         if process.is_grpc_inherited():
             return
+        self._disconnecting = True
         for callback in self._disconnect_callbacks:
             await callback()
         self._by_address = {}
@@ -295,6 +308,7 @@ class ConnectionPool:
             # Let the generator end, so that the loop has nothing left to close.
             await anext(self._loop_watcher, None)
         self._loop = None
+        self._disconnecting = False
         process.remove_user(self)
 
     def prevents_fork(self) -> bool:

@@ -261,7 +261,7 @@ class SessionWriter:
         await cancel_tasks(self._open_task, self._settle_task)
         self._open_task = None
         self._settle_task = None
-        if self._calls.connections.is_closed:
+        if self._waiters:
             # Writes that wait for a sequence number must learn that the client is closed.
             self._session = None
             self._wake_waiting_writes()
@@ -324,7 +324,7 @@ class SessionWriter:
 
     def _start_settle_task(self) -> asyncio.Task[None]:
         """Return the task that settles the open numbers. Concurrent callers share one task."""
-        self._calls.connections.check_usable()
+        self._calls.connections.bind_to_loop()
         if self._settle_task is None or self._settle_task.done():
             self._settle_task = asyncio.create_task(self._settle_abandoned_writes())
         return self._settle_task
@@ -388,7 +388,7 @@ class SessionWriter:
 
     async def _wait_for_session(self, attempts: RetryState) -> None:
         """Wait until there is a session. Writes that begin together share one."""
-        self._calls.connections.check_usable()
+        self._calls.connections.bind_to_loop()
         if self._open_task is None or self._open_task.done():
             self._open_task = asyncio.create_task(self._open_session())
         open_task = self._open_task

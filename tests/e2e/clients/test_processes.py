@@ -80,6 +80,7 @@ def run_program(cluster: Cluster, name: str, python: str = sys.executable) -> tu
         "unsafe_fork_in_transaction",
         "unsafe_fork_in_event_loop",
         "start_subprocesses",
+        "end_loops_during_calls",
         "drop_clients",
         "close_during_calls",
         "close_while_waiting_for_job",

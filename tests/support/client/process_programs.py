@@ -129,6 +129,18 @@ def fork_after_asyncio_run() -> None:
         _run_in_child(lambda: asyncio.run(_write_and_read_async()))
 
 
+def end_loops_during_calls() -> None:
+    async def leave_calls_running(iterations: int) -> None:
+        kept.extend(asyncio.create_task(_write_and_read_async()) for _ in range(4))
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+
+    asyncio.run(_write_and_read_async())
+    for iterations in (*range(10), 100, 1_000):
+        asyncio.run(leave_calls_running(iterations))
+    asyncio.run(_write_and_read_async())
+
+
 def fork_process_pool() -> None:
     _write_and_read()
     with multiprocessing.get_context("fork").Pool(2, maxtasksperchild=2) as pool:
