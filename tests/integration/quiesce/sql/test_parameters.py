@@ -105,8 +105,8 @@ class Colour(StrEnum):
         (Colour.RED, "red"),
         (defaultdict(list, a=1), {"a": 1}),
         (NamedTuple("Pair", [("x", int), ("y", int)])(1, 2), [1, 2]),
-        (Record(RID(7, 1), 1, RecordKind.DOCUMENT, b"{}"), RID(7, 1)),
-        ([Record(RID(7, 1), 1, RecordKind.DOCUMENT, b"{}")], [RID(7, 1)]),
+        (Record.from_body(RID(7, 1), 1, RecordKind.DOCUMENT, b"{}"), RID(7, 1)),
+        ([Record.from_body(RID(7, 1), 1, RecordKind.DOCUMENT, b"{}")], [RID(7, 1)]),
     ],
 )
 def test_other_python_types_convert_to_the_closest_type(memory: SqlDatabase, value: Any, stored: Any) -> None:
