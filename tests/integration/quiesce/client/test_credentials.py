@@ -15,6 +15,7 @@ import pytest
 
 from quiesce import AsyncClient, Client, reasons
 from quiesce.client import Coordinator, blocking
+from quiesce.client.coordinator import blocking as coordinator_blocking
 from quiesce.client.coordinator import snapshot_records
 from quiesce.contexts import ClusterContext, Contexts
 from quiesce.errors import InvalidRequest, NoAnswer
@@ -25,13 +26,13 @@ from scripts.harness.paths import ROOT
 from tests.support.client.scripted_servers import ScriptedServers
 from tests.support.errors import raises_error
 
-NAMES = vars(blocking) | vars(snapshot_records)
+NAMES = vars(blocking) | vars(coordinator_blocking) | vars(snapshot_records)
 CLASS_PAIRS = [
     (NAMES[name.removeprefix("Async")], cls)
     for name, cls in NAMES.items()
     if name.startswith("Async") and inspect.isclass(cls) and cls.__module__.startswith("quiesce.")
 ]
-CLIENT_CLASSES = [cls for pair in CLASS_PAIRS for cls in pair if "addresses" in inspect.signature(cls).parameters]
+CLIENT_CLASSES = [cls for pair in CLASS_PAIRS for cls in pair if "token" in inspect.signature(cls).parameters]
 
 
 @pytest.fixture(autouse=True)
