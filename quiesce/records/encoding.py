@@ -227,7 +227,7 @@ def _encode_link(value: RID | None) -> bytes:
     if link is None:
         return b"null"
     if not isinstance(link, RID):
-        raise _UnencodableValue(f"a link must be a RID or a record, not a {type(value).__name__}")
+        raise _UnencodableValue(f"a link must be a RID or a record, but its type is {type(value).__name__}")
     return b'"%b"' % link.encode()
 
 

@@ -152,7 +152,7 @@ def split_parameters(parameters: arguments.SqlParameters | None) -> tuple[Sequen
     if isinstance(parameters, Mapping):
         return (), parameters
     # A set has no order, and the others are single values, although Python can iterate over them.
-    if isinstance(parameters, str | bytes | bytearray | RID | set | frozenset) or not isinstance(parameters, Iterable):
+    if isinstance(parameters, str | bytes | bytearray | set | frozenset) or not isinstance(parameters, Iterable):
         expected = 'a list for `?`, such as ["Ada"], or a dict for `:name`, such as {"name": "Ada"}'
         raise arguments.build_argument_error("parameters", expected, parameters)
     return list(parameters), {}

@@ -141,6 +141,9 @@ def list_items(value: Any) -> list[Any]:
 
 
 def _make_item_key(item: Any) -> tuple[str, Any]:
+    if isinstance(item, RID):
+        # Tuples compare three times as fast as ids.
+        return ("RID", item.parts)
     return ("", make_number_key(item)) if is_number(item) else (type(item).__name__, item)
 
 

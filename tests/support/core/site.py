@@ -109,7 +109,7 @@ class Site(SqlDatabase):
         request = RecoverRequest(database=NAME, dry_run=dry_run, selection=selection)  # type: ignore[arg-type]
         request.allow_steps = allow_steps
         request.on_conflict = OnConflict.Value(f"ON_CONFLICT_{on_conflict.upper()}")
-        request.selection.classes.extend(part for part in parts if isinstance(part, str))
+        request.selection.classes.extend(part for part in parts if not isinstance(part, RID))
         request.selection.records.extend(part.to_proto() for part in parts if isinstance(part, RID))
         return self.run_engine(recover_part, point, request, continues=continues).part
 

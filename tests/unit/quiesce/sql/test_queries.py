@@ -368,3 +368,12 @@ def test_methods_on_unusual_values_answer_as_orientdb(value: str, expected: Any)
     people = create_people()
     people.run("create edge from #6:0 to #6:1")
     assert people.run(f"select {value} as v from #6:0") == [{"v": expected}]
+
+
+def test_a_link_is_not_a_string() -> None:
+    """A RID is a `str` in Python, which must not change the meaning of SQL."""
+    database = SqlDatabase()
+    database.run("insert into V set link = #6:10, text = '#6:10'")
+    [row] = database.run("select link.asString() as text, set(link, text).size() as size from V where link > #6:9")
+    assert (type(row["text"]), row["size"]) == (str, 2)
+    assert not database.run("select from V where link containstext '6' or text > '#6:9'")
