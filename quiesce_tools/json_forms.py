@@ -16,17 +16,7 @@ from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import format_rfc3339
 from quiesce.v1 import change_pb2, record_pb2
 
-# The fields that are points in time. Other fields in milliseconds are durations.
-TIMESTAMP_FIELDS = frozenset(
-    (
-        "acquired_ms", "at_ms", "authority_expires_ms", "certificate_expires_ms", "clock_ms", "completed_ms",
-        "created_ms", "deadline_ms", "delete_before_ms", "end_ms", "ended_ms", "expires_ms", "first_ms", "last_ms",
-        "last_success_ms", "last_verified_ms", "log_time_ms", "next_ms", "recorded_ms", "since_ms", "sole_base_end_ms",
-        "start_ms", "started_ms", "time_ms", "until_ms", "verified_ms", "written_ms",
-        "checkpoint_log_time_ms", "clock_after_ms", "clock_before_ms", "sas_token_expires_ms", "finished_ms",
-        "store_replaced_ms",
-    )
-)  # fmt: skip
+from quiesce.rpc.fields import TIMESTAMP_FIELDS, get_enum_word
 
 
 def to_json(result: object) -> Any:
@@ -76,7 +66,7 @@ def _convert_message(message: Message) -> dict[str, object]:
 
 def _convert_field(field: Any, value: Any) -> object:
     if field.enum_type is not None:
-        return _get_enum_word(field.enum_type, value)
+        return get_enum_word(field.enum_type, value)
     # The protocol uses this type for the ids of statements. JavaScript and jq would round them as numbers.
     if field.type == field.TYPE_FIXED64:
         return format_statement_id(value) if value else None
@@ -85,21 +75,6 @@ def _convert_field(field: Any, value: Any) -> object:
 
 def format_enum(message: Message, name: str) -> str:
     """Return a field of a message that is an enum as words, such as `catching up`."""
-    return _get_enum_word(message.DESCRIPTOR.fields_by_name[name].enum_type, getattr(message, name))
+    return get_enum_word(message.DESCRIPTOR.fields_by_name[name].enum_type, getattr(message, name))
 
 
-def _get_enum_word(enum: Any, number: int) -> str:
-    # A newer server may send a value that this version does not know.
-    if number not in enum.values_by_number:
-        return str(number)
-    return str(enum.values_by_number[number].name).removeprefix(_get_enum_prefix(enum)).lower().replace("_", " ")
-
-
-def parse_enum_value(enum: Any, option_value: str) -> int:
-    """Return the value of an enum for the word that an option has, such as `run-once`."""
-    return int(enum.values_by_name[_get_enum_prefix(enum) + option_value.upper().replace("-", "_")].number)
-
-
-def _get_enum_prefix(enum: Any) -> str:
-    """Return the beginning of all names of an enum's values, such as `JOB_STATE_`."""
-    return re.sub(r"(?<!^)(?=[A-Z])", "_", enum.name).upper() + "_"

@@ -1,4 +1,4 @@
-"""Generates quiesce/v1 and the table of methods from proto/. With --check, only checks that they are current."""
+"""Generates quiesce/v1, the table of methods and the models from proto/. With --check, only compares them."""
 
 import filecmp
 import subprocess
@@ -8,9 +8,12 @@ from pathlib import Path
 
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
+from scripts.generate_models import format_models
+
 ROOT = Path(__file__).resolve().parent.parent
 PROTOS = sorted((ROOT / "proto" / "quiesce" / "v1").glob("*.proto"))
 METHODS = "quiesce/rpc/methods_pb2.py"
+MODELS = "quiesce/models.py"
 
 
 def format_methods(descriptors: FileDescriptorSet) -> str:
@@ -44,7 +47,7 @@ def generate(destination: Path) -> None:
             sys.executable, "-m", "grpc_tools.protoc", f"-I{ROOT / 'proto'}",
             f"--python_out={destination}", f"--grpc_python_out={destination}",
             f"--mypy_out=quiet:{destination}", f"--mypy_grpc_out=quiet:{destination}",
-            f"--descriptor_set_out={descriptors_path}", *map(str, PROTOS),
+            f"--descriptor_set_out={descriptors_path}", "--include_imports", "--include_source_info", *map(str, PROTOS),
         ],
         check=True,
         env={"PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin"},
@@ -53,6 +56,7 @@ def generate(destination: Path) -> None:
     descriptors_path.unlink()
     (destination / METHODS).parent.mkdir(exist_ok=True)
     (destination / METHODS).write_text(format_methods(descriptors))
+    (destination / MODELS).write_text(format_models(descriptors))
     (destination / "quiesce" / "v1" / "__init__.py").write_text(
         '"""Messages and services of the package quiesce.v1, generated from proto/."""\n'
     )
@@ -64,7 +68,7 @@ def main() -> int:
         return 0
     with tempfile.TemporaryDirectory() as directory:
         generate(Path(directory))
-        names = sorted(str(path.relative_to(directory)) for path in Path(directory).glob("quiesce/*/*"))
+        names = sorted(str(path.relative_to(directory)) for path in Path(directory).rglob("*.py*"))
         _, different, missing = filecmp.cmpfiles(directory, ROOT, names, shallow=False)
     if different or missing:
         print(f"Generated files are stale: {', '.join(different + missing)}; run `make generate`", file=sys.stderr)

@@ -9,6 +9,7 @@ from decimal import Decimal
 from zoneinfo import ZoneInfo
 
 from quiesce.errors import InvalidRequest
+from quiesce.records.arguments import build_argument_error
 from quiesce.records.changes import ChangePosition, format_statement_id, parse_statement_id
 from quiesce.text import clock_ms, format_exact_time, format_time, parse_duration_ms
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
@@ -40,9 +41,21 @@ def parse_target(text: str) -> RecoveryTarget:
         raise InvalidRequest(detail=f"{error}. A log position such as 1234.5 and `{END}` are also valid") from None
 
 
-def to_target(at: RecoveryTarget | str | None) -> RecoveryTarget | None:
+def to_target(at: datetime | str | RecoveryTarget | None) -> RecoveryTarget | None:
     """Return the target in an argument of the client library. Raises InvalidRequest."""
-    return parse_target(at) if isinstance(at, str) else at
+    if at is None or isinstance(at, RecoveryTarget):
+        return at
+    return parse_target(at) if isinstance(at, str) else RecoveryTarget(time_ms=to_time_ms("at", at))
+
+
+def to_time_ms(name: str, value: datetime | None) -> int:
+    """Check the time in an argument, and return its Unix milliseconds. None becomes 0, which means "not set"."""
+    if value is None:
+        return 0
+    # A wrong guess of the time zone would silently recover the data of another hour.
+    if not isinstance(value, datetime) or value.tzinfo is None:
+        raise build_argument_error(name, "a datetime with a time zone, such as `datetime.now(UTC)`", value)
+    return max((value - _EPOCH) // timedelta(milliseconds=1), 1)
 
 
 def parse_statement_target(text: str) -> RecoveryTarget:

@@ -1,0 +1,102 @@
+"""What the fields of the protocol mean beyond their protobuf types: times, durations, ids and the words of enums.
+
+The models of the client library, their generator and the JSON output of the commands all follow these rules. The
+generator runs before the messages exist, so this module must not import them.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Iterator
+from enum import Enum, auto
+from typing import Any, NamedTuple
+
+# The fields that are points in time. Other fields in milliseconds are durations.
+TIMESTAMP_FIELDS = frozenset(
+    (
+        "acquired_ms", "at_ms", "authority_expires_ms", "certificate_expires_ms", "clock_ms", "completed_ms",
+        "created_ms", "deadline_ms", "delete_before_ms", "end_ms", "ended_ms", "expires_ms", "first_ms", "last_ms",
+        "last_success_ms", "last_verified_ms", "log_time_ms", "next_ms", "recorded_ms", "since_ms", "sole_base_end_ms",
+        "start_ms", "started_ms", "time_ms", "until_ms", "verified_ms", "written_ms",
+        "checkpoint_log_time_ms", "clock_after_ms", "clock_before_ms", "sas_token_expires_ms", "finished_ms",
+        "store_replaced_ms",
+    )
+)  # fmt: skip
+# The fields of these messages appear directly in their parent, so that callers write `policy.name`.
+_INLINED_FIELDS = frozenset(("Policy.spec", "SnapshotDetails.summary"))
+# Without its unit, or next to an inlined message, the name of each of these fields would be taken or unclear.
+_RENAMED_FIELDS = {
+    "Policy.drill": "drill_status",
+    "Policy.next_ms": "next_run",
+    "PolicyDrill.next_ms": "next_run",
+    "StatementSummary.first_ms": "first_time",
+    "StatementSummary.last_ms": "last_time",
+}
+_JSON_FIELDS = frozenset(("manifest", "point_manifest", "facts", "report"))
+
+
+class FieldKind(Enum):
+    """The meaning of a field's values."""
+
+    PLAIN = auto()
+    TIME = auto()
+    MILLISECONDS = auto()
+    MICROSECONDS = auto()
+    ENUM = auto()
+    STATEMENT_ID = auto()
+    LOG_POSITION = auto()
+    RECORD_ID = auto()
+    JSON_TEXT = auto()
+    BINARY = auto()
+    MAP = auto()
+    MESSAGE = auto()
+
+
+class ModelField(NamedTuple):
+    """A field of a model, and its source in the message."""
+
+    name: str
+    kind: FieldKind
+    descriptor: Any
+    # The name of the inlined message that contains the field, or empty.
+    parent: str = ""
+
+
+def list_model_fields(message_descriptor: Any) -> Iterator[ModelField]:
+    """Yield the fields that the model of a message has."""
+    for field in message_descriptor.fields:
+        path = f"{message_descriptor.name}.{field.name}"
+        if path in _INLINED_FIELDS:
+            yield from (inner._replace(parent=field.name) for inner in list_model_fields(field.message_type))
+        else:
+            name = _RENAMED_FIELDS.get(path) or re.sub(r"_[mu]s$", "", field.name)
+            yield ModelField(name, _classify_field(field), field)
+
+
+def _classify_field(field: Any) -> FieldKind:
+    if field.message_type is not None:
+        if field.message_type.GetOptions().map_entry:
+            return FieldKind.MAP
+        kinds = {"ChangePosition": FieldKind.LOG_POSITION, "RecordId": FieldKind.RECORD_ID}
+        return kinds.get(field.message_type.name, FieldKind.MESSAGE)
+    if field.name.endswith("_ms"):
+        return FieldKind.TIME if field.name in TIMESTAMP_FIELDS else FieldKind.MILLISECONDS
+    if field.name.endswith("_us"):
+        return FieldKind.MICROSECONDS
+    if field.type == field.TYPE_BYTES:
+        return FieldKind.JSON_TEXT if field.name in _JSON_FIELDS else FieldKind.BINARY
+    kinds = {field.TYPE_ENUM: FieldKind.ENUM, field.TYPE_FIXED64: FieldKind.STATEMENT_ID}
+    return kinds.get(field.type, FieldKind.PLAIN)
+
+
+@functools.cache
+def list_enum_words(enum: Any) -> dict[int, str]:
+    """Return the words for the values of an enum, such as `catching up` for SERVING_STATE_CATCHING_UP."""
+    prefix = re.sub(r"(?<!^)(?=[A-Z])", "_", enum.name).upper() + "_"
+    return {value.number: value.name.removeprefix(prefix).lower().replace("_", " ") for value in enum.values}
+
+
+def get_enum_word(enum: Any, number: int) -> str:
+    """Return the word for a value of an enum. A value that only a newer server knows appears as its number."""
+    return list_enum_words(enum).get(number, str(number))
