@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,10 +12,9 @@ from google.protobuf.message import Message
 from quiesce.errors import QuiesceError
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition, format_statement_id
+from quiesce.rpc.fields import TIMESTAMP_FIELDS, get_enum_word
 from quiesce.text import format_rfc3339
 from quiesce.v1 import change_pb2, record_pb2
-
-from quiesce.rpc.fields import TIMESTAMP_FIELDS, get_enum_word
 
 
 def to_json(result: object) -> Any:
@@ -76,5 +74,3 @@ def _convert_field(field: Any, value: Any) -> object:
 def format_enum(message: Message, name: str) -> str:
     """Return a field of a message that is an enum as words, such as `catching up`."""
     return get_enum_word(message.DESCRIPTOR.fields_by_name[name].enum_type, getattr(message, name))
-
-

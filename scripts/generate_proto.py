@@ -8,9 +8,11 @@ from pathlib import Path
 
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
-from scripts.generate_models import format_models
-
 ROOT = Path(__file__).resolve().parent.parent
+sys.path.insert(0, str(ROOT))
+
+from scripts.generate_models import format_models  # noqa: E402
+
 PROTOS = sorted((ROOT / "proto" / "quiesce" / "v1").glob("*.proto"))
 METHODS = "quiesce/rpc/methods_pb2.py"
 MODELS = "quiesce/models.py"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from quiesce.client.admin import AsyncUsers
+from quiesce.client.access import AsyncUsers
 from quiesce_core.server.access import Caller
 
 # A revoked token works for up to this time.

@@ -7,8 +7,8 @@ The library never imports the daemons, and raises only the errors of `quiesce.er
 """
 
 from quiesce.client.blocking import Client
-from quiesce.client.coordinator.blocking import Coordinator, JobHandle
 from quiesce.client.client import AsyncClient
+from quiesce.client.coordinator.blocking import Coordinator, JobHandle
 from quiesce.client.coordinator.client import AsyncCoordinator
 from quiesce.client.coordinator.jobs import AsyncJobHandle
 from quiesce.client.results import AsyncScan, GetResult, LookupResult, Matches, Scan, WriteResult, WrittenRecord

@@ -12,22 +12,10 @@ from contextvars import Context
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
-from quiesce.client.admin import AsyncAdmin, AsyncAuditLog, AsyncUsers
+from quiesce.client.access import AsyncAuditLog, AsyncUsers
+from quiesce.client.admin import AsyncAdmin
 from quiesce.client.calls import ATTEMPT_TIMEOUT_S
 from quiesce.client.client import AsyncClient
-from quiesce.client.coordinator.client import AsyncCoordinator
-from quiesce.client.coordinator.jobs import AsyncJobClient, AsyncJobHandle
-from quiesce.client.coordinator.recoveries import AsyncRecoveries
-from quiesce.client.coordinator.services import (
-    AsyncBackups,
-    AsyncDrills,
-    AsyncOrientDbFiles,
-    AsyncPolicies,
-    AsyncRetention,
-    AsyncSnapshots,
-    AsyncStandby,
-)
-from quiesce.client.coordinator.snapshot_records import AsyncSnapshotRecords, ServedDatabase
 from quiesce.client.record_change import ChangeFunction, RecordChange
 from quiesce.client.results import AsyncScan, Scan
 from quiesce.records import RID, Record
@@ -40,7 +28,6 @@ if TYPE_CHECKING:
     from quiesce.sql.rows import Row
     from quiesce.sql.scripts import ScriptSession
     from quiesce.sql.syntax import Select
-    from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 
 class _AsyncClosable(Protocol):

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from quiesce import reasons
 from quiesce.client import schema
-from quiesce.client.admin import AsyncAdmin, AsyncAuditLog, AsyncUsers
+from quiesce.client.access import AsyncAuditLog, AsyncUsers
+from quiesce.client.admin import AsyncAdmin
 from quiesce.client.calls import ATTEMPT_TIMEOUT_S, LOST_ATTEMPT, CallDispatcher, fetch_pages
 from quiesce.client.connections import split_addresses
 from quiesce.client.record_change import ChangeFunction, RecordChange

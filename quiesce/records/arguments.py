@@ -135,6 +135,12 @@ def check_record_content(name: str, value: Mapping[str, Any] | bytes) -> Mapping
     return value
 
 
+def check_keywords(given: Iterable[str], known: Iterable[str]) -> None:
+    """Check the names of the arguments that a function has collected with `**`."""
+    if unknown := set(given).difference(known):
+        raise InvalidRequest(detail=f"there is no setting `{min(unknown)}`. The settings are: {', '.join(known)}")
+
+
 def check_index_key(name: str, value: Sequence[Any]) -> Sequence[Any]:
     """Check the key of an index."""
     return check_list(name, value, 'values, one for each field of the index, such as ["Ada"]')

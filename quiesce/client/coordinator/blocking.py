@@ -2,45 +2,37 @@
 
 from __future__ import annotations
 
-import asyncio
-import functools
-import inspect
-import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator, Sequence
-from contextlib import AbstractContextManager
-from contextvars import Context
+from collections.abc import Awaitable, Callable, Sequence
+from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
+from typing import (
+    TYPE_CHECKING,
+    Concatenate,
+    TypeVar,
+)
 
-from quiesce.client.admin import AsyncAdmin, AsyncAuditLog, AsyncUsers
-from quiesce.client.blocking import AsyncClientT_co, Blocking, BlockingClient, Parameters, _copy_signature, make_blocking_iterator, make_blocking_method
-from quiesce.client.calls import ATTEMPT_TIMEOUT_S
-from quiesce.client.client import AsyncClient
+from quiesce.client.blocking import (
+    AsyncClientT_co,
+    Blocking,
+    BlockingClient,
+    Parameters,
+    _copy_signature,
+    make_blocking_iterator,
+    make_blocking_method,
+)
+from quiesce.client.coordinator.backups import AsyncBackups, AsyncDrills
 from quiesce.client.coordinator.client import AsyncCoordinator
 from quiesce.client.coordinator.jobs import AsyncJobClient, AsyncJobHandle
+from quiesce.client.coordinator.orientdb_files import AsyncOrientDbFiles
+from quiesce.client.coordinator.policies import AsyncPolicies, AsyncRetention
 from quiesce.client.coordinator.recoveries import AsyncRecoveries
-from quiesce.client.coordinator.services import (
-    AsyncBackups,
-    AsyncDrills,
-    AsyncOrientDbFiles,
-    AsyncPolicies,
-    AsyncRetention,
-    AsyncSnapshots,
-    AsyncStandby,
-)
 from quiesce.client.coordinator.snapshot_records import AsyncSnapshotRecords, ServedDatabase
-from quiesce.client.record_change import ChangeFunction, RecordChange
-from quiesce.client.results import AsyncScan, Scan
-from quiesce.records import RID, Record
-from quiesce.rpc.credentials import Credentials, TokenSource
+from quiesce.client.coordinator.snapshots import AsyncSnapshots
+from quiesce.client.coordinator.standby import AsyncStandby
+from quiesce.records.arguments import Duration
+from quiesce.rpc.credentials import TokenSource
 
 if TYPE_CHECKING:
-    from quiesce.client.transactions import Transaction
-    from quiesce.sql.database_access import DatabaseView
-    from quiesce.sql.execution import CommandResult, WriteStatement
-    from quiesce.sql.rows import Row
-    from quiesce.sql.scripts import ScriptSession
-    from quiesce.sql.syntax import Select
     from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 
@@ -57,9 +49,9 @@ class Coordinator(BlockingClient[AsyncCoordinator]):
         ca: str | Path | None = None,
         token: TokenSource | None = None,
         insecure: bool = False,
-        timeout_s: float | None = None,
-        idle_s: float | None = None,
-        repository_wait_s: float = 0.0,
+        timeout: Duration | None = None,
+        idle_timeout: Duration | None = None,
+        repository_wait: Duration = 0,
     ) -> None:
         """Create a client. AsyncCoordinator describes the arguments."""
         super().__init__(
@@ -68,9 +60,9 @@ class Coordinator(BlockingClient[AsyncCoordinator]):
                 ca=ca,
                 token=token,
                 insecure=insecure,
-                timeout_s=timeout_s,
-                idle_s=idle_s,
-                repository_wait_s=repository_wait_s,
+                timeout=timeout,
+                idle_timeout=idle_timeout,
+                repository_wait=repository_wait,
             )
         )
         self.backups = Backups(self._thread, self._async_client.backups)
@@ -166,7 +158,7 @@ class SnapshotRecords(Blocking[AsyncSnapshotRecords]):
         *,
         repository: str = "",
         source_cluster: str = "",
-        at: RecoveryTarget | str | None = None,
+        at: datetime | str | RecoveryTarget | None = None,
     ) -> ServedDatabase:
         """Return a database as it was in a snapshot. AsyncSnapshotRecords.open describes the arguments and errors."""
         opening = self._async_client.open(
@@ -224,6 +216,4 @@ class OrientDbFiles(Blocking[AsyncOrientDbFiles]):
     """The blocking form of AsyncOrientDbFiles."""
 
     import_file = make_blocking_method(AsyncOrientDbFiles.import_file)
-    export = make_blocking_iterator(AsyncOrientDbFiles.export)
-
-
+    export_file = make_blocking_method(AsyncOrientDbFiles.export_file)

@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, TypeVar
 
 from quiesce import reasons
 from quiesce.client.calls import LOST_ATTEMPT, is_outcome_ambiguous
@@ -30,10 +30,13 @@ from quiesce.errors import (
 )
 from quiesce.limits import WINDOW_BYTES
 from quiesce.records import arguments
+from quiesce.records.arguments import Duration
+from quiesce.rpc.conversion import Model
 from quiesce.rpc.credentials import Credentials
 from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
 from quiesce.text import format_duration
 
+ModelT = TypeVar("ModelT", bound=Model[Any])
 _log = logging.getLogger(__name__)
 
 # How long it may take until another coordinator leads after the leading one has failed.
@@ -150,10 +153,12 @@ class ServiceClient:
     _timeout_s = 10.0
     _idle_s = 180.0
 
-    def __init__(self, dispatcher: CoordinatorDispatcher, timeout_s: float | None, idle_s: float | None) -> None:
+    def __init__(
+        self, dispatcher: CoordinatorDispatcher, timeout: Duration | None, idle_timeout: Duration | None
+    ) -> None:
         self._dispatcher = dispatcher
-        self._timeout_s = self._timeout_s if timeout_s is None else arguments.to_seconds("timeout_s", timeout_s)
-        self._idle_s = self._idle_s if idle_s is None else arguments.to_seconds("idle_s", idle_s)
+        self._timeout_s = self._timeout_s if timeout is None else arguments.to_seconds("timeout", timeout)
+        self._idle_s = self._idle_s if idle_timeout is None else arguments.to_seconds("idle_timeout", idle_timeout)
 
     async def _call(self, call: RpcCall[ResponseT], extra_s: float = 0.0) -> ResponseT:
         try:
@@ -170,9 +175,9 @@ class ServiceClient:
     def _stream(self, call: RpcCall[ResponseT]) -> AsyncGenerator[ResponseT, None]:
         return self._dispatcher.send(call, self._idle_s)
 
-    async def _upload(self, path: Path, call: RpcCall[Any]) -> AsyncGenerator[Any, None]:
+    async def _upload(self, path: str | Path, call: RpcCall[Any]) -> AsyncGenerator[Any, None]:
         """Send the request of `call` as the header, then a file, and yield the responses."""
-        with _open_for_upload(path) as file:
+        with _open_for_upload(Path(path)) as file:
             upload = FileUpload(file, call.request)
             async with contextlib.aclosing(self._stream(replace(call, request=upload))) as responses:
                 async for response in responses:
@@ -229,3 +234,10 @@ def _open_for_upload(path: Path) -> BinaryIO:
         return path.open("rb")
     except OSError as error:
         raise FileUnusable(file=path, detail=error.strerror or error) from error
+
+
+async def stream_models(stream: AsyncGenerator[Any, None], model_class: type[ModelT]) -> AsyncGenerator[ModelT, None]:
+    """Yield the model of each message. Closing this stream closes the call."""
+    async with contextlib.aclosing(stream):
+        async for message in stream:
+            yield model_class.from_proto(message)

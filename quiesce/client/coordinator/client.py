@@ -7,26 +7,39 @@ from pathlib import Path
 from typing import Self
 
 from quiesce.client.connections import split_addresses
+from quiesce.client.coordinator.backups import AsyncBackups, AsyncDrills
 from quiesce.client.coordinator.calls import CoordinatorDispatcher
+from quiesce.client.coordinator.orientdb_files import AsyncOrientDbFiles
+from quiesce.client.coordinator.policies import AsyncPolicies, AsyncRetention
 from quiesce.client.coordinator.recoveries import AsyncRecoveries
-from quiesce.client.coordinator.services import (
-    AsyncBackups,
-    AsyncDrills,
-    AsyncOrientDbFiles,
-    AsyncPolicies,
-    AsyncRetention,
-    AsyncSnapshots,
-    AsyncStandby,
-)
 from quiesce.client.coordinator.snapshot_records import AsyncSnapshotRecords
+from quiesce.client.coordinator.snapshots import AsyncSnapshots
+from quiesce.client.coordinator.standby import AsyncStandby
+from quiesce.records.arguments import Duration, to_seconds
 from quiesce.rpc.credentials import TokenSource, resolve_credentials
 
 
 class AsyncCoordinator:
     """The client of one or several coordinators. It connects on first use, and finds the one that leads.
 
-    Each service is an attribute: `backups`, `snapshots`, `snapshot_records`, `policies`, `retention`, `drills`,
-    `recoveries`, `standby` and `orientdb_files`. They share one connection.
+    Results are dicts whose keys are also attributes; `quiesce.models` lists their fields. Times are `datetime` with a
+    time zone. A duration in an argument is a `timedelta` or a number of seconds.
+
+    Attributes:
+        backups: takes backups, and lists their jobs.
+        snapshots: lists, verifies, pins, deletes and restores the snapshots that backups have made.
+        policies: schedules backups, with their retention rules.
+        retention: previews and applies those rules.
+        drills: tests that snapshots can be restored.
+        recoveries: brings earlier data back into the running cluster, and undoes statements.
+        snapshot_records: queries earlier data, and lists the history of changes.
+        standby: switches over or fails over to a standby cluster.
+        orientdb_files: imports and exports OrientDB's files.
+
+    Example:
+        >>> with Coordinator(coordinator_address) as coordinator:
+        ...     coordinator.policies.get("nightly").paused
+        False
     """
 
     def __init__(
@@ -36,9 +49,9 @@ class AsyncCoordinator:
         ca: str | Path | None = None,
         token: TokenSource | None = None,
         insecure: bool = False,
-        timeout_s: float | None = None,
-        idle_s: float | None = None,
-        repository_wait_s: float = 0.0,
+        timeout: Duration | None = None,
+        idle_timeout: Duration | None = None,
+        repository_wait: Duration = 0,
     ) -> None:
         """Create a client.
 
@@ -47,9 +60,9 @@ class AsyncCoordinator:
             ca: the file with the certificate of the cluster's authority, for TLS. AsyncClient describes the defaults.
             token: the token of a user, or a function that returns the current one.
             insecure: without `ca`, use plain text, also to other machines, and take no defaults.
-            timeout_s: seconds for a call (default: 10; 60 for `snapshots` and `retention`; 120 for `snapshot_records`).
-            idle_s: the maximum seconds between two answers of a stream (default: 180; 700 for `orientdb_files`).
-            repository_wait_s: for how many seconds a call is repeated while its repository is not available. A warning
+            timeout: seconds for a call (default: 10; 60 for `snapshots` and `retention`; 120 for `snapshot_records`).
+            idle_timeout: the longest pause in a stream of answers (default: 180 s; 700 s for `orientdb_files`).
+            repository_wait: for how long a call is repeated while its repository is not available. A warning
                 is logged meanwhile. By default, the call raises RepositoryUnreachable. Jobs always wait.
 
         Raises:
@@ -57,16 +70,17 @@ class AsyncCoordinator:
         """
         addresses = split_addresses(addresses)
         credentials = resolve_credentials(",".join(addresses), ca=ca, token=token, insecure=insecure)
+        repository_wait_s = to_seconds("repository_wait", repository_wait) if repository_wait else 0.0
         self._dispatcher = CoordinatorDispatcher(addresses, credentials, repository_wait_s)
-        self.backups = AsyncBackups(self._dispatcher, timeout_s, idle_s)
-        self.snapshots = AsyncSnapshots(self._dispatcher, timeout_s, idle_s)
-        self.snapshot_records = AsyncSnapshotRecords(self._dispatcher, timeout_s, idle_s)
-        self.policies = AsyncPolicies(self._dispatcher, timeout_s, idle_s)
-        self.retention = AsyncRetention(self._dispatcher, timeout_s, idle_s)
-        self.drills = AsyncDrills(self._dispatcher, timeout_s, idle_s)
-        self.recoveries = AsyncRecoveries(self._dispatcher, timeout_s, idle_s)
-        self.standby = AsyncStandby(self._dispatcher, timeout_s, idle_s)
-        self.orientdb_files = AsyncOrientDbFiles(self._dispatcher, timeout_s, idle_s)
+        self.backups = AsyncBackups(self._dispatcher, timeout, idle_timeout)
+        self.snapshots = AsyncSnapshots(self._dispatcher, timeout, idle_timeout)
+        self.snapshot_records = AsyncSnapshotRecords(self._dispatcher, timeout, idle_timeout)
+        self.policies = AsyncPolicies(self._dispatcher, timeout, idle_timeout)
+        self.retention = AsyncRetention(self._dispatcher, timeout, idle_timeout)
+        self.drills = AsyncDrills(self._dispatcher, timeout, idle_timeout)
+        self.recoveries = AsyncRecoveries(self._dispatcher, timeout, idle_timeout)
+        self.standby = AsyncStandby(self._dispatcher, timeout, idle_timeout)
+        self.orientdb_files = AsyncOrientDbFiles(self._dispatcher, timeout, idle_timeout)
 
     async def __aenter__(self) -> Self:
         return self

@@ -9,14 +9,15 @@ import time
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator
 
-from quiesce import reasons
+from quiesce import models, reasons
 from quiesce.client.calls import fetch_pages, is_unanswered
 from quiesce.client.coordinator.calls import COORDINATOR_LOST, FAILOVER_S, ServiceClient
 from quiesce.errors import InvalidRequest, QuiesceError, wrap_errors_after_change
 from quiesce.records import arguments
+from quiesce.records.arguments import Duration
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import RpcCall
-from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, Job, JobEvent, JobKind, JobProgress
+from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, JobEvent, JobKind, JobProgress
 
 _REWATCH_PAUSE_S = 0.5
 
@@ -30,45 +31,61 @@ class AsyncJobHandle:
         id: the id of the job, as `quiesce jobs` shows it. It is empty for a dry run.
     """
 
-    def __init__(self, client: AsyncJobClient, first: JobProgress, stream: AsyncGenerator[JobProgress, None]) -> None:
+    def __init__(
+        self, client: AsyncJobClient, first: models.JobProgress, stream: AsyncGenerator[models.JobProgress, None]
+    ) -> None:
         self.id = first.job_id
         self._client = client
         self._first = first
         # The rest of the call that has started the job. The first watcher reads it, and so misses no step.
-        self._stream: AsyncGenerator[JobProgress, None] | None = stream
+        self._stream: AsyncGenerator[models.JobProgress, None] | None = stream
 
     def __repr__(self) -> str:
         return f"AsyncJobHandle(id={self.id!r})"
 
-    async def wait(self, timeout_s: float | None = None) -> Job:
+    async def wait(self, timeout: Duration | None = None) -> models.Job:
         """Wait for the end of the job, and return it if it has succeeded. This survives a failover of the coordinator.
 
         Args:
-            timeout_s: the maximum number of seconds to wait (default: no limit).
+            timeout: how long to wait, in seconds or as a timedelta (default: no limit).
+
+        Returns:
+            The job, with `state`, `started`, `ended`, `snapshot_id`, and a report in `backup`, `recovery` or `drill`.
 
         Raises:
-            JobStillRunning: `timeout_s` has passed. The job continues, and you can wait again.
+            JobStillRunning: `timeout` has passed. The job continues, and you can wait again.
             QuiesceError: the job has failed or was cancelled, or no coordinator answers.
+
+        Example:
+            >>> job = coordinator.backups.create().wait(timeout=300)
+            >>> job.state, job.ended - job.started
+            ('succeeded', datetime.timedelta(...))
         """
-        if timeout_s is not None:
-            arguments.to_seconds("timeout_s", timeout_s)
-        job = self._first.job
+        timeout_s = None if timeout is None else arguments.to_seconds("timeout", timeout)
+        job = self._first.proto.job
         try:
             async with asyncio.timeout(timeout_s):
                 async for update in self.watch():
-                    if update.HasField("job"):
-                        job = update.job
+                    if update.job is not None:
+                        job = update.job.proto
         except TimeoutError:
             raise reasons.job_still_running(job_id=self.id, seconds=f"{timeout_s:g}") from None
-        return job
+        return models.Job.from_proto(job)
 
-    async def watch(self) -> AsyncIterator[JobProgress]:
+    async def watch(self) -> AsyncIterator[models.JobProgress]:
         """Yield each step of the job, with its percentage and its new events. The last message contains the job.
 
         Leaving the loop does not stop the job.
 
+        Yields:
+            Updates with `step`, `events` and `progress`, which is None or has `percent` and `remaining`.
+
         Raises:
             QuiesceError: as for `wait`, after the last message.
+
+        Example:
+            >>> [update.step for update in coordinator.backups.create().watch()]
+            [..., 'done']
         """
         stream = self._stream
         self._stream = None
@@ -82,20 +99,40 @@ class AsyncJobHandle:
             async for update in stream:
                 yield update
 
-    async def progress(self) -> JobProgress:
-        """Ask the coordinator for the current `step` of the job, its `progress` in that step, and the whole `job`."""
+    async def progress(self) -> models.JobProgress:
+        """Ask the coordinator for the current `step` of the job, its `progress` in that step, and the whole `job`.
+
+        Returns:
+            The current state. Its `progress` has `percent` and `remaining`, or is None if the step counts no work.
+
+        Raises:
+            InvalidRequest: this is a dry run.
+
+        Example:
+            >>> backup = coordinator.backups.create()
+            >>> backup.progress().job.kind
+            'backup'
+            >>> job = backup.wait()
+        """
         async with contextlib.aclosing(self._watch_again()) as updates:
             return await anext(updates)
 
-    async def cancel(self) -> Job:
+    async def cancel(self) -> models.Job:
         """Cancel a backup or a recovery, and return the job after its end. It may have succeeded before.
+
+        Returns:
+            The job in its final state.
 
         Raises:
             InvalidRequest: the job is a restore drill, which cannot be cancelled.
+
+        Example:
+            >>> coordinator.backups.create().cancel().state in ("cancelled", "succeeded")
+            True
         """
         return await self._client.cancel(self._require_id())
 
-    def _watch_again(self) -> AsyncGenerator[JobProgress, None]:
+    def _watch_again(self) -> AsyncGenerator[models.JobProgress, None]:
         return self._client.watch(self._require_id())
 
     def _require_id(self) -> str:
@@ -109,22 +146,82 @@ class AsyncJobClient(ServiceClient):
 
     _kind: JobKind.ValueType
 
-    def watch(self, job_id: str) -> AsyncGenerator[JobProgress, None]:
-        """Yield the progress of a job until it ends, even if another coordinator takes it over."""
+    def watch(self, job_id: str) -> AsyncGenerator[models.JobProgress, None]:
+        """Yield the progress of a job until it ends, even if another coordinator takes it over.
+
+        Args:
+            job_id: the id of the job.
+
+        Yields:
+            Updates with `step`, `progress` and `events`. The first and the last one contain the `job`.
+
+        Raises:
+            UnknownJob: there is no such job.
+            QuiesceError: the job has failed or was cancelled.
+
+        Example:
+            >>> job = next(job for job in coordinator.backups.list() if job.state == "succeeded")
+            >>> [update.step for update in coordinator.backups.watch(job.id)][-1]
+            'done'
+        """
         return self._follow_job(rpc.Jobs.Watch(kind=self._kind, job_id=job_id))
 
-    async def cancel(self, job_id: str) -> Job:
-        """Cancel a backup or a recovery, and return it after its end. It may have succeeded before."""
-        return await self._call(rpc.Jobs.Cancel(kind=self._kind, job_id=job_id))
+    async def cancel(self, job_id: str) -> models.Job:
+        """Cancel a backup or a recovery, and return it after its end. It may have succeeded before.
 
-    async def get(self, job_id: str) -> Job:
-        """Return one job with all its steps. UnknownJob if no job has this id."""
-        return await self._call(rpc.Jobs.Get(kind=self._kind, job_id=job_id))
+        Args:
+            job_id: the id of the job.
 
-    async def list(self, *, limit: int = 0) -> builtins.list[Job]:
-        """Return the jobs of this kind that the caller may see, the newest first."""
+        Returns:
+            The job in its final state.
+
+        Raises:
+            UnknownJob: there is no such job.
+
+        Example:
+            >>> job_id = coordinator.backups.create().id
+            >>> coordinator.backups.cancel(job_id).state in ("cancelled", "succeeded")
+            True
+        """
+        return models.Job.from_proto(await self._call(rpc.Jobs.Cancel(kind=self._kind, job_id=job_id)))
+
+    async def get(self, job_id: str) -> models.Job:
+        """Return one job with all its steps.
+
+        Args:
+            job_id: the id of the job.
+
+        Returns:
+            The job. Its `state` is `"running"`, `"succeeded"`, `"failed"` or `"cancelled"`.
+
+        Raises:
+            UnknownJob: there is no such job.
+
+        Example:
+            >>> job_id = coordinator.backups.list()[0].id
+            >>> coordinator.backups.get(job_id).started
+            datetime.datetime(..., tzinfo=datetime.timezone.utc)
+        """
+        return models.Job.from_proto(await self._call(rpc.Jobs.Get(kind=self._kind, job_id=job_id)))
+
+    async def list(self, *, limit: int = 0) -> builtins.list[models.Job]:
+        """Return the jobs of this kind that the caller may see, the newest first.
+
+        Args:
+            limit: return at most this many jobs; 0: all.
+
+        Returns:
+            The jobs, each with `id`, `state`, `started`, `ended`, `snapshot_id` and `error`.
+
+        Raises:
+            NotAllowed: the caller lacks the right `monitor`.
+
+        Example:
+            >>> coordinator.backups.list(limit=1)
+            [Job(id='...', state='...', ...)]
+        """
         pages = await fetch_pages(self._call, rpc.Jobs.List(kind=self._kind, limit=limit))
-        return [job for page in pages for job in page.jobs]
+        return [models.Job.from_proto(job) for page in pages for job in page.jobs]
 
     async def _start_job(self, call: RpcCall[JobProgress]) -> AsyncJobHandle:
         # If this request is repeated after a lost answer, it follows the job that the first request started.
@@ -133,7 +230,7 @@ class AsyncJobClient(ServiceClient):
         # The coordinator sends the first message after the cluster has recorded the job.
         return AsyncJobHandle(self, await anext(stream), stream)
 
-    async def _follow_job(self, call: RpcCall[JobProgress]) -> AsyncGenerator[JobProgress, None]:
+    async def _follow_job(self, call: RpcCall[JobProgress]) -> AsyncGenerator[models.JobProgress, None]:
         """Yield the progress of a job. If its coordinator fails, follow the coordinator that takes over."""
         # Empty before the start and after the end, when an error is that of the request or the job itself.
         running_job_id = ""
@@ -147,7 +244,7 @@ class AsyncJobClient(ServiceClient):
                             running_job_id = update.job.id if update.job.state == JOB_STATE_RUNNING else ""
                         disconnected_s = 0.0
                         _collect_events(update, events)
-                        yield update
+                        yield models.JobProgress.from_proto(update)
                 return
             except QuiesceError as error:
                 # A job also outlives a short outage of the cluster, during which its coordinator cannot read it.

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterable, Sequence
+from datetime import datetime
 from pathlib import Path
+from typing import Literal
 
+from quiesce import models
+from quiesce.client.coordinator.calls import stream_models
 from quiesce.client.coordinator.jobs import AsyncJobClient, AsyncJobHandle
 from quiesce.records import RID, arguments
 from quiesce.records.changes import parse_statement_id
-from quiesce.records.recovery_target import to_target
+from quiesce.records.recovery_target import to_target, to_time_ms
 from quiesce.rpc import methods_pb2 as rpc
+from quiesce.rpc.conversion import to_enum_value
 from quiesce.rpc.method import Idempotency, RpcCall
 from quiesce.v1.job_pb2 import JOB_KIND_RECOVERY, JobProgress
 from quiesce.v1.recovery_pb2 import (
@@ -18,12 +23,12 @@ from quiesce.v1.recovery_pb2 import (
     RecoverySelection,
     UndoSelection,
     UploadRequest,
-    UploadResponse,
 )
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 # The id of each recovery begins with this, and that of no other job does.
 RECOVERY_ID_PREFIX = "recovery-"
+ConflictRule = Literal["fail", "skip", "overwrite"]
 
 
 class AsyncRecoveries(AsyncJobClient):
@@ -38,7 +43,7 @@ class AsyncRecoveries(AsyncJobClient):
         *,
         repository: str = "",
         source_cluster: str = "",
-        at: RecoveryTarget | str | None = None,
+        at: datetime | str | RecoveryTarget | None = None,
         upload_id: str = "",
         expected_cluster_id: str = "",
         target_database: str = "",
@@ -47,7 +52,7 @@ class AsyncRecoveries(AsyncJobClient):
         records: Iterable[RID] | None = None,
         where: str | None = None,
         with_links: int = 0,
-        on_conflict: OnConflict.ValueType = ON_CONFLICT_UNSPECIFIED,
+        on_conflict: ConflictRule | None = None,
         allow_steps: bool = False,
         dry_run: bool = False,
         change_limit: int = 0,
@@ -62,7 +67,8 @@ class AsyncRecoveries(AsyncJobClient):
             database: the name of the database in the snapshot.
             repository: the repository of the snapshot; empty: the main repository.
             source_cluster: name or id of the cluster that `latest` means; empty: this one, if it has snapshots there.
-            at: recover the state at this target, with archived changes. A text is as for `--at`.
+            at: with `latest`, recover this state, which needs continuous backup. It is a `datetime` with a time zone,
+                or a string such as `"10 minutes ago"`.
             upload_id: read a file from `upload` in place of a repository. It also needs the right `write`.
             expected_cluster_id: refuse the recovery if the coordinator belongs to another cluster; empty: no check.
             target_database: the name of the database in the cluster; empty: the same name.
@@ -72,16 +78,27 @@ class AsyncRecoveries(AsyncJobClient):
             records: recover only these records.
             where: of `classes`, only the records that meet this SQL condition in the snapshot. It needs `read`.
             with_links: also recover missing records that the selected ones link to, up to this depth.
-            on_conflict: what to do with records of a part that differ, or that today's schema refuses (default: fail).
+            on_conflict: for selected records that differ, or that today's schema refuses: `"fail"` (default), `"skip"`
+                or `"overwrite"`.
             allow_steps: write a part in steps if other clients keep changing the records of its atomic write.
             dry_run: change nothing. Callers with the right `read` get each change of a part from `watch`.
             change_limit: in a dry run, report only about this number of changes; 0: all.
+
+        Returns:
+            The handle of the running job. The finished job has its report in `recovery.report`.
 
         Raises:
             UnknownSnapshot, DatabaseNotInSnapshot, RecoveryTargetExists, RecoveryRefused, ...: it was refused.
             PartOfOtherDatabase, NotInSnapshot, RecordsConflict, AtomicWriteContended: a part was refused.
             DamagedObject, RecoveryCancelled, RecoveryInterrupted, ...: it has ended without a change.
             RecoveryUnfinished, FailedAfterChange: a part has ended early, and some of its records may be written.
+
+        Example:
+            >>> before = datetime.now(UTC)
+            >>> result = shop.command("DELETE VERTEX Person")
+            >>> job = coordinator.recoveries.run("latest", "shop", at=before, target_database="shop_before").wait()
+            >>> job.recovery.report.records
+            2
         """
         call = rpc.Recoveries.Run(
             snapshot_id=snapshot_id,
@@ -93,7 +110,7 @@ class AsyncRecoveries(AsyncJobClient):
             expected_cluster_id=expected_cluster_id,
             target_database=target_database,
             replace=replace,
-            on_conflict=on_conflict,
+            on_conflict=_to_conflict_rule(on_conflict),
             allow_steps=allow_steps,
             dry_run=dry_run,
             change_limit=change_limit,
@@ -120,12 +137,12 @@ class AsyncRecoveries(AsyncJobClient):
     async def undo(
         self,
         *statements: int | str,
-        since_ms: int = 0,
-        until_ms: int = 0,
+        since: datetime | None = None,
+        until: datetime | None = None,
         database: str = "",
         user: str | None = None,
         repository: str = "",
-        on_conflict: OnConflict.ValueType = ON_CONFLICT_UNSPECIFIED,
+        on_conflict: ConflictRule | None = None,
         allow_steps: bool = False,
         dry_run: bool = False,
         change_limit: int = 0,
@@ -133,31 +150,45 @@ class AsyncRecoveries(AsyncJobClient):
         """Start the undo of statements or transactions of one database. `run` describes the result.
 
         Args:
-            statements: their ids from `snapshot_records.get_history`, as numbers or as 16 hexadecimal digits.
-            since_ms: without ids, undo all statements of `user` or `database` from this time on, in Unix milliseconds.
-            until_ms: the end of that time. 0: now, which needs `user`.
+            *statements: their ids from `snapshot_records.get_history`.
+            since: without ids, undo all statements of `user` or `database` from this time on.
+            until: the end of that period. The default is now, which needs `user`.
             database: look only in this database.
             user: look only at the statements of this user.
             repository: the repository of the archive; empty: the main repository.
-            on_conflict: what to do with later changes and deletions, taken keys and constraints (default: fail).
+            on_conflict: for later changes and deletions, taken keys and constraints: `"fail"` (default), `"skip"` or
+                `"overwrite"`.
             allow_steps: as in `run`.
             dry_run: as in `run`.
             change_limit: as in `run`.
+
+        Returns:
+            The handle of the running job.
 
         Raises:
             ChangeLogOff, NoArchive, ArchiveBehind, ArchiveGap: the archive lacks the statement or the later changes.
             UnknownStatement, AmbiguousStatement: no statement has the id, or several.
             UndoConflict, SchemaChangeNotUndone, AtomicWriteContended: it was refused.
             RecoveryUnfinished, FailedAfterChange: it has ended early. The same undo, run again, does the rest.
+
+        Example:
+            >>> result = shop.command("UPDATE Person SET born = 0")
+            >>> mistake = coordinator.snapshot_records.get_history("shop").statements[0]
+            >>> coordinator.recoveries.undo(mistake.id).wait().recovery.report.records
+            2
         """
         ids = [parse_statement_id(statement) if isinstance(statement, str) else statement for statement in statements]
         call = rpc.Recoveries.Run(
             undo=arguments.build_message(
-                UndoSelection, statement_ids=ids, user=user, since_ms=since_ms, until_ms=until_ms
+                UndoSelection,
+                statement_ids=ids,
+                user=user,
+                since_ms=to_time_ms("since", since),
+                until_ms=to_time_ms("until", until),
             ),
             database=database,
             repository=repository,
-            on_conflict=on_conflict,
+            on_conflict=_to_conflict_rule(on_conflict),
             allow_steps=allow_steps,
             dry_run=dry_run,
             change_limit=change_limit,
@@ -169,15 +200,36 @@ class AsyncRecoveries(AsyncJobClient):
             call.idempotency = Idempotency.READ_ONLY
         return await super()._start_job(call)
 
-    def upload(self, path: Path, *, passphrase: str = "") -> AsyncGenerator[UploadResponse, None]:
+    def upload(self, path: str | Path, *, passphrase: str = "") -> AsyncGenerator[models.UploadResponse, None]:
         """Send a snapshot file, and yield the number of received bytes, and last the `upload_id` for `run`.
 
         Keep the iterator open, and read no further, until `run` has started the job. Until then, closing it
         removes the file.
 
+        Args:
+            path: the snapshot file, on this machine.
+            passphrase: the passphrase of an encrypted file.
+
+        Yields:
+            Answers with the `received` bytes. Only the last one has an `upload_id`.
+
         Raises:
             FileUnusable: the file cannot be read.
             SpoolFull: the coordinator has too many files, or this one is too large for it.
+
+        Example:
+            The file is opened when the iteration begins:
+
+            >>> answers = coordinator.recoveries.upload("missing.snapshot")
+            >>> upload_id = next(answer.upload_id for answer in answers if answer.upload_id)
+            Traceback (most recent call last):
+            quiesce.errors.XuploadX: ...
         """
         header = arguments.build_message(UploadRequest.Header, file_name=str(path), passphrase=passphrase)
-        return self._upload(path, rpc.Recoveries.Upload(header=header))
+        return stream_models(self._upload(path, rpc.Recoveries.Upload(header=header)), models.UploadResponse)
+
+
+def _to_conflict_rule(word: ConflictRule | None) -> OnConflict.ValueType:
+    if word is None:
+        return ON_CONFLICT_UNSPECIFIED
+    return OnConflict.ValueType(to_enum_value("on_conflict", OnConflict.DESCRIPTOR, word))

@@ -9,21 +9,22 @@ import builtins
 import contextlib
 from collections import deque
 from collections.abc import AsyncGenerator, Generator, Iterable, Iterator, Sequence
+from datetime import datetime
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+from quiesce import models
 from quiesce.client.calls import fetch_pages
 from quiesce.client.coordinator.calls import ServiceClient
 from quiesce.errors import InvalidRequest, QuiesceError, ReadTooLarge
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, arguments
 from quiesce.records.point_database import PageSummary
-from quiesce.records.recovery_target import to_target
+from quiesce.records.recovery_target import to_target, to_time_ms
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import ResponseT, RpcCall
 from quiesce.v1 import record_pb2
 from quiesce.v1 import snapshot_records_pb2 as messages
-from quiesce.v1.history_pb2 import GetHistoryResponse
 
 if TYPE_CHECKING:
     from quiesce.client.statements import CoroutineRunner
@@ -44,13 +45,38 @@ class AsyncSnapshotRecords(ServiceClient):
     _timeout_s = 120.0
 
     async def list_repositories(self) -> builtins.list[str]:
-        """Return the names of the coordinator's repositories."""
+        """Return the names of the coordinator's repositories.
+
+        Returns:
+            The names that the argument `repository` accepts.
+
+        Raises:
+            NotAllowed: the caller lacks the right `read`.
+
+        Example:
+            >>> coordinator.snapshot_records.list_repositories()
+            ['default']
+        """
         return [*(await self._call(rpc.SnapshotRecords.ListRepositories())).names]
 
-    async def list(self, repository: str = "") -> builtins.list[messages.ReadableSnapshot]:
-        """Return the snapshots of this cluster, newest first, with the databases that the user may read."""
+    async def list(self, repository: str = "") -> builtins.list[models.ReadableSnapshot]:
+        """Return the snapshots of this cluster, newest first, with the databases that the user may read.
+
+        Args:
+            repository: the name of the repository; empty: the main repository.
+
+        Returns:
+            The snapshots, each with `id`, `databases` and `log_position`.
+
+        Raises:
+            RepositoryUnreachable: the repository does not answer.
+
+        Example:
+            >>> coordinator.snapshot_records.list()[0].databases
+            ['shop']
+        """
         pages = await fetch_pages(self._call, rpc.SnapshotRecords.List(repository=repository))
-        return [snapshot for page in pages for snapshot in page.snapshots]
+        return [models.ReadableSnapshot.from_proto(snapshot) for page in pages for snapshot in page.snapshots]
 
     async def open(
         self,
@@ -59,7 +85,7 @@ class AsyncSnapshotRecords(ServiceClient):
         *,
         repository: str = "",
         source_cluster: str = "",
-        at: RecoveryTarget | str | None = None,
+        at: datetime | str | RecoveryTarget | None = None,
     ) -> AsyncServedDatabase:
         """Return a database as it was in a snapshot. It can be used until this client is closed.
 
@@ -68,12 +94,21 @@ class AsyncSnapshotRecords(ServiceClient):
             database: the name of the database in the snapshot.
             repository: the name of the repository in the coordinator's configuration.
             source_cluster: the name or the id of the snapshot's cluster; empty: this cluster, if `latest` is given.
-            at: with `latest`, the database as it was at this target. A text is as for `--at`: "10 minutes ago".
+            at: with `latest`, open this state, which needs continuous backup. It is a `datetime` with a time zone, or a
+                string such as `"10 minutes ago"`.
+
+        Returns:
+            A read-only database, whose method `query` runs SQL.
 
         Raises:
             OutsideRecoveryWindow: the archive does not have the target.
             UnknownSnapshot, UnknownDatabase: there is no such snapshot, or it lacks the database.
             NotAllowed: the user lacks `read` in the database, or `restore` for a snapshot of another cluster.
+
+        Example:
+            >>> earlier = coordinator.snapshot_records.open("latest", "shop")
+            >>> [row["name"] for row in earlier.query("SELECT name FROM Person ORDER BY name")]
+            ['Ada', 'Grace']
         """
         call = rpc.SnapshotRecords.Open(
             repository=repository,
@@ -90,36 +125,45 @@ class AsyncSnapshotRecords(ServiceClient):
         database: str,
         *,
         record: RID | None = None,
-        since_ms: int = 0,
-        until_ms: int = 0,
+        since: datetime | None = None,
+        until: datetime | None = None,
         user: str = "",
         class_name: str = "",
         min_records: int = 0,
         limit: int = 0,
         repository: str = "",
-    ) -> GetHistoryResponse:
+    ) -> models.GetHistoryResponse:
         """Return the statements that have changed a database, newest first. It needs continuous backup.
 
         Args:
             database: the name that the database had at the time.
             record: return the versions of this record, and no statements.
-            since_ms: only from this time on, in Unix milliseconds.
-            until_ms: only up to this time.
+            since: only from this time on.
+            until: only up to this time.
             user: only what this user has written.
             class_name: only statements that have changed records of this class.
             min_records: only statements that have changed at least so many records.
-            limit: the newest so many (default: 20). `more` in the result says whether there are earlier ones.
+            limit: return at most this many (default: 20). `more` in the result says whether there are earlier ones.
             repository: the name of the repository in the coordinator's configuration.
+
+        Returns:
+            The history. Each of its `statements` has `id`, `user`, `first_time`, `description`, and the numbers of
+            `created`, `updated` and `deleted` records. With `record`, it has `versions` instead.
 
         Raises:
             ChangeLogOff, NoArchive: continuous backup is off, or uses another repository.
             HistoryTimeout: the search takes too long.
+
+        Example:
+            >>> history = coordinator.snapshot_records.get_history("shop", since=datetime.now(UTC) - timedelta(hours=1))
+            >>> history.statements
+            [...]
         """
         call = rpc.SnapshotRecords.GetHistory(
             database=arguments.check_database_name(database),
             record=None if record is None else arguments.check_record_id("record", record).to_proto(),
-            since_ms=since_ms,
-            until_ms=until_ms,
+            since_ms=to_time_ms("since", since),
+            until_ms=to_time_ms("until", until),
             user=user,
             class_name=class_name,
             min_records=min_records,
@@ -127,7 +171,7 @@ class AsyncSnapshotRecords(ServiceClient):
             repository=repository,
             max_response_bytes=MESSAGE_BYTES,
         )
-        return await self._call(call)
+        return models.GetHistoryResponse.from_proto(await self._call(call))
 
 
 class AsyncServedDatabase:
@@ -144,8 +188,8 @@ class AsyncServedDatabase:
     def __init__(
         self, client: AsyncSnapshotRecords, repository: str, response: messages.OpenSnapshotDatabaseResponse
     ) -> None:
-        self.snapshot = response.snapshot
-        self.point = response.point if response.HasField("point") else None
+        self.snapshot = models.ReadableSnapshot.from_proto(response.snapshot)
+        self.point = models.ResolvedTarget.from_proto(response.point) if response.HasField("point") else None
         self.definition = response.database
         self.manifest = response.manifest
         self.from_encrypted_repository = response.from_encrypted_repository
@@ -175,7 +219,7 @@ class AsyncServedDatabase:
         request.repository, request.snapshot_id = self._repository, self.snapshot.id
         request.database, request.max_response_bytes = self.definition.name, MESSAGE_BYTES
         if self.point is not None:
-            request.until.CopyFrom(self.point.position)
+            request.until.CopyFrom(self.point.proto.position)
         return await self._client._call(call)  # noqa: SLF001  one library
 
 

@@ -19,7 +19,8 @@ from coordinator.jobs.feed import BACKLOG, ProgressFeed
 from coordinator.repositories.access import RepositoryHandle
 from quiesce import errors, reasons
 from quiesce.client import AsyncCoordinator
-from quiesce.client.coordinator.services import AsyncBackups, AsyncSnapshots
+from quiesce.client.coordinator.backups import AsyncBackups
+from quiesce.client.coordinator.snapshots import AsyncSnapshots
 from quiesce.errors import ErrorKind
 from quiesce.text import clock_ms
 from quiesce.v1 import backup_pb2, job_pb2, job_pb2_grpc, snapshot_pb2_grpc

@@ -24,7 +24,7 @@ from coordinator.upkeep.queue import WorkQueue
 from coordinator.upkeep.scheduler import Scheduler
 from quiesce import errors, reasons
 from quiesce.client import AsyncCoordinator
-from quiesce.client.coordinator.services import AsyncPolicies
+from quiesce.client.coordinator.policies import AsyncPolicies
 from quiesce.errors import InvalidRequest
 from quiesce.records import create, decode_document, encode_document
 from quiesce.v1 import job_pb2, policy_pb2, policy_pb2_grpc

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from quiesce.client import AsyncClient
-from quiesce.client.admin import AsyncUsers
+from quiesce.client.access import AsyncUsers
 from quiesce.limits import HTTP_STRANGER_BYTES
 from quiesce.v1.access_pb2 import ROLE_READER, Token, User
 from quiesce.v1.database_pb2 import Database

@@ -13,7 +13,7 @@ import pytest
 
 from quiesce import reasons
 from quiesce.client import AsyncClient
-from quiesce.client.admin import AsyncUsers
+from quiesce.client.access import AsyncUsers
 from quiesce.errors import FileUnusable, NotAllowed, UnknownDatabase
 from quiesce.limits import HTTP_BODY_BYTES, HTTP_SESSION_S, HTTP_SESSIONS
 from quiesce.v1.database_pb2 import Database

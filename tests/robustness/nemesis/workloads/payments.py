@@ -15,7 +15,7 @@ from nodes.offline.restore import restore_node
 from nodes.store import Store
 from quiesce import AsyncClient
 from quiesce.client import AsyncCoordinator
-from quiesce.client.coordinator.services import AsyncBackups
+from quiesce.client.coordinator.backups import AsyncBackups
 from quiesce.errors import NotApplied, OutcomeUnknown, QuiesceError, Scope, StaleVersion, TransactionAborted
 from quiesce.records import Record
 from quiesce.text import clock_ms

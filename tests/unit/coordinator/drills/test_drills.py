@@ -22,7 +22,7 @@ from coordinator.upkeep.results import UpkeepResults
 from coordinator.upkeep.scheduler import Scheduler
 from quiesce import errors, reasons
 from quiesce.client import AsyncCoordinator
-from quiesce.client.coordinator.services import AsyncDrills
+from quiesce.client.coordinator.backups import AsyncDrills
 from quiesce.v1 import job_pb2_grpc
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR, User
 from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest

@@ -26,7 +26,7 @@ from coordinator.policies.timetable import Timetable
 from coordinator.upkeep.pruner import CopyConstraints, SnapshotOwner, StillRetained, remove_expired_snapshot
 from quiesce import errors, reasons
 from quiesce.client import AsyncCoordinator
-from quiesce.client.coordinator.services import AsyncRetention
+from quiesce.client.coordinator.policies import AsyncRetention
 from quiesce.limits import COPY_WAIT_DAYS
 from quiesce.text import DAY_MS
 from quiesce.v1 import retention_pb2_grpc, snapshot_pb2_grpc

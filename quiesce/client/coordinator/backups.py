@@ -1,0 +1,161 @@
+"""The clients for backups, and for the restore drills that test them."""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import Sequence
+from typing import Literal
+
+from quiesce import models
+from quiesce.client.coordinator.jobs import AsyncJobClient, AsyncJobHandle
+from quiesce.records import arguments
+from quiesce.records.arguments import Duration
+from quiesce.rpc import methods_pb2 as rpc
+from quiesce.rpc.conversion import to_duration_ms, to_enum_value
+from quiesce.rpc.method import Idempotency
+from quiesce.v1 import drill_pb2
+from quiesce.v1.backup_pb2 import Drain
+from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL
+
+DrainMode = Literal["auto", "always", "never"]
+
+
+class AsyncBackups(AsyncJobClient):
+    """A client for the backups of a coordinator."""
+
+    _kind = JOB_KIND_BACKUP
+
+    async def create(
+        self,
+        *,
+        repository: str = "",
+        databases: Sequence[str] = (),
+        node_id: int = 0,
+        lease: Duration | None = None,
+        rate_limit: int = 0,
+        cluster_id: str = "",
+        drain: DrainMode = "auto",
+        create_repository: bool = False,
+        full: bool = False,
+    ) -> AsyncJobHandle:
+        """Start a backup, and return as soon as the cluster has recorded the job.
+
+        The backup continues if your program ends. Call `wait` on the result to learn whether it succeeds.
+
+        Args:
+            repository: the target repository; empty: the main repository.
+            databases: the databases to back up; empty: all.
+            node_id: the replica to read; 0: the coordinator chooses.
+            lease: how long the replica may stay drained without a renewal (default: the coordinator's setting).
+            rate_limit: the maximum number of bytes read per second; 0: no limit.
+            cluster_id: refuse the backup if the coordinator belongs to another cluster; empty: no check.
+            drain: whether to drain the replica: `"always"`, `"never"`, or `"auto"` if the cluster can spare one.
+            create_repository: create the repository even if it held snapshots of this cluster before.
+            full: read and upload all records, and share no object with other snapshots.
+
+        Returns:
+            The handle of the running job. Its `wait` returns the finished job, with `state` and `snapshot_id`.
+
+        Raises:
+            InvalidRequest, WrongCluster, LeaseInUse, ...: no job was started. Errors that the job finds, such as
+                ClusterDegraded or RepositoryUnusable, are raised by `wait`.
+
+        Example:
+            >>> job = coordinator.backups.create().wait(timeout=timedelta(minutes=5))
+            >>> job.state
+            'succeeded'
+            >>> coordinator.snapshots.get(job.snapshot_id).databases
+            ['shop']
+        """
+        call = rpc.Backups.Create(
+            repository=repository,
+            databases=databases,
+            node_id=node_id,
+            lease_ms=to_duration_ms("lease", lease),
+            rate_limit=rate_limit,
+            cluster_id=cluster_id,
+            drain=to_enum_value("drain", Drain.DESCRIPTOR, drain),
+            create_repository=create_repository,
+            full=full,
+        )
+        return await self._start_job(call)
+
+    async def preview(
+        self, *, databases: Sequence[str] = (), node_id: int = 0, drain: DrainMode = "auto"
+    ) -> builtins.list[models.BackupCandidate]:
+        """Return the replicas in the order in which a backup would choose them now, with the reasons.
+
+        Args:
+            databases: as in `create`.
+            node_id: as in `create`.
+            drain: as in `create`.
+
+        Returns:
+            One candidate for each replica, with `node_id`, `eligible` and `reason`.
+
+        Raises:
+            LeaseInUse, ClusterDegraded, UnknownNode, ...: a backup would be refused.
+
+        Example:
+            >>> coordinator.backups.preview()[0].eligible
+            True
+        """
+        preview = await self._call(
+            rpc.Backups.Preview(
+                databases=databases, node_id=node_id, drain=to_enum_value("drain", Drain.DESCRIPTOR, drain)
+            )
+        )
+        return [models.BackupCandidate.from_proto(candidate) for candidate in preview.candidates]
+
+
+class AsyncDrills(AsyncJobClient):
+    """A client for the restore drills of a coordinator."""
+
+    _kind = JOB_KIND_DRILL
+
+    async def run(
+        self,
+        snapshot_id: str = "",
+        *,
+        repository: str = "",
+        policy: str = "",
+        assertions: Sequence[tuple[str, str]] = (),
+    ) -> AsyncJobHandle:
+        """Start a restore drill, and return as soon as the cluster has recorded the job. `wait` gives its result.
+
+        Args:
+            snapshot_id: the snapshot to restore; empty: the newest.
+            repository: the repository of the snapshot; empty: the main repository.
+            policy: restore the newest snapshot of this policy instead. The result is recorded with the policy.
+            assertions: pairs of a database and a query that must be true in the restored data. Each needs the right
+                `read` in its database.
+
+        Returns:
+            The handle of the running job. The finished job has its report in `drill`.
+
+        Raises:
+            DrillRunning, NoSpaceForDrill, UnknownSnapshot, UnknownPolicy: the drill was refused.
+            DrillFailed, DamagedObject: raised by `wait` if the snapshot did not pass the drill.
+
+        Example:
+            >>> has_people = ("shop", "SELECT count(*) > 0 FROM Person")
+            >>> coordinator.drills.run(assertions=[has_people]).wait().state
+            'succeeded'
+        """
+        call = rpc.Drills.Run(
+            snapshot_id=snapshot_id, repository=repository, policy=policy, assertions=build_assertions(assertions)
+        )
+        if not policy:
+            call.idempotency = Idempotency.IDEMPOTENT
+        return await self._start_job(call)
+
+
+def build_assertions(pairs: Sequence[tuple[str, str]]) -> list[drill_pb2.Assertion]:
+    """Check the argument `assertions`, and return its messages."""
+    expected = 'pairs such as ("shop", "SELECT count(*) > 0 FROM Person")'
+    assertions = []
+    for pair in arguments.check_list("assertions", pairs, expected):
+        if not isinstance(pair, tuple | list) or len(pair) != 2:
+            raise arguments.build_argument_error("assertions", f"a list of {expected}", pairs)
+        assertions.append(arguments.build_message(drill_pb2.Assertion, database=pair[0], query=pair[1]))
+    return assertions
