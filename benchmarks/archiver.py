@@ -51,7 +51,7 @@ def measure_lags(site: Site) -> list[float]:
 
         def follow_archive() -> None:
             while not ended.wait(_POLL_S):
-                position = ChangePosition.from_message(client.admin.status(leader).change_log.archived)
+                position = ChangePosition.from_message(client.admin.status(leader).proto.change_log.archived)
                 archived.append((position, time.monotonic()))
 
         follower = threads.submit(follow_archive)

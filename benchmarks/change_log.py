@@ -68,11 +68,11 @@ async def _measure_load(system: QuiesceSystem, load: Callable[[QuiesceSystem], A
     archiver = find_archiver(system.cluster.coordinator)
     pids = [os.getpid(), *system.server_pids(), *([archiver] if archiver else [])]
     leader = system.cluster.leader()
-    before_s, before_bytes = cpu_seconds(pids), (await system.client.admin.status(leader)).change_log.bytes
+    before_s, before_bytes = cpu_seconds(pids), (await system.client.admin.status(leader)).proto.change_log.bytes
     result = await load(system)
     # Otherwise the rest of the archiver's work would slow down the other cluster.
     async with asyncio.timeout(_ARCHIVE_TIMEOUT_S):
-        while not _is_archived(change_log := (await system.client.admin.status(leader)).change_log):  # noqa: ASYNC110
+        while not _is_archived(change_log := (await system.client.admin.status(leader)).proto.change_log):  # noqa: ASYNC110
             await asyncio.sleep(0.2)
     used_s, after_bytes = cpu_seconds(pids) - before_s, change_log.bytes
     return {

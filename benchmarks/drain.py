@@ -22,7 +22,6 @@ from benchmarks.measure import Backup, Findings, Plan, Timeline, cpu_seconds
 from benchmarks.page_cache import evict_files
 from benchmarks.records import build_random_body
 from benchmarks.systems import EtcdSystem, QuiesceSystem
-from quiesce.v1.backup_pb2 import DRAIN_NEVER
 
 # The leader then uses about half of its CPU limit. At twice these rates, it is throttled even without a backup.
 RATES = Rates(reads=50, writes=20)
@@ -64,7 +63,7 @@ async def measure(plan: Plan, directory: Path) -> Findings:
         experiment = _Experiment(plan, containers)
         async with QuiesceSystem(directory / "quiesce") as quiesce:
             back_up = partial(quiesce.back_up, full=True)
-            backups = {"backup": back_up, "undrained": partial(back_up, drain=DRAIN_NEVER)}
+            backups = {"backup": back_up, "undrained": partial(back_up, drain="never")}
             ours = await experiment.measure_system(quiesce, backups, ["baseline", "control"])
         if "etcd" in plan.peers:
             async with EtcdSystem(directory / "etcd") as etcd:

@@ -34,6 +34,7 @@ from quiesce import RID, AsyncClient, Client
 from quiesce.client import Coordinator
 from quiesce.errors import QuiesceError
 from quiesce.records import update
+from quiesce.rpc.conversion import to_protos
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, ClassDefinition, RecordCluster, SchemaChange
 from quiesce.v1.job_pb2 import JOB_STATE_RUNNING
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING
@@ -291,7 +292,7 @@ def _wait_until_serving(process: subprocess.Popen[bytes]) -> None:
     while time.monotonic() < deadline_s and process.poll() is None:
         # The first start creates the certificates. Only a new client uses them.
         with contextlib.suppress(QuiesceError), Client(_NODE, timeout=2) as client:
-            if client.admin.status(_NODE).serving == SERVING_STATE_SERVING:
+            if client.admin.status(_NODE).proto.serving == SERVING_STATE_SERVING:
                 return
         time.sleep(_SAMPLE_INTERVAL_S)
     raise click.ClickException("the cluster does not serve; see cluster.log, and cluster/logs")
@@ -302,7 +303,7 @@ def finish_interrupted_backup() -> None:
     deadline_s = time.monotonic() + _TIMEOUT_S
     while time.monotonic() < deadline_s:
         with contextlib.suppress(QuiesceError), Coordinator(_COORDINATOR) as coordinator:
-            running_jobs = [job for job in coordinator.backups.list() if job.state == JOB_STATE_RUNNING]
+            running_jobs = [job for job in to_protos(coordinator.backups.list()) if job.state == JOB_STATE_RUNNING]
             if not running_jobs:
                 return
             coordinator.backups.cancel(running_jobs[0].id)

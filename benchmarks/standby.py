@@ -71,7 +71,7 @@ def open_sites(parent: Path, records: int, *, through_copy: bool) -> Iterator[tu
 
 
 def read_followed_index(client: Client, address: str) -> int:
-    return client.admin.status(address).replication.cursor.position.index
+    return client.admin.status(address).proto.replication.cursor.position.index
 
 
 def measure_lag_s(primary: Cluster, standby: Cluster, load_s: float) -> float:

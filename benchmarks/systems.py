@@ -26,8 +26,8 @@ from benchmarks.measure import Backup, closed_loop
 from benchmarks.records import CLASS, DATABASE, body, key
 from quiesce import RID, AsyncClient
 from quiesce.client import AsyncCoordinator
+from quiesce.client.coordinator.backups import DrainMode
 from quiesce.records import create, update
-from quiesce.v1.backup_pb2 import DRAIN_AUTO, Drain
 from scripts.harness.cluster import Cluster
 
 BATCH = 100
@@ -107,18 +107,18 @@ class QuiesceSystem:
         await self.client.database(DATABASE).create_property(class_name, "number", "LONG")
         await self.client.database(DATABASE).create_index(class_name, ["number"], unique=True)
 
-    async def back_up(self, *, full: bool, drain: Drain.ValueType = DRAIN_AUTO, node_id: int = 0) -> Backup:
+    async def back_up(self, *, full: bool, drain: DrainMode = "auto", node_id: int = 0) -> Backup:
         """Take a backup. It ends when the replica serves again."""
         began_s = time.time()
         backup = await self.backups.create(full=full, drain=drain, node_id=node_id)
-        job = await backup.wait()
+        job = (await backup.wait()).proto
         seconds = time.time() - began_s
-        if drain == DRAIN_AUTO and not job.backup.drained:
+        if drain == "auto" and not job.backup.drained:
             raise RuntimeError(
                 f"The backup drained no replica, so it is not the case to measure: {job.backup.drain_reason}"
             )
         async with AsyncCoordinator(self.cluster.coordinator_address) as coordinator:
-            summary = (await coordinator.snapshots.get(job.snapshot_id)).summary
+            summary = (await coordinator.snapshots.get(job.snapshot_id)).proto.summary
         return Backup(job.snapshot_id, began_s, seconds, summary.bytes_uploaded)
 
     async def restore(self, backup: Backup, number: int) -> float:

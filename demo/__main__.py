@@ -27,6 +27,7 @@ from quiesce import AsyncClient, Document
 from quiesce.client import Coordinator
 from quiesce.errors import QuiesceError
 from quiesce.records import decode_document
+from quiesce.rpc.conversion import to_protos
 from quiesce.text import format_duration
 from scripts.harness.cluster import free_port_range
 from scripts.harness.waiting import until
@@ -49,7 +50,7 @@ def wait_for_first_snapshot(cluster: UpResult) -> None:
     """Wait until the backup that continuous backup starts by itself has ended."""
     with Coordinator(cluster.coordinator) as coordinator:
         until(
-            lambda: any(job.snapshot_id and job.ended_ms for job in coordinator.backups.list()),
+            lambda: any(job.snapshot_id and job.ended_ms for job in to_protos(coordinator.backups.list())),
             30,
             "the first snapshot",
         )

@@ -76,7 +76,7 @@ def print_grpcurl_command(cluster: UpResult) -> None:
 
 def print_state_changes(cluster: UpResult, backup: Backup) -> None:
     with Client(cluster.addresses) as client:
-        status = client.admin.status(backup.node_id)
+        status = client.admin.status(backup.node_id).proto
     states = ["serving"]
     for change in status.state_changes:
         if change.at_ms >= backup.started * 1000:
@@ -87,7 +87,7 @@ def print_state_changes(cluster: UpResult, backup: Backup) -> None:
 
 def print_snapshot(cluster: UpResult, snapshot_id: str) -> None:
     with Coordinator(cluster.coordinator) as coordinator:
-        summary = coordinator.snapshots.get(snapshot_id).summary
+        summary = coordinator.snapshots.get(snapshot_id).proto.summary
     print_line(
         f"Snapshot {summary.id} contains {summary.records:,} records. "
         f"{summary.pages_uploaded} of its {summary.pages} pages were uploaded ({format_size(summary.bytes_uploaded)})."

@@ -8,6 +8,7 @@ from demo.backup import print_snapshot
 from demo.report import Claims, print_line
 from demo.running import UpResult, run
 from quiesce.client import Coordinator
+from quiesce.rpc.conversion import to_protos
 from quiesce.text import format_duration, format_time
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job, JobState
 from scripts.harness.waiting import until
@@ -40,7 +41,7 @@ def report_scheduled_backup(cluster: UpResult, claims: Claims) -> None:
     with Coordinator(cluster.coordinator) as coordinator:
 
         def find_finished_job() -> Job | None:
-            jobs = [job for job in coordinator.backups.list() if job.policy == POLICY and job.ended_ms]
+            jobs = [job for job in to_protos(coordinator.backups.list()) if job.policy == POLICY and job.ended_ms]
             return min(jobs, key=lambda job: job.started_ms, default=None)
 
         job = until(find_finished_job, 2 * max(INTERVALS_S), "the scheduled backup")

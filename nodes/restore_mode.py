@@ -93,7 +93,7 @@ async def _check_no_member_runs(config: NodeConfig, prepared_cluster_ids: Collec
     if not addresses:
         return
     async with DaemonClient(addresses) as client:
-        requests = (client.admin.status(address, timeout_s=_STATUS_TIMEOUT_S) for address in addresses)
+        requests = (client.admin.status(address, timeout=_STATUS_TIMEOUT_S) for address in addresses)
         statuses = await asyncio.gather(*requests, return_exceptions=True)
     for status in statuses:
         if isinstance(status, BaseException) or not status.cluster_id or status.cluster_id in prepared_cluster_ids:

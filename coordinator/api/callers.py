@@ -33,7 +33,7 @@ class CallerCache:
         """
         caller = self.find_cached_caller(token, confirmed)
         if caller is None:
-            caller = Caller.from_user(await self._users.who_am_i(token, confirmed=confirmed))
+            caller = Caller.from_user((await self._users.who_am_i(token, confirmed=confirmed)).proto)
             if len(self._cache) >= _MAX_CACHED_TOKENS:
                 self._cache.clear()
             self._cache[token, confirmed] = caller, time.monotonic() + _TOKEN_CACHE_TTL_S

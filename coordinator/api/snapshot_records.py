@@ -25,7 +25,7 @@ from google.protobuf.message import Message
 
 from coordinator.repositories.access import Lane, Repositories, RepositoryHandle, require_snapshot_id
 from coordinator.repositories.statements import StatementSearch
-from quiesce import reasons
+from quiesce import models, reasons
 from quiesce.errors import (
     DamagedObject,
     InvalidRequest,
@@ -49,7 +49,6 @@ from quiesce.records.changes import ChangePosition
 from quiesce.v1 import snapshot_records_pb2 as messages
 from quiesce.v1.access_pb2 import RIGHT_MONITOR, RIGHT_RESTORE
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
-from quiesce.v1.node_pb2 import MemberList
 from quiesce.v1.snapshot_records_pb2_grpc import SnapshotRecordsServicer
 from quiesce_core.repository import Repository
 from quiesce_core.repository.snapshots.pack_reads import Segment
@@ -118,7 +117,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
     def __init__(
         self,
         repositories: Repositories,
-        fetch_members: Callable[[], Awaitable[MemberList]],
+        fetch_members: Callable[[], Awaitable[models.MemberList]],
         statements: StatementSearch,
         admission: AdmissionController,
     ) -> None:
@@ -388,7 +387,7 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
 
     async def _fetch_lineage(self) -> Lineage:
         if self._lineage is None:
-            members = await self._fetch_members()
+            members = (await self._fetch_members()).proto
             if members.standby:
                 # Not cached, because the lineage of a standby advances with each change.
                 return Lineage.from_member_list(members)

@@ -256,7 +256,7 @@ async def _fetch_status(admin: AsyncAdmin, address: str) -> NodeStatus:
     began_s = time.monotonic()
     while True:
         try:
-            return await admin.status(address)
+            return (await admin.status(address)).proto
         except Unavailable:
             if time.monotonic() - began_s < _MAX_REFUSAL_S:
                 raise

@@ -80,7 +80,7 @@ async def survey_new_members(nodes: DaemonAdmin, members: Sequence[Member]) -> N
 
     async def ask_member(member: Member) -> NodeStatus | QuiesceError:
         try:
-            return await nodes.status(member.address, timeout_s=STATUS_TIMEOUT_S)
+            return (await nodes.status(member.address, timeout=STATUS_TIMEOUT_S)).proto
         except QuiesceError as error:
             return error
 
@@ -336,7 +336,7 @@ async def _fetch_restored_status(nodes: DaemonAdmin, member: Member, cluster_id:
         async with asyncio.timeout(CONFIRM_TIMEOUT_S):
             while True:
                 with contextlib.suppress(QuiesceError):
-                    status = await nodes.status(member.address, timeout_s=STATUS_TIMEOUT_S)
+                    status = (await nodes.status(member.address, timeout=STATUS_TIMEOUT_S)).proto
                     return status if status.cluster_id == cluster_id else None
                 await asyncio.sleep(_POLL_INTERVAL_S)
     return None

@@ -315,7 +315,7 @@ class LineageChecker:
 
     async def fetch_lineage(self) -> Lineage:
         """Return the id, the name and the ancestors of the cluster."""
-        return Lineage.from_member_list(await self._client.admin.members())
+        return Lineage.from_member_list((await self._client.admin.members()).proto)
 
     async def _find_repository_conflicts(
         self, repository: RepositoryHandle, on_progress: Callable[[], None] = lambda: None

@@ -92,14 +92,14 @@ async def _fetch_lineage(client: AsyncClient, addresses: Sequence[str]) -> Linea
     # The new cluster refuses the old client.
     with contextlib.suppress(QuiesceError):
         async with AsyncClient(addresses, timeout=_STATUS_TIMEOUT_S, **client.credentials) as new_client:
-            return Lineage.from_member_list(await new_client.admin.members())
+            return Lineage.from_member_list((await new_client.admin.members()).proto)
     return None
 
 
 async def _fetch_statuses(client: AsyncClient, addresses: set[str]) -> list[NodeStatus]:
     async def fetch_status(address: str) -> NodeStatus | None:
         with contextlib.suppress(QuiesceError):
-            return await client.admin.status(address, timeout_s=_STATUS_TIMEOUT_S)
+            return (await client.admin.status(address, timeout=_STATUS_TIMEOUT_S)).proto
         return None
 
     return [status for status in await asyncio.gather(*map(fetch_status, addresses)) if status is not None]

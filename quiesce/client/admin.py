@@ -14,7 +14,7 @@ from quiesce.records.arguments import Duration
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.conversion import to_duration_ms
 from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
-from quiesce.v1.node_pb2 import MemberList
+from quiesce.v1.node_pb2 import Member, MemberList, NodeStatus
 
 
 class AsyncAdmin:
@@ -389,3 +389,10 @@ class AsyncAdmin:
         if node_id not in members:
             raise reasons.unknown_node(node_id=node_id, known=", ".join(map(str, sorted(members))))
         return members[node_id]
+
+
+def to_status_protos(
+    statuses: list[tuple[models.Member, models.NodeStatus | QuiesceError]],
+) -> list[tuple[Member, NodeStatus | QuiesceError]]:
+    """Return the result of `statuses` with protobuf messages in place of the models."""
+    return [(member.proto, status if isinstance(status, QuiesceError) else status.proto) for member, status in statuses]

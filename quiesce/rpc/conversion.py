@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any, ClassVar, Generic, Self, TypeVar
 
@@ -69,7 +69,12 @@ def _format_value(value: object) -> str:
 
 def to_datetime(time_ms: int) -> datetime | None:
     """Return the time for Unix milliseconds. 0 means "not set", and becomes None."""
-    return _EPOCH + timedelta(milliseconds=min(time_ms, _MAX_MS)) if time_ms > 0 else None
+    return _EPOCH + timedelta(milliseconds=min(max(time_ms, 0), _MAX_MS)) if time_ms else None
+
+
+def to_model(message: MessageT) -> Model[MessageT]:
+    """Return the model of a message of any type in `quiesce.models`."""
+    return _MODEL_BY_MESSAGE[type(message)].from_proto(message)
 
 
 _CONVERTERS: dict[FieldKind, Callable[[Any], object]] = {
@@ -82,7 +87,7 @@ _CONVERTERS: dict[FieldKind, Callable[[Any], object]] = {
     FieldKind.RECORD_ID: RID.from_proto,
     FieldKind.JSON_TEXT: lambda value: value.decode(errors="replace"),
     FieldKind.BINARY: bytes.hex,
-    FieldKind.MESSAGE: lambda value: _MODEL_BY_MESSAGE[type(value)].from_proto(value),
+    FieldKind.MESSAGE: to_model,
 }
 
 
@@ -109,6 +114,11 @@ def _convert_value(field: ModelField, value: Any) -> object:
 def to_protos(models: Iterable[Model[MessageT]]) -> list[MessageT]:
     """Return the protobuf messages of models."""
     return [model.proto for model in models]
+
+
+def stream_protos(models: Iterable[Model[MessageT]]) -> Iterator[MessageT]:
+    """Yield the protobuf message of each model as it arrives."""
+    return (model.proto for model in models)
 
 
 def to_duration_ms(name: str, value: arguments.Duration | None) -> int:

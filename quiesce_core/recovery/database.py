@@ -62,7 +62,7 @@ async def recover_database(
     """
     target = get_target_database(request)
     check_database_name(target)
-    members = await client.admin.members()
+    members = (await client.admin.members()).proto
     existing = await _find_database(client, target)
     if existing is not None and existing.state == DatabaseState.DATABASE_STATE_IMPORTING:
         raise reasons.database_importing(database=target)

@@ -94,7 +94,7 @@ async def recover_part(
     manifest, name = point.manifest, get_target_database(request)
     source = await asyncio.to_thread(point.open_database, request.database)
     old = PointView(source).schema
-    members = await client.admin.members()
+    members = (await client.admin.members()).proto
     lineage = Lineage.from_member_list(members)
     _refuse_other_database(request, part_schema.find_lineage_problem(manifest, lineage))
     try:

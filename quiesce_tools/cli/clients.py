@@ -37,9 +37,7 @@ def connect_coordinator(addresses: str, timeout_s: float | None = None) -> Coord
 def create_coordinator(addresses: str, timeout_s: float | None = None) -> Coordinator:
     """Return a new client. Its calls wait for a repository as long as a command that opens the repository itself."""
     repository_wait_s = get_store_timeouts().outage_s
-    return Coordinator(
-        addresses, timeout_s=timeout_s, repository_wait_s=repository_wait_s, **find_credentials(addresses)
-    )
+    return Coordinator(addresses, timeout=timeout_s, repository_wait=repository_wait_s, **find_credentials(addresses))
 
 
 class DaemonStartWait:

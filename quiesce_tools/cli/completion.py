@@ -14,6 +14,7 @@ from click.shell_completion import CompletionItem
 
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.errors import QuiesceError
+from quiesce.rpc.conversion import to_protos
 from quiesce_tools.cli.options import find_credentials, resolve_addresses
 
 _TIMEOUT_S = 0.5
@@ -86,4 +87,4 @@ async def complete_policies(ctx: click.Context) -> Iterable[object]:
     """Complete the name of a policy."""
     addresses = resolve_addresses(ctx, "coordinator")
     async with AsyncCoordinator(addresses, **find_credentials(addresses, ctx)) as client:
-        return [policy.spec.name for policy in await client.policies.list()]
+        return [policy.spec.name for policy in to_protos(await client.policies.list())]

@@ -17,14 +17,13 @@ from quiesce.v1.job_pb2 import Job
 from quiesce.v1.recovery_pb2 import (
     RECORD_ACTION_DELETE,
     RECORD_ACTION_PUT_BACK,
-    OnConflict,
     PartReport,
     PlannedRecord,
     RecoverRequest,
     RecoverySelection,
 )
 from quiesce_tools.cli.options import COUNT, Decorated, ParsedValue
-from quiesce_tools.json_forms import format_enum, parse_enum_value
+from quiesce_tools.json_forms import format_enum
 
 NOT_ATOMIC = "This takes several writes, so it is not atomic: clients will see the records change in steps."
 # A line of a plan shows so much of a record that appears or goes. JSON has more.
@@ -100,7 +99,7 @@ def parse_part_options(
         "where": where,
         "records": records,
         "with_links": with_links or 0,
-        "on_conflict": parse_enum_value(OnConflict.DESCRIPTOR, on_conflict or "fail"),
+        "on_conflict": on_conflict or "fail",
     }
 
 

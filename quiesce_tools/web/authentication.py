@@ -136,5 +136,5 @@ class Authenticator:
         login.principal = Principal(CallerClass.USER, source.name)
         self._sessions.add_login(login, password)
         self._sessions.retain_client(login.client, exchange.cleanup)
-        login.principal = Caller.from_user(await login.client.users.who_am_i()).principal
+        login.principal = Caller.from_user((await login.client.users.who_am_i()).proto).principal
         return login

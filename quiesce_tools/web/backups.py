@@ -15,6 +15,7 @@ from quiesce.client import AsyncCoordinator
 from quiesce.errors import QuiesceError, RepositoryMissing
 from quiesce.limits import STATUS_JOBS, STATUS_POLICIES, STATUS_SNAPSHOTS
 from quiesce.records.changes import ChangePosition
+from quiesce.rpc.conversion import to_datetime, to_protos
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus, HealthReport
 from quiesce.v1.job_pb2 import Job
@@ -144,9 +145,7 @@ class BackupReader:
     ) -> dict[str, Any]:
         """Return the policies with their calendars, the time line, and the snapshots."""
         now_ms = clock_ms()
-        policies, jobs = await asyncio.gather(
-            self.coordinator.policies.list(), self.coordinator.backups.list(limit=STATUS_JOBS)
-        )
+        policies, jobs = await self._fetch_policies_and_jobs()
         inventory = await self._build_inventory(jobs)
         snapshots = inventory.select_by_lineage(lineage)
         newest = find_newest_snapshot(snapshots)
@@ -204,9 +203,7 @@ class BackupReader:
 
     async def read_repositories(self, lineage: Lineage | None) -> dict[str, Any]:
         """Return the repositories with their sizes, their protection and their copies."""
-        policies, jobs = await asyncio.gather(
-            self.coordinator.policies.list(), self.coordinator.backups.list(limit=STATUS_JOBS)
-        )
+        policies, jobs = await self._fetch_policies_and_jobs()
         inventory = await self._build_inventory(jobs, measure=True)
         newest = find_newest_snapshot(inventory.select_by_lineage(lineage))
         return {
@@ -214,27 +211,36 @@ class BackupReader:
             "repositories": [inventory.describe_repository(name, policies, lineage) for name in inventory.repositories],
         }
 
+    async def _fetch_policies_and_jobs(self) -> tuple[list[Policy], list[Job]]:
+        policies, jobs = await asyncio.gather(
+            self.coordinator.policies.list(), self.coordinator.backups.list(limit=STATUS_JOBS)
+        )
+        return to_protos(policies), to_protos(jobs)
+
     async def read_job(self, job_id: str) -> dict[str, Any]:
         """Return one backup, or the latest one that has ended if the id is empty."""
         if not job_id:
             # Only one backup runs at a time.
-            ended = [job for job in await self.coordinator.backups.list(limit=2) if job.ended_ms]
+            ended = [job for job in to_protos(await self.coordinator.backups.list(limit=2)) if job.ended_ms]
             if not ended:
                 return {"answer": build_impact_headline(None), "job": None}
             job_id = ended[0].id
-        job = await self.coordinator.backups.get(job_id)
+        job = (await self.coordinator.backups.get(job_id)).proto
         return {"answer": build_impact_headline(job), "job": job}
 
     async def read_retention_plans(self) -> dict[str, Any]:
         """Return what will happen to each snapshot after the next backup of its policy."""
-        names = [policy.spec.name for policy in await self.coordinator.policies.list()][:STATUS_POLICIES]
-        plans = await asyncio.gather(*(self.coordinator.retention.plan(name, after_next_run=True) for name in names))
+        names = [policy.name for policy in await self.coordinator.policies.list()][:STATUS_POLICIES]
+        answers = await asyncio.gather(*(self.coordinator.retention.plan(name, after_next_run=True) for name in names))
+        plans = [to_protos(answer) for answer in answers]
         decisions = {decision.snapshot_id: decision for plan in plans for decision in plan}
         return {"answer": build_retention_headline(dict(zip(names, plans, strict=True))), "decisions": decisions}
 
     async def read_snapshot_details(self, snapshot_id: str, repository: str) -> dict[str, Any]:
         """Return the databases of a snapshot, and the nodes that had the same content."""
-        manifest = decode_manifest((await self.coordinator.snapshots.get(snapshot_id, repository=repository)).manifest)
+        manifest = decode_manifest(
+            (await self.coordinator.snapshots.get(snapshot_id, repository=repository)).proto.manifest
+        )
         content_ids = manifest.replica_content_ids or {}
         nodes = [node for node, content_id in content_ids.items() if content_id == manifest.content_id]
         return {"databases": manifest.databases, "nodes": nodes}
@@ -248,15 +254,17 @@ class BackupReader:
         cached_schedule, cached_at_s, times_ms = self._due_times_cache.get(policy.spec.name, (None, 0.0, []))
         if cached_schedule != schedule or time.monotonic() > cached_at_s + _DUE_TIMES_CACHE_S:
             since_ms = now_ms - CALENDAR_DAYS * DAY_MS
-            runs = await self.coordinator.policies.list_next_runs(
-                policy.spec.name, count=_MAX_DUE_TIMES, since_ms=since_ms
+            runs = to_protos(
+                await self.coordinator.policies.list_next_runs(
+                    policy.spec.name, count=_MAX_DUE_TIMES, since=to_datetime(since_ms)
+                )
             )
             times_ms = extend_due_times([run.at_ms for run in runs], now_ms, complete=len(runs) < _MAX_DUE_TIMES)
             self._due_times_cache[policy.spec.name] = schedule, time.monotonic(), times_ms
         return times_ms
 
     async def _build_inventory(self, jobs: Sequence[Job], *, measure: bool = False) -> SnapshotInventory:
-        statuses = await self.coordinator.snapshots.list_repositories(measure=measure)
+        statuses = to_protos(await self.coordinator.snapshots.list_repositories(measure=measure))
         statuses.sort(key=lambda status: (status.name != DEFAULT_REPOSITORY, status.name))
         inventory = SnapshotInventory({status.name: status for status in statuses})
         last_job_id = next((job.id for job in jobs if job.ended_ms), "")
@@ -290,7 +298,7 @@ class BackupReader:
         """
         cached_job_id, cached_at_s, snapshots = self._snapshot_cache.get(repository, ("", 0.0, []))
         if cached_job_id != last_job_id or time.monotonic() > cached_at_s + _SNAPSHOT_CACHE_S:
-            snapshots = await self.coordinator.snapshots.list(repository=repository)
+            snapshots = to_protos(await self.coordinator.snapshots.list(repository=repository))
             self._snapshot_cache[repository] = last_job_id, time.monotonic(), snapshots
         return [*snapshots]
 

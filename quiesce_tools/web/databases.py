@@ -234,7 +234,7 @@ async def handle_import(request: WebRequest) -> Response:
     session = request.session
     if session.client.credentials["ca"]:
         # The nodes check this too, but only after the upload.
-        caller = Caller.from_user(await session.client.users.who_am_i())
+        caller = Caller.from_user((await session.client.users.who_am_i()).proto)
         caller.authorize_request(ImportHeader(database=session.database), RIGHT_SCHEMA)
     client = cast("AsyncClient", ImportClientProxy(session.client, asyncio.get_running_loop()))
     with contextlib.ExitStack() as upload:

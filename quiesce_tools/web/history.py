@@ -10,6 +10,7 @@ from quiesce import reasons
 from quiesce.client.coordinator.snapshot_records import AsyncSnapshotRecords
 from quiesce.errors import InvalidRequest, RepositoryMissing, suppress_errors
 from quiesce.records.changes import format_statement_id
+from quiesce.rpc.conversion import to_datetime
 from quiesce.v1.history_pb2 import GetHistoryResponse, StatementSummary
 from quiesce_tools.json_forms import to_json
 from quiesce_tools.web.headlines import Headline, Urgency
@@ -21,6 +22,7 @@ async def fetch_history(records: AsyncSnapshotRecords, database: str, options: M
         filters: dict[str, Any] = {name: int(options.get(name) or 0) for name in ("until_ms", "min_records")}
     except ValueError:
         raise InvalidRequest(detail="`until_ms` and `min_records` must be whole numbers") from None
+    filters["until"] = to_datetime(filters.pop("until_ms", 0))
     # A user who may only read data cannot see which repository has the archive. The empty name is the main one.
     for name in [options["repository"]] if options.get("repository") else ["", *await records.list_repositories()]:
         with suppress_errors(
@@ -30,7 +32,9 @@ async def fetch_history(records: AsyncSnapshotRecords, database: str, options: M
             reasons.unknown_repository,
             RepositoryMissing,
         ):
-            history = await records.get_history(database, user=options.get("user", ""), repository=name, **filters)
+            history = (
+                await records.get_history(database, user=options.get("user", ""), repository=name, **filters)
+            ).proto
             return _describe_history(history, name)
     remedy = "It needs a policy with `--continuous`: see `quiesce policies update --help`."
     return {"answer": Headline(Urgency.NOTE, ("There is no history without continuous backup.",), ((remedy,),))}

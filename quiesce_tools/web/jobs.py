@@ -12,6 +12,7 @@ from typing import Any
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.errors import DeadlineExceeded, InvalidRequest, NotAllowed
 from quiesce.limits import STATUS_POLICIES, STATUS_RECENT_JOBS, STATUS_REQUEST_S
+from quiesce.rpc.conversion import to_protos
 from quiesce.unicode import to_lower_case
 from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_CANCEL, Right
 from quiesce.v1.job_pb2 import Job
@@ -25,9 +26,11 @@ from quiesce_tools.web.requests import WebRequest
 
 async def fetch_jobs(client: AsyncClient, coordinator: AsyncCoordinator) -> dict[str, Any]:
     """Return the schedules, the latest backups, and whether the user of these clients may start and cancel one."""
-    policies, jobs, caller = await asyncio.gather(
+    policy_models, job_models, caller = await asyncio.gather(
         coordinator.policies.list(), coordinator.backups.list(limit=STATUS_RECENT_JOBS), _fetch_caller(client)
     )
+    policies = to_protos(policy_models)
+    jobs = to_protos(job_models)
     return {
         "answer": build_jobs_headline(jobs, policies),
         "schedules": [_describe_schedule(policy) for policy in policies[:STATUS_POLICIES]],
@@ -63,7 +66,7 @@ async def cancel_backup(request: WebRequest, coordinator: AsyncCoordinator) -> d
         UnknownJob: no backup has this id.
     """
     _require_json(request)
-    job = await coordinator.backups.cancel(request.get_path_argument(1))
+    job = (await coordinator.backups.cancel(request.get_path_argument(1))).proto
     return {"state": format_enum(job, "state")}
 
 
@@ -83,7 +86,7 @@ async def _fetch_caller(client: AsyncClient) -> Caller | None:
     """Return the current rights of the client's user. None: the cluster has no users, and allows everything."""
     if not client.credentials["ca"]:
         return None
-    return Caller.from_user(await client.users.who_am_i())
+    return Caller.from_user((await client.users.who_am_i()).proto)
 
 
 def _has_rights(caller: Caller | None, *rights: Right.ValueType) -> bool:

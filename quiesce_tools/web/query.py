@@ -70,7 +70,7 @@ class QueryService(query_pb2_grpc.QueryServicer):
         with self._use_client(token) as client:
             caller, expires_s = self._callers.get(client, (None, 0.0))
             if caller is None or expires_s < time.monotonic():
-                caller = Caller.from_user(await client.users.who_am_i())
+                caller = Caller.from_user((await client.users.who_am_i()).proto)
                 self._callers[client] = caller, time.monotonic() + _CALLER_TTL_S
             return caller
 

@@ -21,6 +21,7 @@ from quiesce.limits import HTTP_STATEMENT_S, STATUS_DIFFERENCES, STATUS_REQUEST_
 from quiesce.records import RID, Record
 from quiesce.records.changes import ChangePosition
 from quiesce.records.schema import Schema
+from quiesce.rpc.conversion import to_protos
 from quiesce.sql.point_queries import PointView
 from quiesce.sql.rows import Row
 from quiesce.sql.syntax import Select
@@ -88,7 +89,7 @@ async def list_readable_snapshots(records: AsyncSnapshotRecords) -> dict[str, An
         with contextlib.suppress(TimeoutError, QuiesceError):
             try:
                 async with asyncio.timeout(STATUS_REQUEST_S / 2):
-                    return await records.list(name)
+                    return to_protos(await records.list(name))
             except RepositoryMissing:
                 # No backup has created it yet.
                 return []

@@ -27,6 +27,7 @@ from coordinator.health.report import fetch_health
 from coordinator.health.state import NODE_STATUS_TIMEOUT_S
 from quiesce import reasons
 from quiesce.client import AsyncClient, AsyncCoordinator
+from quiesce.client.admin import to_status_protos
 from quiesce.client.coordinator.snapshot_records import AsyncServedDatabase, AsyncSnapshotRecords
 from quiesce.errors import ErrorKind, InvalidDocument, InvalidRequest, NotAllowed, QuiesceError, is_error
 from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
@@ -167,7 +168,7 @@ class StatusPage:
         return report
 
     async def _read_nodes(self, request: WebRequest) -> dict[str, Any]:
-        statuses = await request.session.client.admin.statuses(timeout_s=NODE_STATUS_TIMEOUT_S)
+        statuses = to_status_protos(await request.session.client.admin.statuses(timeout=NODE_STATUS_TIMEOUT_S))
         return {"answer": build_nodes_headline(statuses), "nodes": build_node_reports(statuses)}
 
     async def _read_backups(self, request: WebRequest) -> dict[str, Any]:
@@ -188,7 +189,7 @@ class StatusPage:
         client = request.session.client
         if self._lineage is None or self._lineage.cluster_id != client.cluster_id:
             with contextlib.suppress(QuiesceError):
-                members = await client.admin.members()
+                members = (await client.admin.members()).proto
                 if members.standby:
                     # Not cached, because the lineage of a standby advances with each change.
                     return Lineage.from_member_list(members)

@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
+from datetime import timedelta
 from pathlib import Path
 
 from coordinator.health.report import fetch_health
 from quiesce import AsyncClient
 from quiesce.client import Coordinator
+from quiesce.client.admin import to_status_protos
 from quiesce.records.changes import ChangePosition
-from quiesce.text import DAY_MS
 from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport
 from quiesce.v1.node_pb2 import NodeStatus
-from quiesce.v1.policy_pb2 import PolicySpec, Schedule
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import Daemon
@@ -26,9 +26,8 @@ _WAIT_S = 120
 
 def turn_on(cluster: Cluster) -> ArchiveStatus:
     """Create a policy with continuous backup, and wait until the recovery window has begun."""
-    spec = PolicySpec(name=CONTINUOUS_POLICY, schedule=Schedule(cron="0 0 1 1 *"), continuous_ms=7 * DAY_MS)
-    with Coordinator(cluster.coordinator_address, timeout_s=60, **get_daemon_credentials()) as coordinator:
-        coordinator.policies.create(spec)
+    with Coordinator(cluster.coordinator_address, timeout=60, **get_daemon_credentials()) as coordinator:
+        coordinator.policies.create(CONTINUOUS_POLICY, cron="0 0 1 1 *", continuous=timedelta(days=7))
     return wait_until_restorable(cluster)
 
 
@@ -65,7 +64,7 @@ def wait_for_report(cluster: Cluster, is_expected: Callable[[HealthReport], obje
 def wait_until_restorable(cluster: Cluster) -> ArchiveStatus:
     """Wait until all writes that were confirmed so far are in the recovery window."""
     with cluster.client() as client:
-        statuses = [status for _, status in client.admin.statuses() if isinstance(status, NodeStatus)]
+        statuses = [status for _, status in to_status_protos(client.admin.statuses()) if isinstance(status, NodeStatus)]
     last_change = max(ChangePosition.from_message(status.change_log.last) for status in statuses)
 
     def is_restorable(report: HealthReport) -> bool:

@@ -163,7 +163,7 @@ class RunningCluster:
 
     @contextlib.contextmanager
     def backups(self, *, timeout_s: float = 30.0) -> Iterator[Backups]:
-        with Coordinator(self.coordinator_address, timeout_s=timeout_s, **self.credentials) as coordinator:
+        with Coordinator(self.coordinator_address, timeout=timeout_s, **self.credentials) as coordinator:
             yield coordinator.backups
 
     @contextlib.contextmanager
@@ -174,7 +174,7 @@ class RunningCluster:
     def status(self, node: int, client: Client) -> node_pb2.NodeStatus | None:
         """Return what a node says of itself; None where it does not answer."""
         with contextlib.suppress(QuiesceError):
-            return client.admin.status(self.members[node])
+            return client.admin.status(self.members[node]).proto
         return None
 
     def wait_until_serving(self, timeout_s: float = 60) -> None:

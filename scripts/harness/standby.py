@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from quiesce.client.admin import to_status_protos
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.node_pb2 import NodeStatus
 from scripts.harness.cli import quiesce
@@ -46,7 +47,7 @@ def read_newest_status(cluster: RunningCluster) -> NodeStatus:
     """Return the status of a node that has all confirmed writes."""
     with cluster.client() as client:
         client.raw.list_databases(all=True)
-        statuses = [status for _, status in client.admin.statuses() if isinstance(status, NodeStatus)]
+        statuses = [status for _, status in to_status_protos(client.admin.statuses()) if isinstance(status, NodeStatus)]
     return max(statuses, key=lambda status: status.applied_index)
 
 

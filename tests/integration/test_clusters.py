@@ -70,12 +70,12 @@ def check_watch(client: Client) -> None:
 
 def check_lease(cluster: AnyCluster, client: Client) -> None:
     node, other = cluster.followers()
-    lease = client.admin.acquire_lease(node, "owner", "reason", 600_000)
-    until(lambda: client.admin.status(node).serving == SERVING_STATE_DRAINED)
+    lease = client.admin.acquire_lease(node, "owner", "reason", 600)
+    until(lambda: client.admin.status(node).proto.serving == SERVING_STATE_DRAINED)
     with pytest.raises(errors.LeaseInUse):
-        client.admin.acquire_lease(other, "owner", "reason", 600_000)
+        client.admin.acquire_lease(other, "owner", "reason", 600)
     assert [row["code"] for row in client.database("shop").query("SELECT FROM Item")] == ["a"]
     client.admin.release_lease(lease.epoch)
-    until(lambda: client.admin.status(node).serving == SERVING_STATE_SERVING)
+    until(lambda: client.admin.status(node).proto.serving == SERVING_STATE_SERVING)
     with pytest.raises(errors.LeaseLost):
-        client.admin.renew_lease(lease.epoch, 600_000)
+        client.admin.renew_lease(lease.epoch, 600)

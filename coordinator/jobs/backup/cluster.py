@@ -13,6 +13,7 @@ import structlog
 
 from coordinator.jobs.backup.replicas import ClusterSurvey, CurrentLease, ReplicaContentId, ReplicaStatus
 from quiesce import reasons
+from quiesce.client.admin import to_status_protos
 from quiesce.errors import (
     DamagedStore,
     DeadlineExceeded,
@@ -53,7 +54,7 @@ async def survey_cluster(nodes: DaemonAdmin) -> ClusterSurvey:
         Unavailable: no node answers.
         NoLeader: none of the nodes that answer is the leader.
     """
-    responses = await nodes.statuses()
+    responses = to_status_protos(await nodes.statuses())
     statuses = {member.node_id: response for member, response in responses}
     leader = find_leader(responses)
     # A learner is never drained, and its lag does not matter.
@@ -68,7 +69,7 @@ async def read_majority_clock_ms(nodes: DaemonAdmin) -> int:
     Raises:
         Unavailable: no node answers.
     """
-    statuses = [status for _, status in await nodes.statuses() if isinstance(status, NodeStatus)]
+    statuses = [status for _, status in to_status_protos(await nodes.statuses()) if isinstance(status, NodeStatus)]
     return median_low([status.clock_ms for status in statuses if status.clock_ms] or [0])
 
 
@@ -204,7 +205,7 @@ def get_active_lease(status: NodeStatus) -> CurrentLease | None:
 
 async def fetch_active_lease(nodes: DaemonAdmin) -> CurrentLease | None:
     """Return the lease in the leader's status, or None."""
-    return get_active_lease(find_leader(await nodes.statuses()))
+    return get_active_lease(find_leader(to_status_protos(await nodes.statuses())))
 
 
 async def await_drained(nodes: DaemonAdmin, node_id: int, epoch: int, is_given_up: Callable[[], bool]) -> NodeStatus:
@@ -257,7 +258,7 @@ async def _await_status(nodes: DaemonAdmin, node_id: int, predicate: Callable[[N
     # lease is lost.
     while True:
         try:
-            status = await nodes.status(node_id, timeout_s=UNREACHABLE_GRACE_S)
+            status = (await nodes.status(node_id, timeout=UNREACHABLE_GRACE_S)).proto
         except QuiesceError as error:
             if (
                 not (error.retryable or error.scope is Scope.CLUSTER)

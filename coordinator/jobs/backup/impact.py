@@ -172,7 +172,7 @@ async def build_manifest_impact(nodes: DaemonAdmin, job: Job) -> dict[str, Any]:
     backup = job.backup
     states: list[dict[str, Any]] = []
     with contextlib.suppress(QuiesceError):
-        states = _list_serving_states(await nodes.status(backup.node_id, timeout_s=5.0), job.started_ms)
+        states = _list_serving_states((await nodes.status(backup.node_id, timeout=5.0)).proto, job.started_ms)
     return {
         "job_id": job.id,
         "node_id": backup.node_id,

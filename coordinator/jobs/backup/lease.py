@@ -88,7 +88,7 @@ class BackupLease:
                     job.backup.node_id,
                     owner,
                     f"snapshot {job.snapshot_id}",
-                    self._ttl_ms,
+                    self._ttl_ms / 1000,
                     keep_serving=self.keeps_serving,
                     soft=True,
                 )
@@ -130,7 +130,7 @@ class BackupLease:
         while (requested_s := self._loop.time()) < (expires_s := self._renewed_s + self._ttl_s):
             try:
                 async with asyncio.timeout_at(min(requested_s + self._ttl_s / 3, expires_s)):
-                    await self._nodes.renew_lease(self.epoch, self._ttl_ms, keep_serving=self.keeps_serving)
+                    await self._nodes.renew_lease(self.epoch, self._ttl_ms / 1000, keep_serving=self.keeps_serving)
             except LeaseLost:
                 raise
             except (QuiesceError, TimeoutError) as error:

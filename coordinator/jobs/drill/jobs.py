@@ -75,7 +75,7 @@ class DrillHandler(JobHandler):
         repository = self._repositories.get(job.repository)
         job.id, job.repository = job.id or f"drill-{generate_id()}", repository.location
         if job.snapshot_id == LATEST:
-            lineage = Lineage.from_member_list(await self._client.admin.members())
+            lineage = Lineage.from_member_list((await self._client.admin.members()).proto)
             job.snapshot_id = (await repository.find_manifest(LATEST, lineage=lineage)).snapshot_id
 
     def admit(self, job: Job, jobs: Sequence[Job]) -> None:  # noqa: ARG002

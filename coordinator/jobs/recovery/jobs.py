@@ -71,7 +71,7 @@ class RecoveryHandler(JobHandler):
 
     async def prepare(self, job: Job) -> None:
         """Choose the snapshot. Raises WrongCluster, and the errors of `RecoveryProcesses.choose_snapshot`."""
-        request, lineage = job.recovery.request, Lineage.from_member_list(await self._client.admin.members())
+        request, lineage = job.recovery.request, Lineage.from_member_list((await self._client.admin.members()).proto)
         if request.expected_cluster_id not in ("", lineage.cluster_id):
             raise WrongCluster(actual=lineage.cluster_id, expected=request.expected_cluster_id)
         await self.processes.choose_snapshot(request, lineage, job.user)

@@ -113,7 +113,7 @@ class AsyncPolicies(ServiceClient):
             >>> policy.name, policy.schedule.cron, policy.retention.keep_last
             ('weekly', '30 2 * * 0', 8)
         """
-        spec = _build_spec(name, settings)
+        spec = build_policy_spec(name, settings)
         return models.Policy.from_proto(await self._call(rpc.Policies.Create(spec=spec)))
 
     async def update(self, name: str, **settings: Unpack[PolicySettings]) -> models.Policy:
@@ -136,7 +136,7 @@ class AsyncPolicies(ServiceClient):
             >>> policy.schedule.every, policy.retention.daily
             (datetime.timedelta(days=2), 30)
         """
-        spec = _build_spec(name, settings)
+        spec = build_policy_spec(name, settings)
         mask = FieldMask(paths=_list_changed_paths(settings))
         return models.Policy.from_proto(await self._call(rpc.Policies.Update(name=name, spec=spec, fields=mask)))
 
@@ -346,7 +346,8 @@ class AsyncRetention(ServiceClient):
         return models.CollectGarbageResponse.from_proto(response)
 
 
-def _build_spec(name: str, settings: Mapping[str, Any]) -> PolicySpec:
+def build_policy_spec(name: str, settings: Mapping[str, Any]) -> PolicySpec:
+    """Check the keyword arguments of a policy, and return their message."""
     arguments.check_keywords(settings, _PATH_BY_SETTING)
     given = {keyword: value for keyword, value in settings.items() if value is not None}
     for cron, every in _TIMINGS:

@@ -21,6 +21,7 @@ from quiesce import reasons
 from quiesce.client import Client
 from quiesce.errors import InvalidRequest, QuiesceError, StatementNotSupported, UnfitValue, UnknownRecord
 from quiesce.records.schema import Schema
+from quiesce.rpc.conversion import stream_protos
 from quiesce.sql.execution import CommandResult
 from quiesce.sql.parsing.console_statements import (
     Browse,
@@ -578,7 +579,7 @@ def backup_database(session: ConsoleSession, output: Output, arguments: str) -> 
     session.fetch_schema()
     backups = connect_coordinator(session.coordinator).backups
     backup = backups.create(databases=[session.database_name], cluster_id=session.client.cluster_id or "")
-    snapshot_id = follow_backup(output, session.coordinator, backup.watch())
+    snapshot_id = follow_backup(output, session.coordinator, stream_protos(backup.watch()))
     if file:
         source = Source(coordinator=session.coordinator, passphrase_file=session.passphrase_file, snapshot=snapshot_id)
         names = [session.database_name]

@@ -26,6 +26,7 @@ from coordinator.health.state import await_result_or_error
 from quiesce.client import AsyncCoordinator
 from quiesce.contexts import read_contexts
 from quiesce.errors import FileUnusable, QuiesceError
+from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms, format_rfc3339, format_size
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.policy_pb2 import Policy
@@ -135,10 +136,14 @@ async def _fetch_policies_and_jobs(
     coordinator: str,
 ) -> tuple[Sequence[Policy] | QuiesceError, Sequence[Job] | QuiesceError]:
     async with AsyncCoordinator(coordinator, **find_credentials(coordinator)) as client:
-        return await asyncio.gather(
+        policies, jobs = await asyncio.gather(
             await_result_or_error(client.policies.list(), coordinator, _COORDINATOR_TIMEOUT_S),
             await_result_or_error(client.backups.list(limit=_MAX_JOBS), coordinator, _COORDINATOR_TIMEOUT_S),
         )
+    return (
+        policies if isinstance(policies, QuiesceError) else to_protos(policies),
+        jobs if isinstance(jobs, QuiesceError) else to_protos(jobs),
+    )
 
 
 def _iter_part_collectors(report: DoctorReport, logs: Sequence[Path]) -> Iterator[tuple[str, Callable[[], str]]]:

@@ -12,9 +12,11 @@ from typing import Any
 
 import click
 
+from quiesce import models
 from quiesce.errors import DamagedObject, UnknownSnapshot
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition
+from quiesce.rpc.conversion import to_datetime, to_protos
 from quiesce.text import clock_ms
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
@@ -159,24 +161,26 @@ class CoordinatorRoute:
 
     def list_snapshots(self, _on_damaged_drill: Callable[[DamagedObject], None]) -> list[SnapshotSummary]:
         """Return all snapshots, also those that have disappeared. The coordinator logs damaged records of drills."""
-        return self._connect(TIMEOUT_S).snapshots.list(self._name)
+        return to_protos(self._connect(TIMEOUT_S).snapshots.list(self._name))
 
     def get(self, snapshot_id: str, *, with_window: bool = False) -> SnapshotDetails:
         """Return a snapshot with its manifest."""
         snapshots = self._connect(None if with_window else TIMEOUT_S).snapshots
         return snapshots.get(
             snapshot_id, repository=self._name, source_cluster=self._source_cluster, with_window=with_window
-        )
+        ).proto
 
     def verify(self, snapshot_id: str, on_progress: Callable[[int, int], None]) -> VerifyProgress:
         """Let the coordinator check every object of a snapshot."""
         waits = pass_output(RepositoryWaitPrinter)()
 
-        def show_step(step: VerifyProgress) -> None:
-            waits.show(step.repository_wait)
+        def show_step(step: models.VerifyProgress) -> None:
+            waits.show(step.proto.repository_wait)
             on_progress(step.pages_done, step.pages_total)
 
-        return self._connect(TIMEOUT_S).snapshots.verify(snapshot_id, repository=self._name, on_progress=show_step)
+        return (
+            self._connect(TIMEOUT_S).snapshots.verify(snapshot_id, repository=self._name, on_progress=show_step).proto
+        )
 
     def delete(self, snapshot_id: str, *, force: bool) -> None:
         """Delete a snapshot, or end the warnings about one that has disappeared."""
@@ -192,12 +196,16 @@ class CoordinatorRoute:
 
     def collect_garbage(self, grace_ms: int | None, *, dry_run: bool) -> CollectGarbageResponse:
         """Delete the objects that were unused during the grace period."""
-        return self._connect().retention.collect(repository=self._name, dry_run=dry_run, grace_ms=grace_ms)
+        grace_s = None if grace_ms is None else grace_ms / 1000
+        return self._connect().retention.collect(repository=self._name, dry_run=dry_run, grace=grace_s).proto
 
-    def read_history(self, **filters: Any) -> GetHistoryResponse:
+    def read_history(
+        self, *, since_ms: int | None = None, until_ms: int | None = None, **filters: Any
+    ) -> GetHistoryResponse:
         """Return statements or versions, after the archive has received all confirmed writes."""
         if self._source_cluster:
             raise click.UsageError(
                 "--source-cluster needs --repository with an address. A coordinator shows its own cluster."
             )
-        return self._connect().snapshot_records.get_history(repository=self._name, **filters)
+        filters |= {"since": to_datetime(since_ms or 0), "until": to_datetime(until_ms or 0)}
+        return self._connect().snapshot_records.get_history(repository=self._name, **filters).proto

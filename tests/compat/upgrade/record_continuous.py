@@ -11,7 +11,6 @@ import sys
 import time
 from datetime import UTC, datetime
 
-from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_READER
 from quiesce_core.repository import open_repository
 from scripts.harness import archiving
 from tests.compat.upgrade.record import CHANGES, back_up, read_content, record_cluster
@@ -29,8 +28,8 @@ def main() -> None:
         def record_point(name: str, argument: str) -> None:
             expected[name] = {"argument": argument, "content": read_content(client)}
 
-        client.users.create("ada", password=PASSWORD, roles=[ROLE_ADMIN])
-        client.users.create("web", roles=[ROLE_READER])
+        client.users.create("ada", password=PASSWORD, roles=["admin"])
+        client.users.create("web", roles=["reader"])
         expected["token"] = client.users.create_token("web").token
         archiving.turn_on(cluster)
         shop = client.database("shop")

@@ -85,7 +85,7 @@ class Upgrade:
     def level(self) -> int:
         """Return the level of the cluster."""
         with self._field.cluster.client() as client:
-            return client.admin.members().level.level
+            return client.admin.members().proto.level.level
 
     def hold_level(self, held: bool) -> None:
         """Hold the level of the cluster, or let it rise."""

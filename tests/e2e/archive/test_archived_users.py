@@ -15,7 +15,7 @@ from quiesce import Client, create, reasons
 from quiesce.addresses import to_client_address
 from quiesce.errors import NotAllowed
 from quiesce.records.changes import ChangePosition, WatchToken
-from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_READER, ROLE_WRITER
+from quiesce.rpc.conversion import to_protos
 from quiesce_core.base import failpoints
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
@@ -66,18 +66,18 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Source]:
         with cluster, cluster.client() as client:
             make_database(client, people=3)
             users, tokens = client.users, {}
-            users.create("ada", password=OLD_PASSWORD, roles=[ROLE_ADMIN])
+            users.create("ada", password=OLD_PASSWORD, roles=["admin"])
             for name in ("unchanged", "deleted", "revoked", "locked", "demoted"):
-                users.create(name, roles=[ROLE_WRITER])
+                users.create(name, roles=["writer"])
                 tokens[name] = users.create_token(name).token
             archiving.turn_on(cluster)
             users.delete("deleted")
             users.revoke_tokens("revoked")
             users.update("locked", locked=True)
-            users.update("demoted", roles=[ROLE_READER])
+            users.update("demoted", roles=["reader"])
             users.set_password("ada", NEW_PASSWORD)
             # A watch looks for the name of its database in each change.
-            users.create("created", roles=[ROLE_WRITER], databases=[DATABASE])
+            users.create("created", roles=["writer"], databases=[DATABASE])
             tokens["created"] = users.create_token("created").token
             tokens["admin"] = users.create_token("ada").token
             client.database(DATABASE).write([create(person(10), class_name="Person")])
@@ -170,7 +170,10 @@ def test_drill_has_no_users(source: Source) -> None:
         try:
             [store] = (directory / "drills").rglob("store")
             with Client(to_client_address(require_identity(store.parent).members[1])) as client:
-                assert (len(list(client.database(DATABASE).scan(class_name="Person"))), client.users.list()) == (4, [])
+                assert (
+                    len(list(client.database(DATABASE).scan(class_name="Person"))),
+                    to_protos(client.users.list()),
+                ) == (4, [])
         finally:
             (directory / "drill-paused").unlink()
         assert not source.has_hashes(str(drill.result()).encode())

@@ -17,7 +17,6 @@ from quiesce.errors import InvalidRequest
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.health_pb2 import HealthReport
-from quiesce.v1.policy_pb2 import PolicySpec, Schedule
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from scripts.harness.archiving import CONTINUOUS_POLICY, find_archiver, turn_on, wait_for_report, wait_until_restorable
 from scripts.harness.cli import quiesce
@@ -44,7 +43,7 @@ def archived(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster
 
 @contextlib.contextmanager
 def connect_policies(cluster: Cluster) -> Iterator[Policies]:
-    with Coordinator(cluster.coordinator_address, timeout_s=60, **get_daemon_credentials()) as coordinator:
+    with Coordinator(cluster.coordinator_address, timeout=60, **get_daemon_credentials()) as coordinator:
         yield coordinator.policies
 
 
@@ -57,7 +56,7 @@ def list_kinds(report: HealthReport) -> set[str]:
 
 
 def is_change_log_on(client: Client) -> bool:
-    return client.admin.status(client.admin.members().members[0].address).change_log.enabled
+    return client.admin.status(client.admin.members().members[0].address).proto.change_log.enabled
 
 
 @pytest.mark.parametrize("archived", [2], indirect=True)
@@ -65,13 +64,11 @@ def test_policy_turns_the_archive_on_and_off(archived: Cluster) -> None:
     cluster = archived
     with cluster.client() as client, connect_policies(cluster) as policies:
         assert not is_change_log_on(client)
-        other = PolicySpec(name="other", schedule=Schedule(every_ms=60_000), continuous_ms=60_000, databases=[DATABASE])
         with pytest.raises(InvalidRequest, match="all databases"):
-            policies.create(other)
+            policies.create("other", every=60, continuous=60, databases=[DATABASE])
         assert len(turn_on(cluster).snapshots_ms) == 1
-        other.ClearField("databases")
         with raises_error(reasons.continuous_policy_exists):
-            policies.create(other)
+            policies.create("other", every=60, continuous=60)
         write_person(client)
         status = wait_until_restorable(cluster)
         assert (status.lag_ms, sum(status.histograms[0].counts)) == (0, 1)
@@ -96,13 +93,13 @@ def test_policy_turns_the_archive_on_and_off(archived: Cluster) -> None:
         assert len(wait_until_restorable(cluster).periods) == 1
         check_archive(cluster)
 
-        policies.update(CONTINUOUS_POLICY, PolicySpec(), ["continuous_ms"])
+        policies.update(CONTINUOUS_POLICY, continuous=None)
         until(lambda: not is_change_log_on(client), 60, "the change log is off")
         assert not any(map(find_archiver, cluster.coordinators))
         with raises_error(reasons.change_log_off):
             next(client.database(DATABASE).watch())
         write_person(client)
-        policies.update(CONTINUOUS_POLICY, PolicySpec(continuous_ms=60_000), ["continuous_ms"])
+        policies.update(CONTINUOUS_POLICY, continuous=60)
         assert is_change_log_on(client)
         status = wait_until_restorable(cluster)
         assert [period.gap for period in status.periods] == ["", "continuous backup was off", ""]
@@ -126,7 +123,7 @@ def test_writes_continue_without_the_repository_and_leave_a_named_gap(archived: 
             write_person(client, "x" * 100_000)
 
         def is_trimmed() -> bool:
-            change_log = client.admin.status(cluster.members[1]).change_log
+            change_log = client.admin.status(cluster.members[1]).proto.change_log
             is_bounded = change_log.bytes <= change_log.limit_bytes
             return is_bounded and ChangePosition.from_message(change_log.complete_after) > reported
 

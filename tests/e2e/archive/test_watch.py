@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from quiesce import RID, Client, create, delete, reasons, update
+from quiesce.client.admin import to_status_protos
 from quiesce.errors import ChangesTrimmed, NotAllowed, NotAuthenticated, OutcomeUnknown
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.v1.node_pb2 import NodeStatus
@@ -91,7 +92,7 @@ def test_scan_then_watch_loses_nothing_under_drains_and_kills(tmp_path: Path) ->
 
             # The watch runs on one of them.
             for node_id, node in cluster.nodes.items():
-                lease = client.admin.acquire_lease(node_id, owner="test", reason="test", ttl_ms=600_000)
+                lease = client.admin.acquire_lease(node_id, owner="test", reason="test", ttl=600)
                 wait_for_events()
                 client.admin.release_lease(lease.epoch)
                 node.kill()
@@ -125,7 +126,7 @@ def test_change_log_stays_within_the_lowest_limit_without_a_coordinator(tmp_path
             database.write([create(person(number, text="x" * 100_000), class_name="Person")])
 
         def is_trimmed_everywhere() -> bool:
-            statuses = [status for _, status in client.admin.statuses()]
+            statuses = [status for _, status in to_status_protos(client.admin.statuses())]
             return all(
                 isinstance(status, NodeStatus)
                 and 0 < status.change_log.bytes <= status.change_log.limit_bytes == 1 << 20

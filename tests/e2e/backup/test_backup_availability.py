@@ -33,7 +33,7 @@ from quiesce.errors import LeaseInUse, OutOfService
 from quiesce.records import create
 from quiesce.rpc import from_rpc_error
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
-from quiesce.v1 import access_pb2, audit_pb2, database_pb2, job_pb2, query_pb2, record_pb2
+from quiesce.v1 import audit_pb2, database_pb2, job_pb2, query_pb2, record_pb2
 from quiesce.v1.audit_pb2_grpc import AuditStub
 from quiesce.v1.database_pb2_grpc import DatabasesStub
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
@@ -108,7 +108,7 @@ class Web:
 def web(cluster: Cluster) -> Iterator[Web]:
     http_port, grpc_port = free_ports(2)
     with cluster.client() as client:
-        client.users.create("ada", password=PASSWORD, roles=[access_pb2.ROLE_DEVELOPER])
+        client.users.create("ada", password=PASSWORD, roles=["developer"])
         token = client.users.create_token("ada").token
     listen = ["--listen", f"127.0.0.1:{http_port}", "--grpc", f"127.0.0.1:{grpc_port}"]
     daemon = Daemon(["web", "--cluster", cluster.addresses, *listen], cluster.directory / "web.log")
@@ -433,7 +433,7 @@ def test_drain_stays_soft_if_the_node_stops_and_another_continues(cluster: Clust
         first = backup.fetch_job().backup.node_id
         [second] = followers - {first}
         with pytest.raises(LeaseInUse):
-            client.admin.acquire_lease(second, "operator", "new disk", 60_000)
+            client.admin.acquire_lease(second, "operator", "new disk", 60)
         read = reads_of_one_node(stack, cluster.members[second], client)
         with repeating({"second": read}):
             assert cluster.nodes[first].stop() == 0
@@ -448,14 +448,14 @@ def test_drained_leader_serves_and_only_operator_drain_rejects(cluster: Cluster)
     with cluster.client() as client, contextlib.ExitStack() as stack:
         read = reads_of_one_node(stack, cluster.members[node], client)
         with repeating({"leader": read}):
-            lease = client.admin.acquire_lease(node, "test", "a soft drain of the leader", 60_000, soft=True)
+            lease = client.admin.acquire_lease(node, "test", "a soft drain of the leader", 60, soft=True).proto
             until(lambda: cluster.leader() not in (0, node), 20, "another node leads")
             read()
             client.admin.release_lease(lease.epoch)
             cluster.wait_until_serving()
 
-        lease = client.admin.acquire_lease(node, "operator", "new disk", 60_000)
-        until(lambda: client.admin.status(node).serving == SERVING_STATE_DRAINED, 10, "drained")
+        lease = client.admin.acquire_lease(node, "operator", "new disk", 60).proto
+        until(lambda: client.admin.status(node).proto.serving == SERVING_STATE_DRAINED, 10, "drained")
         with pytest.raises(grpc.RpcError) as refused:
             read()
         assert isinstance(from_rpc_error(refused.value, addresses=""), OutOfService)

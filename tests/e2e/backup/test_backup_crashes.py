@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from quiesce.client.admin import to_status_protos
 from quiesce.errors import QuiesceError
 from quiesce.v1 import job_pb2
 from scripts.harness.cluster import Cluster
@@ -57,7 +58,7 @@ def test_backup_ends_after_coordinator_is_killed(cluster: Cluster, empty: str) -
 
 
 def test_backup_ends_after_coordinator_is_killed_and_restarted(cluster: Cluster, empty: str) -> None:
-    backup = Backup(cluster, repository=empty, rate_limit=SLOW * 3, lease_ms=60_000)
+    backup = Backup(cluster, repository=empty, rate_limit=SLOW * 3, lease=60)
     job = backup.recorded()
     cluster.coordinator.kill()
     cluster.coordinator.start()
@@ -69,14 +70,14 @@ def test_backup_ends_after_coordinator_is_killed_and_restarted(cluster: Cluster,
 
 
 def test_backup_ends_on_graceful_coordinator_stop(cluster: Cluster, empty: str) -> None:
-    backup = Backup(cluster, repository=empty, rate_limit=SLOW, lease_ms=600_000)
+    backup = Backup(cluster, repository=empty, rate_limit=SLOW, lease=600)
     job = backup.wait_for("snapshot")
     assert cluster.coordinator.stop() == 0
     until(serving(cluster, job.backup.node_id), BACK_S, "the replica back, long before its lease would end")
     cluster.coordinator.start()
     with cluster.backups() as backups:
         cluster.wait_for_coordinators()
-        assert backups.cancel(job.id).state == job_pb2.JOB_STATE_CANCELLED
+        assert backups.cancel(job.id).proto.state == job_pb2.JOB_STATE_CANCELLED
     backup.end()
     until(serving(cluster, job.backup.node_id), 10, "the replica back in rotation")
     assert Backup(cluster).end().state == job_pb2.JOB_STATE_SUCCEEDED
@@ -84,7 +85,7 @@ def test_backup_ends_on_graceful_coordinator_stop(cluster: Cluster, empty: str) 
 
 @pytest.mark.promise("P3", fault="the drained replica is killed")
 def test_backup_ends_after_replica_is_killed_and_restarted(cluster: Cluster, empty: str) -> None:
-    backup = Backup(cluster, repository=empty, rate_limit=SLOW * 2, lease_ms=60_000)
+    backup = Backup(cluster, repository=empty, rate_limit=SLOW * 2, lease=60)
     job = backup.wait_for("snapshot")
 
     cluster.nodes[job.backup.node_id].kill()
@@ -108,7 +109,9 @@ def test_backup_ends_after_replica_is_killed_permanently(cluster: Cluster, empty
     assert last.backup.node_id != job.backup.node_id
     assert not last.backup.drained
     with cluster.client() as client:
-        statuses = [status for _, status in client.admin.statuses() if not isinstance(status, QuiesceError)]
+        statuses = [
+            status for _, status in to_status_protos(client.admin.statuses()) if not isinstance(status, QuiesceError)
+        ]
     assert not any(status.HasField("lease") for status in statuses)
     cluster.nodes[job.backup.node_id].start()
     until(serving(cluster, job.backup.node_id), 20, "the replica back in rotation after its restart")
@@ -120,7 +123,7 @@ def test_backup_ends_after_replica_is_killed_permanently(cluster: Cluster, empty
 @pytest.mark.promise("P3", fault="the leader is killed")
 def test_backup_ends_after_leader_is_killed(cluster: Cluster, empty: str) -> None:
     # The lease is longer than an election, so the backup continues under the new leader.
-    backup = Backup(cluster, repository=empty, rate_limit=SLOW * 3, lease_ms=60_000)
+    backup = Backup(cluster, repository=empty, rate_limit=SLOW * 3, lease=60)
     job = backup.wait_for("snapshot")
     leader = cluster.leader()
     cluster.nodes[leader].kill()

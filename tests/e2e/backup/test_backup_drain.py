@@ -13,6 +13,7 @@ import pytest
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, LeaseInUse, QuiesceError, is_error
 from quiesce.records import create
+from quiesce.rpc.conversion import to_protos
 from quiesce.v1 import job_pb2, node_pb2
 from quiesce_core.repository import open_repository
 from scripts.harness.cli import quiesce
@@ -61,12 +62,12 @@ def test_no_client_fails_and_manifest_records_the_drain(cluster: Cluster) -> Non
     assert job.backup.node_id != cluster.leader()
     with cluster.backups() as backups, cluster.snapshots() as snapshots:
         summary = snapshots.list()[-1]
-        assert summary.id == job.snapshot_id == snapshots.get("latest").summary.id
+        assert summary.id == job.snapshot_id == snapshots.get("latest").proto.summary.id
         assert summary.databases == [DATABASE]
         assert summary.records >= PEOPLE
         assert snapshots.verify(summary.id).done
-        assert backups.list(limit=1) == [job]
-        assert [progress.job for progress in backups.watch(job.id)] == [job]
+        assert to_protos(backups.list(limit=1)) == [job]
+        assert [progress.proto.job for progress in backups.watch(job.id)] == [job]
     impact = open_repository(cluster.repository).read_manifest(summary.id).impact
     assert impact is not None
     states = [state["state"] for state in impact["states"]]
@@ -76,7 +77,7 @@ def test_no_client_fails_and_manifest_records_the_drain(cluster: Cluster) -> Non
     times = [state["at_ms"] for state in impact["states"]]
     assert times == sorted(times)
     with cluster.client() as client:
-        history = client.admin.status(job.backup.node_id).state_changes
+        history = client.admin.status(job.backup.node_id).proto.state_changes
     assert [change.state for change in history][-2:] == [
         node_pb2.SERVING_STATE_CATCHING_UP,
         node_pb2.SERVING_STATE_SERVING,
@@ -123,7 +124,7 @@ def test_a_second_backup_is_refused_and_the_first_can_be_cancelled(cluster: Clus
     # Empty: in the usual one, most pages are there already.
     with cluster.backups() as backups, cluster.snapshots() as snapshots:
         # It would take hours.
-        first = Backup(cluster, rate_limit=1_000, repository="fresh", lease_ms=6_000)
+        first = Backup(cluster, rate_limit=1_000, repository="fresh", lease=6)
         job = first.wait_for("snapshot")
         began = time.monotonic()
         second = Backup(cluster)
@@ -135,8 +136,8 @@ def test_a_second_backup_is_refused_and_the_first_can_be_cancelled(cluster: Clus
         until(lambda: time.monotonic() - began > 7, 10, "more than a lease")
         assert first.is_alive()
         with cluster.client() as client:
-            assert client.admin.status(job.backup.node_id).lease.epoch == job.backup.epoch
-        cancelled = backups.cancel(job.id)
+            assert client.admin.status(job.backup.node_id).proto.lease.epoch == job.backup.epoch
+        cancelled = backups.cancel(job.id).proto
         assert cancelled.state == job_pb2.JOB_STATE_CANCELLED
         first.end()
         assert is_error(first.error, reasons.backup_cancelled)
@@ -158,7 +159,7 @@ def test_invalid_requests_touch_no_node(cluster: Cluster, tmp_path: Path) -> Non
                 snapshots.restore("latest", cluster.members, repository=place)
         assert list(tmp_path.iterdir()) == []
         with pytest.raises(InvalidRequest):
-            backups.create(lease_ms=10).wait()
+            backups.create(lease=0.01).wait()
         with raises_error(reasons.unknown_job):
             backups.cancel("job-of-nobody")
         latest = snapshots.list()[-1].id

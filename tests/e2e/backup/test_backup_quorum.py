@@ -10,7 +10,7 @@ import pytest
 from quiesce import Client
 from quiesce.errors import ClusterDegraded, LeaseInUse, QuiesceError
 from quiesce.records import create
-from quiesce.v1 import backup_pb2, job_pb2, node_pb2
+from quiesce.v1 import job_pb2, node_pb2
 from quiesce_core.base.failpoints import ENVIRONMENT
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster
@@ -27,7 +27,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 def test_writes_continue_with_one_node_drained_and_another_dead(cluster: Cluster, people: Client) -> None:
     drained, dead = cluster.followers()
-    lease = people.admin.acquire_lease(drained, "a test", "to be short of one", 600_000)
+    lease = people.admin.acquire_lease(drained, "a test", "to be short of one", 600)
     until(lambda: _serving(cluster, drained) == node_pb2.SERVING_STATE_DRAINED, 10, "the node drained")
     with cluster.backups() as backups, pytest.raises((LeaseInUse, ClusterDegraded)):
         backups.create().wait()
@@ -39,7 +39,7 @@ def test_writes_continue_with_one_node_drained_and_another_dead(cluster: Cluster
     people.admin.release_lease(lease.epoch)
     until(lambda: _serving(cluster, drained) == node_pb2.SERVING_STATE_SERVING, 10, "the node back in rotation")
     with cluster.backups() as backups, pytest.raises(ClusterDegraded):
-        backups.create(drain=backup_pb2.DRAIN_ALWAYS).wait()
+        backups.create(drain="always").wait()
     cluster.nodes[dead].start()
     cluster.wait_until_serving()
     assert len(contents(people)) == 20
@@ -48,7 +48,7 @@ def test_writes_continue_with_one_node_drained_and_another_dead(cluster: Cluster
 @pytest.mark.promise("P4", fault="the leader is killed while another node is drained")
 def test_writes_continue_if_leader_dies_while_another_node_is_drained(cluster: Cluster, people: Client) -> None:
     leader, drained = cluster.leader(), cluster.followers()[0]
-    lease = people.admin.acquire_lease(drained, "a test", "to be short of one", 600_000)
+    lease = people.admin.acquire_lease(drained, "a test", "to be short of one", 600)
     until(lambda: _serving(cluster, drained) == node_pb2.SERVING_STATE_DRAINED, 10, "the node drained")
     cluster.nodes[leader].kill()
     for number in range(20):
@@ -62,11 +62,11 @@ def test_writes_continue_if_leader_dies_while_another_node_is_drained(cluster: C
 @pytest.mark.long
 def test_lease_of_dead_owner_expires(cluster: Cluster, people: Client) -> None:
     drained = cluster.followers()[0]
-    before_ms = people.admin.status(drained).state_changes[-1].at_ms
-    people.admin.acquire_lease(drained, "a test", "and then forgotten", 3_000)
+    before_ms = people.admin.status(drained).proto.state_changes[-1].at_ms
+    people.admin.acquire_lease(drained, "a test", "and then forgotten", 3)
 
     def states() -> list[int]:
-        return [change.state for change in people.admin.status(drained).state_changes if change.at_ms > before_ms]
+        return [change.state for change in people.admin.status(drained).proto.state_changes if change.at_ms > before_ms]
 
     until(lambda: states()[-1:] == [node_pb2.SERVING_STATE_SERVING], 10, "the lease ended")
     assert node_pb2.SERVING_STATE_DRAINED in states()
@@ -83,7 +83,7 @@ def test_a_cluster_with_a_dead_node_is_backed_up_also_on_schedule(
     shown = quiesce("backup", "--dry-run", *coordinator)
     assert "Drained: no (no replica can be drained: " in shown.output + shown.error
     with cluster.backups() as backups:
-        job = backups.create().wait()
+        job = backups.create().wait().proto
         assert (job.state, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, False)
         assert (dead not in job.backup.confirmed_nodes, len(job.backup.confirmed_nodes), job.backup.replicas) == (
             True,
@@ -93,10 +93,15 @@ def test_a_cluster_with_a_dead_node_is_backed_up_also_on_schedule(
         _restores(cluster, job.snapshot_id, tmp_path)
         assert quiesce("policies", "create", "often", "--cron", "@yearly", *coordinator).code == 0
         assert quiesce("policies", "run", "often", *coordinator).code == 0
-        until(lambda: backups.list()[0].policy == "often" and backups.list()[0].ended_ms, 60, "the scheduled backup")
-        assert (backups.list()[0].state, backups.list()[0].backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, False)
+        until(
+            lambda: backups.list()[0].policy == "often" and backups.list()[0].proto.ended_ms, 60, "the scheduled backup"
+        )
+        assert (backups.list()[0].proto.state, backups.list()[0].proto.backup.drained) == (
+            job_pb2.JOB_STATE_SUCCEEDED,
+            False,
+        )
     with cluster.client() as client:
-        states = client.admin.status(cluster.members[job.backup.node_id]).state_changes
+        states = client.admin.status(cluster.members[job.backup.node_id]).proto.state_changes
         assert states[-1].state == node_pb2.SERVING_STATE_SERVING
         assert states[-1].at_ms < job.started_ms, "it served all the time"
     cluster.nodes[dead].start()
@@ -118,7 +123,7 @@ def test_a_replica_serves_again_while_its_snapshot_cannot_be_published(
     node = backup.fetch_job().backup.node_id
     until(lambda: _serving(cluster, node) == node_pb2.SERVING_STATE_SERVING, 10, "the replica back in service")
     with cluster.client() as client:
-        assert client.admin.status(cluster.members[node]).lease.node_id == node, "no other backup may begin"
+        assert client.admin.status(cluster.members[node]).proto.lease.node_id == node, "no other backup may begin"
     held.unlink()
     job = backup.end()
     assert (job.state, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, True)
@@ -142,6 +147,6 @@ def _restores(cluster: Cluster, snapshot_id: str, directory: Path) -> None:
 def _serving(cluster: Cluster, node: int) -> int:
     with cluster.client() as client:
         try:
-            return client.admin.status(cluster.members[node]).serving
+            return client.admin.status(cluster.members[node]).proto.serving
         except QuiesceError:
             return 0

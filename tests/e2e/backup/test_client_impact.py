@@ -75,7 +75,7 @@ def test_backup_reports_client_latency(cluster: Cluster) -> None:
     assert min(during.writes, during.reads) > 0
     assert job.backup.clients.HasField("before")
     with cluster.backups() as backups:
-        assert any(point.writes_p99_us for point in backups.get(job.id).backup.clients.timeline)
+        assert any(point.writes_p99_us for point in backups.get(job.id).proto.backup.clients.timeline)
     shown = quiesce("snapshots", "show", "latest", "--repository", str(cluster.repository))
     assert f"in {during.writes:,} calls" in shown.output
     shown = quiesce("jobs", "show", job.id, "--coordinator", cluster.coordinator_address, "--output", "json")

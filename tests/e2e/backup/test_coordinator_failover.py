@@ -7,6 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from quiesce.client.admin import to_status_protos
+from quiesce.rpc.conversion import to_protos
 from quiesce.v1 import job_pb2
 from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.waiting import until
@@ -37,9 +39,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def facts(cluster: Cluster, job_id: str, repository: str) -> tuple[list[str], job_pb2.Job, bool]:
     """Return all that a late coordinator could change: the snapshots, the job, and whether there is a lease."""
     with cluster.backups() as backups, cluster.snapshots() as snapshots, cluster.client() as client:
-        [job] = [job for job in backups.list() if job.id == job_id]
+        [job] = [job for job in to_protos(backups.list()) if job.id == job_id]
         held = any(
-            status.HasField("lease") for _, status in client.admin.statuses() if not isinstance(status, Exception)
+            status.HasField("lease")
+            for _, status in to_status_protos(client.admin.statuses())
+            if not isinstance(status, Exception)
         )
         return [summary.id for summary in snapshots.list(repository)], job, held
 

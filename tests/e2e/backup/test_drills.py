@@ -79,7 +79,7 @@ def processes_of(directory: Path) -> list[str]:
 
 def verified_ms(cluster: Cluster, snapshot_id: str) -> int:
     with cluster.snapshots() as snapshots:
-        return int(snapshots.get(snapshot_id).summary.verified_ms)
+        return int(snapshots.get(snapshot_id).proto.summary.verified_ms)
 
 
 def outcome_of(cluster: Cluster, drill_id: str) -> str:

@@ -13,7 +13,7 @@ import pytest
 
 from coordinator.api.forwarding import FORWARDED_KEY
 from quiesce import Coordinator
-from quiesce.v1.access_pb2 import ROLE_BACKUP, ROLE_MONITOR, Role
+from quiesce.rpc.conversion import to_protos
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
 from scripts.harness.cli import quiesce
@@ -68,7 +68,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
-def create_token(cluster: Cluster, name: str, role: Role.ValueType) -> str:
+def create_token(cluster: Cluster, name: str, role: str) -> str:
     with cluster.client() as client:
         client.users.create(name, roles=[role])
         return client.users.create_token(name).token
@@ -82,14 +82,16 @@ def wait_for_percentage(cluster: Cluster, address: str) -> Job:
     """Return the running backup as soon as the coordinator at `address` reports its progress."""
     with Coordinator(address, **cluster.credentials) as coordinator:
         [job] = until(
-            lambda: [job for job in coordinator.backups.list(limit=1) if job.progress.total], 60, "the percentage"
+            lambda: [job for job in to_protos(coordinator.backups.list(limit=1)) if job.progress.total],
+            60,
+            "the percentage",
         )
     return job
 
 
 def test_same_line_works_on_both_coordinators_with_the_rights_of_the_caller(cluster: Cluster) -> None:
-    allowed = create_token(cluster, "cron", ROLE_BACKUP)
-    refused = create_token(cluster, "watcher", ROLE_MONITOR)
+    allowed = create_token(cluster, "cron", "backup")
+    refused = create_token(cluster, "watcher", "monitor")
     job_ids = []
     for address in cluster.coordinator_address.split(","):
         job_ids.append(GrpcurlCall(cluster, address, allowed, CREATE, {}).wait_for_success()["id"])
@@ -98,7 +100,7 @@ def test_same_line_works_on_both_coordinators_with_the_rights_of_the_caller(clus
 
     def list_audited_backups() -> list[AuditEntry]:
         with cluster.client() as client:
-            entries = [entry for entry in client.audit.list_entries() if entry.user == "cron"]
+            entries = [entry for entry in to_protos(client.audit.list_entries()) if entry.user == "cron"]
         return entries if len(entries) >= len(job_ids) else []
 
     # The leader sees the user, and not the daemon that has forwarded the call.
@@ -110,7 +112,7 @@ def test_same_line_works_on_both_coordinators_with_the_rights_of_the_caller(clus
 
 
 def test_forwarded_call_is_not_forwarded_again(cluster: Cluster) -> None:
-    token = create_token(cluster, "hop", ROLE_BACKUP)
+    token = create_token(cluster, "hop", "backup")
     follower = find_follower_address(cluster)
     reply = GrpcurlCall(cluster, follower, token, CREATE, {}, "-H", f"{FORWARDED_KEY}: 1").finish()
     assert "COORDINATOR_NOT_LEADER" in reply.error
@@ -124,13 +126,13 @@ def test_file_is_uploaded_and_recovered_through_the_follower(cluster: Cluster, t
         assert saved.code == 0, saved.error
         responses = coordinator.recoveries.upload(file)
         upload_id = next(response.upload_id for response in responses if response.upload_id)
-        job = coordinator.recoveries.run("", DATABASE, upload_id=upload_id, target_database="copy").wait()
+        job = coordinator.recoveries.run("", DATABASE, upload_id=upload_id, target_database="copy").wait().proto
     assert job.recovery.report.records == PEOPLE
 
 
 @pytest.mark.parametrize("fault", ["killed", pytest.param("suspended", marks=pytest.mark.long)])
 def test_calls_to_the_follower_survive_the_loss_of_the_leader(cluster: Cluster, fault: str) -> None:
-    token = create_token(cluster, fault, ROLE_BACKUP)
+    token = create_token(cluster, fault, "backup")
     leader = cluster.coordinators[find_leading_coordinator(cluster)]
     follower = find_follower_address(cluster)
     running = GrpcurlCall(cluster, follower, token, CREATE, SLOW_BACKUP)
@@ -156,7 +158,7 @@ def test_error_names_a_leader_that_runs_but_cannot_be_reached(tmp_path: Path) ->
     for daemon, wrong_address in zip(cluster.coordinators, wrong_addresses, strict=True):
         daemon.arguments = [*daemon.arguments, "--advertise", wrong_address]
     with cluster:
-        token = create_token(cluster, "cron", ROLE_BACKUP)
+        token = create_token(cluster, "cron", "backup")
         leader = find_leading_coordinator(cluster)
         # The deadline is far away, but the call must not wait for it: no takeover will come.
         reply = GrpcurlCall(cluster, addresses[1 - leader], token, CREATE, {}, "-max-time", "3600").finish()
@@ -164,4 +166,4 @@ def test_error_names_a_leader_that_runs_but_cannot_be_reached(tmp_path: Path) ->
         assert wrong_addresses[leader] in reply.error
         with Coordinator(addresses[leader], **cluster.credentials) as coordinator:
             assert coordinator.backups.list() == []
-            assert coordinator.backups.create().wait().state == JOB_STATE_SUCCEEDED
+            assert coordinator.backups.create().wait().proto.state == JOB_STATE_SUCCEEDED

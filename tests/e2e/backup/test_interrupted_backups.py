@@ -50,7 +50,7 @@ class Site:
         def find_job() -> Job | None:
             try:
                 with self.cluster.backups() as backups:
-                    job = backups.get(backups.list()[0].id)
+                    job = backups.get(backups.list()[0].id).proto
             except QuiesceError:
                 return None  # no coordinator leads at the moment
             assert predicate(job) or not job.ended_ms, job

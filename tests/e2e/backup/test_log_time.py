@@ -36,15 +36,15 @@ def test_snapshots_have_calendar_times_while_log_time_is_ahead(tmp_path: Path) -
         client.create_database("shop")
         advance_log_time(cluster, days=400)
         before_ms = clock_ms()
-        job = backups.create().wait()
+        job = backups.create().wait().proto
         # No client has called meanwhile, and the calls of the coordinator do not count.
         assert not job.backup.clients.during.writes
         manifest = open_repository(cluster.repository).read_manifest(job.snapshot_id)
         assert before_ms <= manifest.log_position.time_ms <= clock_ms()
 
-        client.admin.acquire_lease(1, "test", "a test", 60_000, keep_serving=True)
+        client.admin.acquire_lease(1, "test", "a test", 60, keep_serving=True)
         with pytest.raises(LeaseInUse) as refused:
-            client.admin.acquire_lease(1, "test", "a test", 60_000, keep_serving=True)
+            client.admin.acquire_lease(1, "test", "a test", 60, keep_serving=True)
         assert int(refused.value.fields["expires_ms"]) <= clock_ms() + 60_000
 
         doctor = quiesce("doctor", "--cluster", cluster.addresses, "--coordinator", cluster.coordinator_address)

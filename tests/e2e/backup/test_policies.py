@@ -11,6 +11,7 @@ import pytest
 
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, Unavailable
+from quiesce.rpc.conversion import to_protos
 from quiesce.v1 import job_pb2
 from quiesce_core.repository import open_repository
 from scripts.harness.cli import Answer, quiesce
@@ -74,7 +75,7 @@ def test_policy_lifecycle(cluster: Cluster) -> None:
     found = shown(cluster, "nightly")
     assert found["last_success_ms"], found
     with cluster.backups() as backups:
-        [job] = [job for job in backups.list() if job.policy == "nightly"]
+        [job] = [job for job in to_protos(backups.list()) if job.policy == "nightly"]
         assert job.id == found["job_id"]
         assert job.state == job_pb2.JOB_STATE_SUCCEEDED
     with cluster.snapshots() as snapshots:
@@ -128,7 +129,7 @@ def test_killed_coordinator_resumes_policy_run_after_restart(cluster: Cluster) -
     assert not found["running"]
     assert found["failures"] == 0
     with cluster.backups() as backups:
-        states = [job.state for job in backups.list() if job.policy == "daily"]
+        states = [job.state for job in to_protos(backups.list()) if job.policy == "daily"]
     assert states == [job_pb2.JOB_STATE_SUCCEEDED]
     with cluster.client() as client:
         assert contents(client) == expected

@@ -71,7 +71,7 @@ def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster,
     write_people(people, 200)
     open_repository(str(cluster.repository), create=True)
     admin, daemon, out = people.admin, connect_daemon_calls(people), cluster.followers()[0]
-    lease = admin.acquire_lease(out, "test", "a test", 600_000)
+    lease = admin.acquire_lease(out, "test", "a test", 600)
 
     def epochs() -> list[list[int] | None]:
         found = [cluster.status(node, people) for node in cluster.members]
@@ -182,7 +182,9 @@ def test_diverged_replica_stays_out_of_service_until_it_agrees(cluster: Cluster,
     flip_silently(cluster, chosen, database_id, people[7])
     until(lambda: refuses_reads(cluster, chosen), 30, "the node is back")
     with cluster.client() as client:
-        until(lambda: not client.admin.status(chosen).scrub.damage, 120, "its verification finds no damage any more")
+        until(
+            lambda: not client.admin.status(chosen).proto.scrub.damage, 120, "its verification finds no damage any more"
+        )
     reconnect_coordinator(cluster)
     touch(cluster, people[8], 4)
     answer, _ = backup(cluster)

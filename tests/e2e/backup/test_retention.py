@@ -121,7 +121,7 @@ def test_retention_applies_rules_and_respects_pins(cluster: Cluster, tmp_path: P
     assert f"{kept[2]}.manifest" in command(cluster, "snapshots", failure=DamagedObject).error
     # It was the newest snapshot of its policy, so a backup replaces it.
     with cluster.backups() as backups:
-        until(lambda: (job := backups.list()[0]).policy and job.ended_ms, 60, "the policy has a new snapshot")
+        until(lambda: (job := backups.list()[0].proto).policy and job.ended_ms, 60, "the policy has a new snapshot")
     command(cluster, "snapshots", "delete", kept[2], "--force", "--yes")
     command(cluster, "snapshots")
     command(cluster, "policies", "delete", "nightly", "--yes")
@@ -151,7 +151,7 @@ def test_objects_reusable_by_paused_worker_are_not_collected(cluster: Cluster) -
     try:
         until(lambda: bool(list(repository.objects.list_objects(storage.WRITERS))), 30, "the job has announced itself")
         with cluster.backups() as backups:
-            until(lambda: backups.list()[0].progress.total, 30, "the worker has chosen its base")
+            until(lambda: backups.list()[0].proto.progress.total, 30, "the worker has chosen its base")
         (worker,) = workers(cluster)
         os.kill(worker, signal.SIGSTOP)
         try:

@@ -76,7 +76,9 @@ def test_scrub_names_the_damaged_replica_and_no_other(tmp_path: Path) -> None:
         people = make_database(client, 2_100)
         turn_on(cluster)
         writers = hammer(client, count=1)
-        until(lambda: all(client.admin.status(node).scrub.completed_ms for node in cluster.nodes), 200, "one pass")
+        until(
+            lambda: all(client.admin.status(node).proto.scrub.completed_ms for node in cluster.nodes), 200, "one pass"
+        )
         for writer in writers:
             writer.ended.set()
             writer.join()
@@ -111,7 +113,7 @@ def test_scrub_names_the_damaged_replica_and_no_other(tmp_path: Path) -> None:
         for node in (2, 3):
             flip_silently(cluster, node, database_id, people[7])
         wait_for_report(cluster, lambda report: not list_damaged(report), "the scrub finds nothing")
-        until(lambda: not any(client.admin.status(node).scrub.damage for node in (2, 3)), 120, "on both nodes")
+        until(lambda: not any(client.admin.status(node).proto.scrub.damage for node in (2, 3)), 120, "on both nodes")
         reconnect_coordinator(cluster)
         assert backup(cluster)[0].code == 0
         cluster.wait_until_serving()

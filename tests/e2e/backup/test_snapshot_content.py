@@ -26,7 +26,7 @@ def backup(cluster: Cluster, node_id: int = 0, repository: str = "") -> Snapshot
     with cluster.backups(timeout_s=60) as backups:
         job = backups.create(node_id=node_id, repository=repository).wait()
     with cluster.snapshots() as snapshots:
-        return snapshots.get(job.snapshot_id, repository=repository).summary
+        return snapshots.get(job.snapshot_id, repository=repository).proto.summary
 
 
 @pytest.fixture(scope="module")

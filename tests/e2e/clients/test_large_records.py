@@ -8,7 +8,6 @@ import pytest
 
 from quiesce import Client
 from quiesce.errors import BatchTooLarge
-from quiesce.v1.access_pb2 import ROLE_DEVELOPER
 from scripts.harness.cluster import Cluster, free_ports
 from scripts.harness.daemon import Daemon
 from scripts.harness.waiting import until
@@ -25,7 +24,7 @@ QUERIES = [*list_queries(COUNT), ("SELECT rid.n FROM index:P.n", COUNT)]
 def node(tmp_path: Path) -> Iterator[Cluster]:
     with Cluster(tmp_path, size=1) as cluster:
         with cluster.client() as client:
-            client.users.create("ada", password="correct horse", roles=[ROLE_DEVELOPER])  # noqa: S106
+            client.users.create("ada", password="correct horse", roles=["developer"])  # noqa: S106
             client.create_database("shop")
             create_graph(client.database("shop").command, COUNT, 100_000)
         yield cluster

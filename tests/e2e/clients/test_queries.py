@@ -143,7 +143,7 @@ def test_a_query_survives_the_drain_of_its_node(cluster: Cluster) -> None:
         # Each node has one place, so each of them has one of these queries.
         queries = [client.database("bank").query("SELECT number FROM Person") for _ in cluster.members]
         first = [next(rows)["number"] for rows in queries]
-        lease = client.admin.acquire_lease(node, "test", "a query runs", 30_000)
+        lease = client.admin.acquire_lease(node, "test", "a query runs", 30)
         try:
             assert [number + sum(1 for _ in rows) for number, rows in zip(first, queries, strict=True)] == [
                 PEOPLE - 1
@@ -168,9 +168,9 @@ def test_a_drain_ends_a_query_that_takes_too_long(cluster: Cluster) -> None:
     with cluster.client() as client:
         queries = [client.database("bank").query("SELECT number FROM Person") for _ in cluster.members]
         assert [next(rows)["number"] for rows in queries] == [0, 0, 0]
-        lease = client.admin.acquire_lease(node, "test", "a query runs", 60_000)
+        lease = client.admin.acquire_lease(node, "test", "a query runs", 60)
         # After the grace period.
-        until(lambda: client.admin.status(cluster.members[node]).serving == SERVING_STATE_DRAINED, 25, "drained")
+        until(lambda: client.admin.status(cluster.members[node]).proto.serving == SERVING_STATE_DRAINED, 25, "drained")
         try:
             ends = [rest(rows) for rows in queries]
         finally:

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from quiesce.v1 import access_pb2
 from scripts.harness.cluster import Cluster, free_ports
 from scripts.harness.daemon import Daemon
 from scripts.harness.paths import ROOT, program, skip_for_missing_tool
@@ -65,7 +64,7 @@ def browser() -> Iterator[Browser]:
 def shop(cluster: Cluster) -> Cluster:
     """The cluster with the database `shop`, which has two persons who know each other."""
     with cluster.client() as client:
-        client.users.create("ada", password=PASSWORD, roles=[access_pb2.ROLE_DEVELOPER, access_pb2.ROLE_MONITOR])
+        client.users.create("ada", password=PASSWORD, roles=["developer", "monitor"])
         client.create_database("shop")
         for statement in (
             "CREATE CLASS Person EXTENDS V",
@@ -172,7 +171,7 @@ def test_each_status_page_view_responds_during_backup(status: Page, address: str
         open_view("Snapshots")
         status.get_by_role("link", name="today").click()
         status.get_by_role("row", name=re.compile("^shop 3 ")).wait_for()
-        until(lambda: backups.get(job.id).backup.clients.during.writes, 30, "the backup has measured the writes")
+        until(lambda: backups.get(job.id).proto.backup.clients.during.writes, 30, "the backup has measured the writes")
         backups.cancel(job.id)
         open_view("Backup cost")
         status.get_by_text(re.compile("^Writes took .* ms")).wait_for()

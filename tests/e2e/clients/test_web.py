@@ -20,8 +20,9 @@ import pytest
 from quiesce import AsyncClient
 from quiesce.limits import HTTP_IMPORTS_EXPORTS
 from quiesce.rpc import from_rpc_error
+from quiesce.rpc.conversion import to_protos
 from quiesce.rpc.credentials import Metadata
-from quiesce.v1 import access_pb2, query_pb2_grpc
+from quiesce.v1 import query_pb2_grpc
 from quiesce.v1.query_pb2 import CommandRequest, CommandResponse, SelectRequest
 from quiesce_core.orientdb import export_database
 from quiesce_core.server.certificates import create_authority, issue_certificate
@@ -41,8 +42,8 @@ def web(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     log = tmp_path_factory.mktemp("web") / "web.log"
     with cluster.client() as client:
         for name, password, role in (
-            ("ada", "correct horse", access_pb2.ROLE_DEVELOPER),
-            ("bob", "battery staple", access_pb2.ROLE_READER),
+            ("ada", "correct horse", "developer"),
+            ("bob", "battery staple", "reader"),
         ):
             client.users.create(name, password=password, roles=[role])
     daemon = Daemon(["web", "--cluster", cluster.addresses, "--listen", f"127.0.0.1:{port}"], log)
@@ -55,15 +56,15 @@ def web(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
         found.rows(statement)
     yield found
     with cluster.client() as client:
-        assert any(user.tokens for user in client.users.list())
+        assert any(user.tokens for user in to_protos(client.users.list()))
         assert daemon.stop() == 0, daemon.tail()
-        assert not any(user.tokens for user in client.users.list()), "tokens of `quiesce web` remain"
+        assert not any(user.tokens for user in to_protos(client.users.list())), "tokens of `quiesce web` remain"
     assert "Traceback" not in log.read_text(), log.read_text()
 
 
 def test_sql_over_grpc_has_the_rights_of_its_token(web: Web, cluster: Cluster) -> None:
     with cluster.client() as client:
-        tokens = [client.users.create_token(name) for name in ("ada", "bob")]
+        tokens = [client.users.create_token(name).proto for name in ("ada", "bob")]
     ada, bob = (token.token for token in tokens)
 
     with grpc.insecure_channel(f"127.0.0.1:{web.grpc_port}") as channel:

@@ -47,7 +47,7 @@ def test_leader_with_slow_disk_is_named_and_avoided(
         rules.write_text(f"{fault} {cluster.data(node)}/raft/ .log")
 
         def has_stepped_back() -> bool:
-            status = client.admin.status(cluster.members[node])
+            status = client.admin.status(cluster.members[node]).proto
             return status.leader_id != node and status.serving != node_pb2.SERVING_STATE_SERVING
 
         def is_named() -> bool:

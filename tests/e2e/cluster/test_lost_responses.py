@@ -15,7 +15,6 @@ from quiesce.errors import NotApplied, OutcomeUnknown, Unavailable, suppress_err
 from quiesce.records import create
 from quiesce.text import clock_ms
 from quiesce.v1 import record_pb2
-from quiesce.v1.access_pb2 import ROLE_WRITER
 from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
 from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.waiting import until
@@ -91,8 +90,8 @@ def test_read_after_lost_response_shows_final_outcome(cluster: Cluster, monkeypa
 def test_a_write_whose_token_expires_is_not_denied(cluster: Cluster) -> None:
     followers = [cluster.nodes[node] for node in cluster.followers()]
     with cluster.client() as admin, ThreadPoolExecutor(1) as other:
-        admin.users.create("writer", roles=[ROLE_WRITER])
-        token = admin.users.create_token("writer", ttl_ms=8_000)
+        admin.users.create("writer", roles=["writer"])
+        token = admin.users.create_token("writer", ttl=8).proto
         with Client(cluster.addresses, token=token.token, timeout=60) as client:
             client.database(SHOP).write([create({"n": 0}, class_name="Order")])
             until(lambda: clock_ms() > token.info.expires_ms - 1_000, 30, "the token expires soon")

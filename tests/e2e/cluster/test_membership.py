@@ -64,5 +64,5 @@ def test_every_node_is_replaced_one_by_one_under_writers(tmp_path: Path) -> None
         assert list(answer.removed_node_ids) == [1, 2, 3]
         # The coordinator knows only the first three addresses, and was idle meanwhile.
         with cluster.backups(timeout_s=30) as backups:
-            done = backups.create().wait()
+            done = backups.create().wait().proto
         assert done.backup.node_id in (4, 5, 6)

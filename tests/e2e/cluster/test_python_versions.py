@@ -92,7 +92,7 @@ def test_nodes_on_python_3_11_and_3_14_agree_and_restore_on_both(tmp_path: Path)
         client.admin.transfer_leadership(2)
         for source, repository in repositories.items():
             with cluster.backups() as backups:
-                job = backups.create(node_id=source, repository=repository).wait()
+                job = backups.create(node_id=source, repository=repository).wait().proto
             assert (job.backup.node_id, sorted(job.backup.confirmed_nodes)) == (source, [1, 2, 3]), job
     for number, (repository, python) in enumerate(itertools.product(repositories.values(), (older, newer))):
         data = tmp_path / f"restored-{number}"

@@ -57,7 +57,7 @@ def wait_for_repair(cluster: RunningCluster, client: Client, node: int) -> None:
 def wait_for_step(cluster: Cluster, client: Client, node: int, step: str) -> None:
     def is_at_step() -> bool:
         try:
-            client.admin.status(cluster.members[node], timeout_s=2)
+            client.admin.status(cluster.members[node], timeout=2)
         except QuiesceError as error:
             return error.kind is reasons.node_repairing and step in error.fields["step"]
         return False
@@ -82,12 +82,12 @@ def test_tie_repairs_nothing_until_the_third_replica_decides(cluster: Cluster, c
     cluster.nodes[2].stop()
     cluster.nodes[3].start()
     wait_for_report(cluster, lambda report: list_subjects(report, ConditionKind.NODE_DIVERGED) == ["1", "3"], "a tie")
-    until(lambda: all(client.admin.status(node).scrub.completed_ms for node in (1, 3)), 200, "both are verified")
+    until(lambda: all(client.admin.status(node).proto.scrub.completed_ms for node in (1, 3)), 200, "both are verified")
     assert not any(DataDirectory(cluster.data(node)).damage_marker.exists() for node in (1, 3))
 
     cluster.nodes[2].start()
     wait_for_repair(cluster, client, 3)
-    assert [len(client.admin.status(node).repair.repairs) for node in (1, 2, 3)] == [0, 0, 1]
+    assert [len(client.admin.status(node).proto.repair.repairs) for node in (1, 2, 3)] == [0, 0, 1]
     assert all(contents(client) == expected for _ in range(6))
     assert list(DataDirectory(cluster.data(3)).damaged_store.glob("*/*.sst")), "the old store is kept"
 
@@ -141,7 +141,7 @@ def test_hidden_damage_of_a_peer_is_not_copied(cluster: Cluster, client: Client)
     client.admin.transfer_leadership(1)
     delete_tables(cluster, 3)
     cluster.nodes[3].start()
-    until(lambda: client.admin.status(1).serving == SERVING_STATE_DRAINED, 120, "node 1 finds its damage")
+    until(lambda: client.admin.status(1).proto.serving == SERVING_STATE_DRAINED, 120, "node 1 finds its damage")
     wait_for_step(cluster, client, 3, "healthy store (1 of 3)")
     assert b"Qerson" not in contents(client)[_FIRST_PERSON][1]
 
@@ -173,7 +173,7 @@ def test_damage_in_applied_log_entries_of_all_nodes_costs_nothing(cluster: Clust
         daemon.start()
     for node in cluster.nodes:
         wait_for_repair(cluster, client, node)
-        assert not client.admin.status(node).repair.store_replaced_ms
+        assert not client.admin.status(node).proto.repair.store_replaced_ms
     assert len(contents(client)) == _PEOPLE + 1
 
 
@@ -222,7 +222,7 @@ def test_diverged_learner_refuses_reads_without_a_repair(tmp_path: Path) -> None
         until(
             lambda: (status := cluster.status(2, client)) and status.repair.obstacle, 60, "the learner knows its fault"
         )
-        assert client.admin.status(2).serving != SERVING_STATE_SERVING
+        assert client.admin.status(2).proto.serving != SERVING_STATE_SERVING
 
 
 @pytest.mark.long

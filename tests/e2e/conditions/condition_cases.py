@@ -730,7 +730,7 @@ def overflow_change_log(site: Production) -> Case:
         write_blobs(client, "junk", 2 << 20)
         client.drop_database("junk")
         address = f"{site.subnet}.1:7101"
-        until(lambda: client.admin.status(address).change_log.complete_after.index > index, 30, "a trim")
+        until(lambda: client.admin.status(address).proto.change_log.complete_after.index > index, 30, "a trim")
     site.run("policies", "update", _EXTRA_POLICY, "--resume")
     until(lambda: site.read_status()["archive"]["snapshot_id"] != first_id, 60, "a snapshot follows the gap")
     condition = yield
@@ -788,7 +788,7 @@ def advance_most_clocks_for_a_moment(site: Production) -> Case:
         site.start(host.daemons["node"])
     with site.connect_application() as client:
         address = f"{site.subnet}.1:7101"
-        until(lambda: client.admin.status(address).change_log.time_ms > clock_ms() + 200_000, 60, "a time ahead")
+        until(lambda: client.admin.status(address).proto.change_log.time_ms > clock_ms() + 200_000, 60, "a time ahead")
     flag.unlink()
     condition = yield
     assert "turn continuous backup off" in condition.remedy

@@ -182,10 +182,10 @@ def test_a_pod_that_lost_its_volume_gets_a_new_node(pods: Pods) -> None:
 def test_a_host_is_drained_during_the_backup_of_its_node(pods: Pods) -> None:
     """Kubernetes stops the pod, and starts it again elsewhere with its volume."""
     stopped = 0
-    with Coordinator(pods.coordinator, timeout_s=30) as coordinator:
+    with Coordinator(pods.coordinator, timeout=30) as coordinator:
         for progress in coordinator.backups.create(rate_limit=SLOW).watch():
             if progress.step == "snapshot" and not stopped:
-                stopped = coordinator.backups.get(progress.job_id).backup.node_id
+                stopped = coordinator.backups.get(progress.job_id).proto.backup.node_id
                 (pod,) = (name for name in pods.running if (pods.directory / name / f"node-{stopped}").exists())
                 assert pods.running[pod].stop() == 0
                 pods.start_node(int(pod.rpartition("-")[2]) + 1)

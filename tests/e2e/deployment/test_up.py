@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from quiesce import Client, reasons
+from quiesce.client.admin import to_status_protos
 from quiesce.contexts import ClusterContext, Contexts
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.server.certificates import create_authority
@@ -47,7 +48,7 @@ def all_gone(pids: dict[str, int]) -> bool:
 
 
 def all_answer(client: Client) -> bool:
-    return all(isinstance(status, NodeStatus) for _, status in client.admin.statuses())
+    return all(isinstance(status, NodeStatus) for _, status in to_status_protos(client.admin.statuses()))
 
 
 @pytest.fixture(autouse=True)

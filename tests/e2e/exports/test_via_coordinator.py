@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import reasons
+from quiesce import models, reasons
 from quiesce.client import AsyncCoordinator
 from quiesce.errors import ErrorKind, Unavailable, UnknownDatabase
 from quiesce.v1.orientdb_pb2 import ImportResponse
@@ -66,14 +66,8 @@ def records(cluster: Cluster, database: str) -> int:
 
 
 async def exported(cluster: Cluster, database: str, path: Path) -> dict[str, object]:
-    report = {}
     async with AsyncCoordinator(cluster.coordinator_address) as coordinator:
-        with path.open("wb") as file:
-            async for answer in coordinator.orientdb_files.export(database):
-                file.write(answer.data)
-                if answer.WhichOneof("event") == "report":
-                    report = json.loads(answer.report)
-    return report
+        return await coordinator.orientdb_files.export_file(database, path)
 
 
 def test_import_and_export_without_shared_file_system(cluster: Cluster, tmp_path: Path) -> None:
@@ -160,8 +154,8 @@ async def start_import(
     """Start an import, and return its task as soon as the coordinator has given the awaited answer."""
     answered = asyncio.Event()
 
-    def check_answer(answer: ImportResponse) -> None:
-        if is_awaited(answer):
+    def check_answer(answer: models.ImportResponse) -> None:
+        if is_awaited(answer.proto):
             answered.set()
 
     task = asyncio.create_task(coordinator.orientdb_files.import_file(path, database, on_progress=check_answer))

@@ -41,7 +41,7 @@ def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path
             # The age of the policy itself: a new one raises no alert.
             assert math.isfinite(value(coordinator, "policy_success_age_seconds", "yearly"))
             coordinator_client.policies.run("yearly")
-            until(lambda: coordinator_client.policies.get("yearly").last_success_ms, 60, "a run")
+            until(lambda: coordinator_client.policies.get("yearly").proto.last_success_ms, 60, "a run")
         until(lambda: value(coordinator, "jobs", "succeeded") == 1, 30, "the run among the metrics")
         shown = scrape(coordinator)
         assert math.isfinite(shown["policy_verified_age_seconds"]["yearly"])
@@ -84,7 +84,7 @@ def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path
             assert shown["raft_apply_duration_seconds_count"][""] > 0
         away = cluster.followers()[0]
         with cluster.client() as client:
-            client.admin.acquire_lease(away, "test", "a test", 60_000)
+            client.admin.acquire_lease(away, "test", "a test", 60)
         address = cluster.metrics[cluster.members[away]]
         until(lambda: value(address, "node_state", "drained") == 1, 20, "the drained node's state")
         assert (value(address, "node_drained"), value(address, "node_serving")) == (1, 0)

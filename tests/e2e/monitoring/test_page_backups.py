@@ -20,11 +20,10 @@ from playwright.sync_api import Browser, Locator, Page, expect
 from quiesce.client import Coordinator
 from quiesce.errors import QuiesceError
 from quiesce.records import create
-from quiesce.v1.access_pb2 import ROLE_BACKUP, ROLE_MONITOR, ROLE_OPERATOR, ROLE_READER
+from quiesce.rpc.conversion import to_protos
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
 from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
-from quiesce.v1.policy_pb2 import PolicySpec, Schedule
 from quiesce_tools.json_forms import to_json
 from scripts.harness.cluster import STABLE_LEADER, Cluster, free_ports, without_test_certificate
 from scripts.harness.waiting import until
@@ -51,11 +50,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         names = [f"Class{number}" for number in range(CLASSES)]
         client.raw.alter_schema(DATABASE, [SchemaChange(create_class=ClassDefinition(name=name)) for name in names])
         client.database(DATABASE).write([create({"text": "x" * RECORD_BYTES}, class_name=name) for name in names])
-        client.users.create("ada", password=PASSWORD, roles=[ROLE_BACKUP])
-        client.users.create("monitor", password=PASSWORD, roles=[ROLE_MONITOR])
-        client.users.create("limited", password=PASSWORD, roles=[ROLE_OPERATOR], databases=[DATABASE])
-        client.users.create("reader", password=PASSWORD, roles=[ROLE_READER])
-        coordinator.policies.create(PolicySpec(name="leap-day", schedule=Schedule(cron="30 2 29 2 *")))
+        client.users.create("ada", password=PASSWORD, roles=["backup"])
+        client.users.create("monitor", password=PASSWORD, roles=["monitor"])
+        client.users.create("limited", password=PASSWORD, roles=["operator"], databases=[DATABASE])
+        client.users.create("reader", password=PASSWORD, roles=["reader"])
+        coordinator.policies.create("leap-day", cron="30 2 29 2 *")
         yield running
 
 
@@ -92,7 +91,7 @@ def slow_backup(cluster: Cluster) -> Iterator[Job]:
         job = backups.create(rate_limit=SLOW_BYTES_PER_S, full=True)
         try:
             until(lambda: backups.get(job.id).step == "snapshot", 60, "the backup reads its replica")
-            yield backups.get(job.id)
+            yield backups.get(job.id).proto
         finally:
             job.cancel()
 
@@ -114,14 +113,16 @@ def read_load(cluster: Cluster) -> Iterator[None]:
 
 def list_backups(cluster: Cluster) -> list[Job]:
     with cluster.backups() as backups:
-        return backups.list()
+        return to_protos(backups.list())
 
 
 def wait_for_audit_entry(cluster: Cluster, user: str, call: str) -> AuditEntry:
     with cluster.client() as client:
 
         def find_entries() -> list[AuditEntry]:
-            return [entry for entry in client.audit.list_entries() if entry.user == user and entry.call == call]
+            return [
+                entry for entry in to_protos(client.audit.list_entries()) if entry.user == user and entry.call == call
+            ]
 
         return until(find_entries, 90, f"the audit log has {call} of {user}")[-1]
 

@@ -106,7 +106,7 @@ def test_time_line_shows_gaps_and_a_click_opens_its_time(site: Production, page:
     turn_on_in_production(site)
     site.run("policies", "update", POLICY, "--no-continuous")
     with site.connect_application() as client:
-        until(lambda: not client.admin.status(f"{site.subnet}.1:7101").change_log.enabled, 60, "the log is off")
+        until(lambda: not client.admin.status(f"{site.subnet}.1:7101").proto.change_log.enabled, 60, "the log is off")
         turn_on_in_production(site)
         client.database("orders").command("DELETE FROM Person WHERE number < 5")
     wait_for_site_archive(site)

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from quiesce import Client, create, errors
-from quiesce.v1.backup_pb2 import DRAIN_ALWAYS
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
@@ -32,7 +31,7 @@ def back_up(site: Production, **options: Any) -> tuple[Job, SnapshotSummary]:
     job = backup.end()
     assert job.state == JOB_STATE_SUCCEEDED, (backup.error, job)
     with site.snapshots() as snapshots:
-        return job, snapshots.get(job.snapshot_id, repository=options.get("repository", "")).summary
+        return job, snapshots.get(job.snapshot_id, repository=options.get("repository", "")).proto.summary
 
 
 def add_people(application: Client, database: str, numbers: range) -> None:
@@ -55,7 +54,7 @@ def test_snapshot_under_load_is_a_prefix_of_the_log_and_no_request_fails(
         assert all(application.database(database).get([record.rid for record in result]))
 
     write_pair()
-    backup = Backup(site, drain=DRAIN_ALWAYS)
+    backup = Backup(site, drain="always")
     while backup.is_alive():
         write_pair()
         backup.join(0.02)
@@ -63,7 +62,7 @@ def test_snapshot_under_load_is_a_prefix_of_the_log_and_no_request_fails(
 
     assert (backup.job.state, backup.job.backup.drained) == (JOB_STATE_SUCCEEDED, True), backup.error
     with site.snapshots() as snapshots:
-        position = snapshots.get(backup.job.snapshot_id).summary.log_position.index
+        position = snapshots.get(backup.job.snapshot_id).proto.summary.log_position.index
     earlier = {number for number, log_index in log_index_by_number.items() if log_index <= position}
     assert 0 < len(earlier) < len(log_index_by_number)
     site.run("recover", backup.job.snapshot_id, "--database", database, "--as", "prefix", "--yes")
@@ -74,7 +73,7 @@ def test_snapshot_under_load_is_a_prefix_of_the_log_and_no_request_fails(
 @pytest.mark.promise("P3", fault="both coordinators are killed during the upload")
 def test_drained_replica_returns_without_a_coordinator(site: Production, application: Client, database: str) -> None:
     add_people(application, database, range(20, 3_000))
-    backup = Backup(site, drain=DRAIN_ALWAYS, rate_limit=20_000)
+    backup = Backup(site, drain="always", rate_limit=20_000)
     job = backup.wait_for("snapshot")
     for coordinator in site.coordinators:
         coordinator.kill()
@@ -92,10 +91,10 @@ def test_drained_replica_still_votes_and_no_second_is_drained(
     site: Production, application: Client, database: str
 ) -> None:
     with site.client() as operator:
-        lease = operator.admin.acquire_lease(1, "a test", "to be short of one", 600_000)
+        lease = operator.admin.acquire_lease(1, "a test", "to be short of one", 600)
         until(lambda: (status := site.status(1, operator)) and status.serving == SERVING_STATE_DRAINED)
         with pytest.raises((errors.LeaseInUse, errors.ClusterDegraded)):
-            operator.admin.acquire_lease(2, "another test", "to be short of two", 600_000)
+            operator.admin.acquire_lease(2, "another test", "to be short of two", 600)
         site.nodes[2].kill()
         add_people(application, database, range(20, 30))
         operator.admin.release_lease(lease.epoch)
@@ -132,4 +131,4 @@ def test_next_snapshot_uploads_the_change_and_a_drill_proves_it(
         "drills", "run", second.id, "--assert", f"{database}:SELECT count(*) = 1 FROM Person WHERE name = 'changed'"
     )
     with site.snapshots() as snapshots:
-        assert snapshots.get(second.id).summary.verified_ms
+        assert snapshots.get(second.id).proto.summary.verified_ms

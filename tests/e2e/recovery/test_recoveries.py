@@ -19,6 +19,7 @@ from quiesce import RID, Client, create, reasons, update
 from quiesce.client import Coordinator
 from quiesce.client.coordinator.blocking import Recoveries
 from quiesce.errors import InvalidRequest, NotAllowed, StaleVersion, WrongCluster
+from quiesce.rpc.conversion import to_protos
 from quiesce.v1.database_pb2 import PublishRecoveredRequest
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED
 from scripts.harness.cli import quiesce, refused
@@ -116,9 +117,9 @@ def check_rights(site: Production, client: Client, foreign_job_id: str) -> None:
             recoveries.run("latest", "people", classes=["Person"], replace=True).wait()
         with raises_error(reasons.unknown_job):
             recoveries.cancel(foreign_job_id)
-        job = recoveries.run("latest", "people", target_database="copy").wait()
+        job = recoveries.run("latest", "people", target_database="copy").wait().proto
         assert (job.state, job.user) == (JOB_STATE_SUCCEEDED, "olga")
-        assert recoveries.list() == [job]
+        assert to_protos(recoveries.list()) == [job]
     with pytest.raises(NotAllowed, match="coordinate"):
         connect_daemon_calls(client).publish_recovered(PublishRecoveredRequest(database="copy", new_name="mine"))
 

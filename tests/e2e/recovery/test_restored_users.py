@@ -13,7 +13,6 @@ import pytest
 
 from quiesce import Client, create, reasons
 from quiesce.errors import NotAllowed
-from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_WRITER
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.snapshots.targets import find_snapshot
@@ -47,8 +46,8 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Source]:
         patch.setenv("QUIESCE_KEY_FILE", str(directory / "key"))
         with Cluster(directory, size=1) as cluster, cluster.client() as client, cluster.backups() as backups:
             make_database(client, people=3)
-            client.users.create("ada", password=PASSWORD, roles=[ROLE_ADMIN])
-            client.users.create("web", roles=[ROLE_WRITER], databases=[DATABASE])
+            client.users.create("ada", password=PASSWORD, roles=["admin"])
+            client.users.create("web", roles=["writer"], databases=[DATABASE])
             tokens = {name: client.users.create_token("web", description=name).token for name in ("kept", "leaked")}
             backups.create().wait()
             yield Source(cluster, tokens)

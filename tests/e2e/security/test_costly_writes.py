@@ -20,7 +20,6 @@ from quiesce import Client, create, update
 from quiesce.errors import BatchTooLarge, QuiesceError
 from quiesce.limits import BATCH_OPERATIONS, BATCHED_REQUESTS
 from quiesce.records import expect
-from quiesce.v1.access_pb2 import ROLE_WRITER
 from quiesce.v1.record_pb2 import CombineRequest, OpenSessionRequest, WriteRequest
 from quiesce.v1.record_pb2_grpc import RecordsStub
 from quiesce_core.base.failpoints import ENVIRONMENT
@@ -67,7 +66,7 @@ def bystanders(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Bysta
 @pytest.fixture
 def flooder(bystanders: Bystanders) -> Iterator[Client]:
     """A writer who is limited to the database `mine`."""
-    token = bystanders.create_user("flooder", [ROLE_WRITER], database="mine")
+    token = bystanders.create_user("flooder", ["writer"], database="mine")
     with bystanders.cluster.client() as owner:
         mine = owner.database("mine")
         mine.create_class("Large")
@@ -109,7 +108,7 @@ def test_flood_of_costly_writes_harms_no_other_user(bystanders: Bystanders, floo
 
 @pytest.mark.long
 def test_repeated_requests_for_a_large_outcome_harm_no_other_user(bystanders: Bystanders) -> None:
-    token, cluster = bystanders.create_user("repeater", [ROLE_WRITER], database="mine"), bystanders.cluster
+    token, cluster = bystanders.create_user("repeater", ["writer"], database="mine"), bystanders.cluster
     metadata, reasons = (("authorization", f"Bearer {token}"),), Counter[str]()
     with channel_to(cluster.members[cluster.leader()]) as channel:
         records = RecordsStub(channel)
@@ -156,7 +155,7 @@ def test_node_with_a_stalled_apply_is_alive_but_not_ready(tmp_path: Path, monkey
             return bool(status == health_pb2.HealthCheckResponse.SERVING)
 
         # The only node keeps serving during its backup.
-        threads.submit(lambda: backups.create().wait())
+        threads.submit(lambda: backups.create().wait().proto)
         until(held.exists, 60, "the apply stands still")
         until(lambda: probe(metrics, "/readyz") == 503 and not is_healthy(), 50, "the node is not ready")
         assert probe(metrics, "/livez") == 200

@@ -22,7 +22,7 @@ from quiesce.addresses import split_address, to_internal_address
 from quiesce.errors import InvalidRequest
 from quiesce.limits import MEBIBYTE, OPEN_CALLS, PEER_CONNECTIONS
 from quiesce.rpc import from_rpc_error
-from quiesce.v1.access_pb2 import ROLE_READER, LogInRequest
+from quiesce.v1.access_pb2 import LogInRequest
 from quiesce.v1.record_pb2 import OpenViewRequest
 from quiesce_core.daemon.process import read_resident_bytes
 from scripts.harness.cli import quiesce
@@ -131,7 +131,7 @@ def test_leaked_views(cluster: Cluster, bystanders: Bystanders, held: contextlib
     views = []
     with bystanders.unharmed():
         for name in ("reader1", "reader2", "reader3", "reader4"):
-            metadata = (("authorization", f"Bearer {bystanders.create_user(name, [ROLE_READER], database=name)}"),)
+            metadata = (("authorization", f"Bearer {bystanders.create_user(name, ['reader'], database=name)}"),)
             request = OpenViewRequest(database=name).SerializeToString()
             for address in cluster.members.values():
                 channel = held.enter_context(open_blocking_channel(address))

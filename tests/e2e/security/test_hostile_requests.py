@@ -151,7 +151,7 @@ class Others:
                     assert await client.raw.list_databases()
 
     async def _jobs(self) -> None:
-        async with AsyncCoordinator(self._cluster.coordinator_address, timeout_s=DEADLINE_S) as coordinator:
+        async with AsyncCoordinator(self._cluster.coordinator_address, timeout=DEADLINE_S) as coordinator:
             while not self._stopped:
                 async with self._counted("jobs"):
                     await coordinator.backups.list()

@@ -15,7 +15,7 @@ import pytest
 from quiesce import Client, create
 from quiesce.errors import InvalidSchemaChange
 from quiesce.rpc.credentials import build_auth_metadata
-from quiesce.v1.access_pb2 import ROLE_DEVELOPER, ROLE_READER, ROLE_WRITER, WhoAmIRequest
+from quiesce.v1.access_pb2 import WhoAmIRequest
 from quiesce.v1.access_pb2_grpc import UsersStub
 from quiesce.v1.database_pb2 import CreateProperty, PropertyDefinition, SchemaChange
 from quiesce.v1.record_pb2 import READ_CONSISTENCY_STALE, CombineRequest, GetRequest, OpenViewRequest, WriteRequest
@@ -47,7 +47,7 @@ def declare(client: Client, class_name: str, regexps: list[str]) -> None:
 
 @pytest.mark.promise("P13", fault="costly patterns and requests")
 def test_costly_patterns_and_uncountable_requests_harm_no_other_user(cluster: Cluster, bystanders: Bystanders) -> None:
-    token, stop = bystanders.create_user("attacker", [ROLE_DEVELOPER], database="attacked"), threading.Event()
+    token, stop = bystanders.create_user("attacker", ["developer"], database="attacked"), threading.Event()
     uncountable = b"\x18" + b"\x80" * 9 + b"\x02" + b"\x12\x00" * 12_000_000
     with bystanders.connect(token) as attacker, channel_to(cluster.members[cluster.leader()]) as leader:
         write: Any = leader.unary_unary("/quiesce.v1.Records/Write")
@@ -78,7 +78,7 @@ def test_costly_patterns_and_uncountable_requests_harm_no_other_user(cluster: Cl
 
 @pytest.mark.long
 def test_node_that_is_cut_off_ends_the_reads_of_users(cluster: Cluster, bystanders: Bystanders) -> None:
-    token = bystanders.create_user("leaked", [ROLE_READER], database="secrets")
+    token = bystanders.create_user("leaked", ["reader"], database="secrets")
     metadata, node_id = (("authorization", f"Bearer {token}"),), cluster.leader()
     request = OpenViewRequest(database="secrets", consistency=READ_CONSISTENCY_STALE)
     others = [node for other_id, node in cluster.nodes.items() if other_id != node_id]
@@ -117,8 +117,8 @@ def test_node_that_is_cut_off_ends_the_reads_of_users(cluster: Cluster, bystande
 
 @pytest.mark.long
 def test_user_cannot_close_the_session_that_another_is_opening(cluster: Cluster, bystanders: Bystanders) -> None:
-    metadata = (("authorization", f"Bearer {bystanders.create_user('guesser', [ROLE_WRITER], database='guessed')}"),)
-    victim_token, stop = bystanders.create_user("victim", [ROLE_WRITER], database="wanted"), threading.Event()
+    metadata = (("authorization", f"Bearer {bystanders.create_user('guesser', ['writer'], database='guessed')}"),)
+    victim_token, stop = bystanders.create_user("victim", ["writer"], database="wanted"), threading.Event()
     with channel_to(cluster.members[cluster.leader()]) as leader:
         records: Any = RecordsStub(leader)
 

@@ -13,7 +13,8 @@ import pytest
 
 from quiesce import Client, create, reasons
 from quiesce.errors import DuplicateKey, NotAllowed, NotAuthenticated, QuiesceError
-from quiesce.v1.access_pb2 import RIGHT_CONNECT, RIGHT_PUBLIC, ROLE_READER, ROLE_WRITER
+from quiesce.rpc.conversion import to_protos
+from quiesce.v1.access_pb2 import RIGHT_CONNECT, RIGHT_PUBLIC
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce_core.server.access import get_required_right
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
@@ -73,7 +74,7 @@ def test_every_method_refuses_unauthenticated_and_unauthorized_callers(cluster: 
 @pytest.mark.promise("P14", fault="calls with a revoked token")
 def test_revoked_token_is_refused_everywhere(cluster: Cluster) -> None:
     with cluster.client() as client:
-        client.users.create("ada", password=PASSWORD, roles=[ROLE_WRITER])
+        client.users.create("ada", password=PASSWORD, roles=["writer"])
         token = client.users.log_in("ada", PASSWORD).token
         with Client(cluster.addresses, token=token) as ada:
             ada.list_databases()
@@ -97,10 +98,10 @@ def test_a_user_keeps_its_limits_through_a_restart(cluster: Cluster) -> None:
     with cluster.client() as client:
         client.create_database("shop")
         client.database("shop").create_class("Person")
-        client.users.create("web", roles=[ROLE_READER], databases=["shop"])
+        client.users.create("web", roles=["reader"], databases=["shop"])
         token = client.users.create_token("web", description="a test").token
         # A node sends its entries to the log in the background.
-        until(lambda: has_creation(client.audit.list_entries()), 10, "the audit log has the new database")
+        until(lambda: has_creation(to_protos(client.audit.list_entries())), 10, "the audit log has the new database")
     for node in cluster.nodes.values():
         node.kill()
         node.start()
@@ -109,7 +110,7 @@ def test_a_user_keeps_its_limits_through_a_restart(cluster: Cluster) -> None:
         # The audit log survives too.
         entries, silent = client.audit.verify()
         assert not silent
-        assert has_creation(entries)
+        assert has_creation(to_protos(entries))
     with Client(cluster.addresses, token=token) as web:
         assert list(web.database("shop").scan(class_name="Person")) == []
         with pytest.raises(NotAllowed, match="write"):
@@ -154,7 +155,7 @@ def test_a_support_bundle_has_no_secrets_and_no_data(
         client.database("secret").write([create({"number": 1, "name": "canary-in-a-record"}, class_name="Person")])
         with pytest.raises(DuplicateKey):
             client.database("secret").write([create({"number": 1, "name": "canary-again"}, class_name="Person")])
-        client.users.create("eve", password="canary-password", roles=[ROLE_WRITER])  # noqa: S106
+        client.users.create("eve", password="canary-password", roles=["writer"])  # noqa: S106
         token = client.users.log_in("eve", "canary-password").token
     with cluster.backups() as backups:
         backups.create().wait()

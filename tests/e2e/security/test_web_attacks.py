@@ -23,8 +23,8 @@ from playwright.sync_api import sync_playwright
 
 from quiesce.errors import QuiesceError
 from quiesce.limits import HTTP_CONNECTIONS, HTTP_IMPORTS_EXPORTS
-from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_DEVELOPER, ROLE_READER
-from quiesce.v1.audit_pb2 import AUDIT_CHAIN_CALLS, AuditEntry
+from quiesce.rpc.conversion import to_protos
+from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce.v1.query_pb2 import SelectRequest
 from quiesce.v1.query_pb2_grpc import QueryStub
 from quiesce_core.server.certificates import create_authority, issue_certificate
@@ -101,7 +101,7 @@ class AttackedSite:
             with self.cluster.client() as client:
                 return [
                     entry
-                    for entry in client.audit.list_entries()
+                    for entry in to_protos(client.audit.list_entries())
                     if user in (None, entry.user)
                     and entry.call == call
                     and subject.items() <= dict(entry.subject).items()
@@ -117,10 +117,10 @@ def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator
     try:
         with cluster.client() as client:
             client.create_database("mine")
-        site.create_user("root", ROLE_ADMIN)
-        site.create_user("bob", ROLE_READER, DATABASE)
-        site.create_user("eve", ROLE_READER, "mine")
-        site.create_user("dev", ROLE_DEVELOPER, "mine")
+        site.create_user("root", "admin")
+        site.create_user("bob", "reader", DATABASE)
+        site.create_user("eve", "reader", "mine")
+        site.create_user("dev", "developer", "mine")
         until(lambda: "interface is at" in site.web.log.read_text(), 60, "`quiesce web` listens")
         yield site
     finally:
@@ -143,7 +143,7 @@ def test_a_guesser_gains_nothing_from_the_cache_and_does_not_lock_out_the_owner(
         return int(refusal[1]) if refusal else 0
 
     for user, has_session in (("cached", True), ("absent", False)):
-        site.create_user(user, ROLE_READER)
+        site.create_user(user, "reader")
         if has_session:
             site.open_page_session(user)
         until(lambda: guess(user, "wrong") > 6_000, 120, "the guesser is delayed", every_s=0.3)  # noqa: B023
@@ -216,7 +216,7 @@ def test_the_audit_log_has_effects_and_exports_and_a_flood_adds_little(site: Att
     assert site.ask("POST", "/command/mine/sql", "CREATE CLASS Secret", Authorization=format_basic("dev"))[0] == 200
     altered = site.wait_for_entry("dev", "Databases/AlterSchema", database="mine")
     assert ("Secret" in altered.subject["changes"], altered.source) == (True, exported.source)
-    token = site.bystanders.create_user("leaked", [ROLE_DEVELOPER], database="loot")
+    token = site.bystanders.create_user("leaked", ["developer"], database="loot")
     environment = user_environment() | {"QUIESCE_CA": os.environ["QUIESCE_CA"], "QUIESCE_TOKEN": token}
     del environment["QUIESCE_CERTIFICATES"]
     arguments = ("export", "loot", str(tmp_path / "loot.json.gz"), "--cluster", site.cluster.addresses)
@@ -229,7 +229,7 @@ def test_the_audit_log_has_effects_and_exports_and_a_flood_adds_little(site: Att
     site.wait_for_entry("leaked", "Databases/Drop")
     with site.cluster.client() as client:
         entries, _ = client.audit.verify()
-    assert not [entry for entry in entries if entry.user == "leaked" and entry.chain == AUDIT_CHAIN_CALLS]
+    assert not [entry for entry in entries if entry.user == "leaked" and entry.chain == "calls"]
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,6 @@ from types import FrameType
 import pytest
 
 from quiesce import AsyncClient, create
-from quiesce.v1.access_pb2 import ROLE_WRITER
 from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Create, GetRequest, Operation, WriteRequest
 from quiesce.v1.record_pb2_grpc import RecordsStub
 from scripts.harness.cluster import open_blocking_channel, use_test_certificate, without_test_certificate
@@ -70,7 +69,7 @@ async def test_python_calls_of_read_and_write_are_bounded(
                 await client.create_database("people")
                 await client.database("people").create_class("A")
                 written = await client.database("people").write([create({}, class_name="A")] * 100)
-                await client.users.create("ada", roles=[ROLE_WRITER])
+                await client.users.create("ada", roles=["writer"])
                 token = (await client.users.create_token("ada")).token
             ids = [record.rid.to_proto() for record in written]
             operation = Operation(create=Create(class_name="A", kind=RECORD_KIND_DOCUMENT, body=b'{"@class":"A"}'))

@@ -7,17 +7,18 @@ import os
 import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from pathlib import Path
 
 from quiesce import RID, Client
 from quiesce.client import Coordinator
+from quiesce.client.admin import to_status_protos
 from quiesce.client.coordinator.blocking import Policies
 from quiesce.errors import QuiesceError
 from quiesce.records import create, delete
 from quiesce.records.changes import ChangePosition
-from quiesce.text import DAY_MS
+from quiesce.rpc.conversion import to_protos
 from quiesce.v1.node_pb2 import NodeStatus
-from quiesce.v1.policy_pb2 import PolicySpec, Schedule
 from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.repository.archive.archive import Archive
 from scripts.harness.archives import read_timeline
@@ -180,7 +181,7 @@ class ArchiveCrashes:
                 request.result()
         field.expect(field.answers, 60, "the coordinator leads")
         with self._connect() as policies:
-            self._is_on = any(policy.spec.continuous_ms for policy in policies.list())
+            self._is_on = any(policy.spec.continuous_ms for policy in to_protos(policies.list()))
         if not self._is_on:
             self.turn_off()
         self.turn_on()
@@ -230,14 +231,12 @@ class ArchiveCrashes:
 
     @contextlib.contextmanager
     def _connect(self) -> Iterator[Policies]:
-        with Coordinator(self._cluster.coordinator_address, timeout_s=60) as coordinator:
+        with Coordinator(self._cluster.coordinator_address, timeout=60) as coordinator:
             yield coordinator.policies
 
     def _create_policy(self) -> None:
         with self._connect() as policies:
-            policies.create(
-                PolicySpec(name=CONTINUOUS_POLICY, schedule=Schedule(cron="0 0 1 1 *"), continuous_ms=DAY_MS)
-            )
+            policies.create(CONTINUOUS_POLICY, cron="0 0 1 1 *", continuous=timedelta(days=1))
 
     def _delete_policy(self) -> None:
         with self._connect() as policies:
@@ -257,7 +256,7 @@ class ArchiveCrashes:
 
     def _list_statuses(self) -> list[NodeStatus]:
         with self._cluster.client() as client:
-            return [status for _, status in client.admin.statuses() if isinstance(status, NodeStatus)]
+            return [status for _, status in to_status_protos(client.admin.statuses()) if isinstance(status, NodeStatus)]
 
     def _is_change_log_on(self) -> bool:
         return any(status.change_log.enabled for status in self._list_statuses())

@@ -12,6 +12,7 @@ from types import TracebackType
 from typing import Self
 
 from quiesce.errors import CoordinatorNotLeader, DeadlineExceeded, QuiesceError, Unavailable
+from quiesce.rpc.conversion import to_protos
 from quiesce.v1 import job_pb2, node_pb2
 from quiesce_core.base.failpoints import ENVIRONMENT
 from scripts.harness.cluster import Cluster
@@ -147,7 +148,7 @@ class CrashHarness:
         """Return the jobs, the latest first; none where no coordinator answers."""
         with self.cluster.backups(timeout_s=5) as backups:
             try:
-                return backups.list()
+                return to_protos(backups.list())
             except QuiesceError:
                 return []
 
@@ -187,7 +188,7 @@ class CrashHarness:
         """Make a backup that nothing disturbs, and see it succeed."""
         try:
             with self.cluster.backups() as backups:
-                last = backups.create(node_id=node_id).wait()
+                last = backups.create(node_id=node_id).wait().proto
         except QuiesceError as error:
             raise InvariantViolated(f"the next backup failed: {error.message()}") from error
         if last.state != job_pb2.JOB_STATE_SUCCEEDED:

@@ -8,8 +8,6 @@ from pathlib import Path
 from quiesce import reasons
 from quiesce.client import Coordinator
 from quiesce.errors import QuiesceError, is_error
-from quiesce.v1 import policy_pb2
-from quiesce.v1.drill_pb2 import Assertion
 from quiesce_core.repository import open_repository
 from tests.robustness.deaths.harness import CrashHarness
 from tests.support.e2e.people import DATABASE
@@ -59,15 +57,10 @@ class MaintenanceCrashes:
         return field.expect(self._drills, DRILL_S, "the next drill")
 
     def _make_policy(self) -> None:
-        spec = policy_pb2.PolicySpec(
-            name=POLICY,
-            schedule=policy_pb2.Schedule(cron="0 0 1 1 *"),
-            retention=policy_pb2.RetentionRules(keep_last=KEPT),
-        )
         self._field.expect(self._field.answers, 30, "a coordinator answers")
         with Coordinator(self._field.cluster.coordinator_address) as coordinator:
             try:
-                coordinator.policies.create(spec)
+                coordinator.policies.create(POLICY, cron="0 0 1 1 *", keep_last=KEPT)
             except QuiesceError as error:
                 if not is_error(error, reasons.policy_exists):
                     raise
@@ -95,7 +88,7 @@ class MaintenanceCrashes:
 
     def _drill(self) -> None:
         with Coordinator(self._field.cluster.coordinator_address) as coordinator:
-            assertion = Assertion(database=DATABASE, query="SELECT count(*) >= 0 FROM V")
+            assertion = (DATABASE, "SELECT count(*) >= 0 FROM V")
             coordinator.drills.run(assertions=[assertion]).wait()
 
     def _drills(self) -> bool:

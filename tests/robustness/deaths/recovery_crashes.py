@@ -16,6 +16,7 @@ from quiesce.client.coordinator.blocking import Recoveries
 from quiesce.errors import CoordinatorNotLeader, QuiesceError, Scope
 from quiesce.limits import BATCH_OPERATIONS
 from quiesce.records import create, delete
+from quiesce.rpc.conversion import to_protos
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING
 from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from tests.robustness.deaths.harness import JOB_ENDS_S, REACHED_S, CrashHarness, InvariantViolated, held_at
@@ -108,7 +109,7 @@ class RecoveryCrashes:
         database = client.database(DATABASE)
         database.command("UPDATE Person SET name = 'wrong' WHERE number < ?", [_UPDATED_PEOPLE])
         with Coordinator(self._field.cluster.coordinator_address) as coordinator:
-            statement_id = coordinator.snapshot_records.get_history(DATABASE).statements[0].id
+            statement_id = coordinator.snapshot_records.get_history(DATABASE).proto.statements[0].id
         database.command("UPDATE Person SET later = true WHERE number = 7")
         job = self._finish_part(client, failpoint, victim, {"statement": statement_id})
         if database.command("UPDATE Person REMOVE later WHERE later = true").count != 1:
@@ -173,8 +174,8 @@ class RecoveryCrashes:
         with self._connect() as recoveries:
             try:
                 if "statement" in options:
-                    return recoveries.undo(options["statement"]).wait()
-                return recoveries.run(self._snapshot_id, DATABASE, **options).wait()
+                    return recoveries.undo(options["statement"]).wait().proto
+                return recoveries.run(self._snapshot_id, DATABASE, **options).wait().proto
             except QuiesceError as error:
                 return error
 
@@ -218,7 +219,7 @@ class RecoveryCrashes:
             if not self._field.cluster.coordinators[1].running:
                 self._file.unlink(missing_ok=True)
             with contextlib.suppress(QuiesceError):
-                jobs[:] = [job for job in recoveries.list() if job.id not in known_ids]
+                jobs[:] = [job for job in to_protos(recoveries.list()) if job.id not in known_ids]
             return bool(jobs) and jobs[0].state != JOB_STATE_RUNNING
 
         with self._connect() as recoveries:

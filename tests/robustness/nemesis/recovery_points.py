@@ -17,11 +17,11 @@ from pathlib import Path
 
 from quiesce import AsyncClient
 from quiesce.client import Coordinator
+from quiesce.client.admin import to_status_protos
 from quiesce.errors import CoordinatorNotLeader, Unavailable
 from quiesce.records import Record
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS, clock_ms
-from quiesce.v1.backup_pb2 import DRAIN_NEVER
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.policy_pb2 import PolicySpec, Schedule
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
@@ -76,16 +76,16 @@ class RecoveryPointCheck:
             schedule=Schedule(every_ms=interval_ms, retry_pause_ms=1000),
             repository=ARCHIVE_REPOSITORY,
             continuous_ms=DAY_MS,
-            drain=DRAIN_NEVER,
+            drain="never",
             lease_ms=10_000,
         )
 
         def create_policy() -> bool:
             with (
-                Coordinator(COORDINATOR, timeout_s=60) as coordinator,
+                Coordinator(COORDINATOR, timeout=60) as coordinator,
                 contextlib.suppress(Unavailable, CoordinatorNotLeader),
             ):
-                return bool(coordinator.policies.create(spec))
+                return bool(coordinator.policies.create(spec).proto)
             return False
 
         await asyncio.to_thread(until, create_policy, _ARCHIVED_WITHIN_S, "the policy is created", every_s=0.5)
@@ -98,7 +98,11 @@ class RecoveryPointCheck:
         async with AsyncClient(self._world.addresses, timeout=_ARCHIVED_WITHIN_S) as client:
             # After this read, a node has applied all writes that will ever be applied.
             await client.raw.list_databases()
-            statuses = [status for _, status in await client.admin.statuses() if isinstance(status, NodeStatus)]
+            statuses = [
+                status
+                for _, status in to_status_protos(await client.admin.statuses())
+                if isinstance(status, NodeStatus)
+            ]
         await self._wait_for_window(max(ChangePosition.from_message(status.change_log.last) for status in statuses))
 
     async def turn_off(self) -> None:

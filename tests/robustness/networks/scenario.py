@@ -12,17 +12,18 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 from random import Random
 
 from quiesce import Client, reasons
 from quiesce.client import Coordinator
+from quiesce.client.admin import to_status_protos
 from quiesce.errors import QuiesceError, suppress_errors
 from quiesce.records.changes import ChangePosition
-from quiesce.text import DAY_MS, clock_ms
+from quiesce.text import clock_ms
 from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import NodeStatus
-from quiesce.v1.policy_pb2 import PolicySpec, Schedule
 from quiesce_core.base.store_timeouts import TEST_VARIABLE
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
@@ -140,11 +141,10 @@ class _Scenario:
         resources.callback(self._cluster.kill)
         self._cluster.start()
         self._client = resources.enter_context(self._cluster.client(timeout_s=60))
-        coordinator = Coordinator(self._cluster.coordinator_address, timeout_s=60, **self._cluster.credentials)
+        coordinator = Coordinator(self._cluster.coordinator_address, timeout=60, **self._cluster.credentials)
         self._coordinator = resources.enter_context(coordinator)
         self._application = Application(self._client, plan.seed)
-        schedule = Schedule(cron="0 0 1 1 *", retry_pause_ms=1_000)
-        self._coordinator.policies.create(PolicySpec(name=_POLICY, schedule=schedule, continuous_ms=DAY_MS))
+        self._coordinator.policies.create(_POLICY, cron="0 0 1 1 *", retry_pause=1, continuous=timedelta(days=1))
         # The scheduler would start it some seconds later.
         self._coordinator.policies.run(_POLICY)
         first_job = self._wait_for_policy_backup(previous_job_id="")
@@ -194,7 +194,11 @@ class _Scenario:
 
     def _wait_until_archived(self, log_index: int) -> None:
         def is_archived() -> bool:
-            statuses = [status for _, status in self._client.admin.statuses() if isinstance(status, NodeStatus)]
+            statuses = [
+                status
+                for _, status in to_status_protos(self._client.admin.statuses())
+                if isinstance(status, NodeStatus)
+            ]
             positions = [ChangePosition.from_message(status.change_log.archived) for status in statuses]
             return any(position.log_index > log_index for position in positions)
 
@@ -207,7 +211,7 @@ class _Scenario:
         # The job has the error, and the nodes that it blames.
         with suppress(QuiesceError):
             backup.wait(PATIENCE * _OPERATION_TIMEOUT_S)
-        self._snapshot_ids.append(self._check_backup(self._coordinator.backups.get(backup.id)))
+        self._snapshot_ids.append(self._check_backup(self._coordinator.backups.get(backup.id).proto))
 
     def _check_backup(self, job: Job) -> str:
         """Return the snapshot of a backup that has ended."""
@@ -225,7 +229,7 @@ class _Scenario:
             if job_id in ("", previous_job_id):
                 return None
             with suppress_errors(reasons.unknown_job):
-                job = self._coordinator.backups.get(job_id)
+                job = self._coordinator.backups.get(job_id).proto
                 return None if job.state == JOB_STATE_RUNNING else job
             return None
 
@@ -239,7 +243,7 @@ class _Scenario:
         previous_job_id = policies.get(_POLICY).job_id
         policies.run(_POLICY)
         snapshot_id = self._wait_for_policy_backup(previous_job_id).snapshot_id
-        policies.update(_POLICY, PolicySpec(copy_to=[_COPY]), ["copy_to"])
+        policies.update(_POLICY, copy_to=[_COPY])
         copy = self._open_directly(_COPY)
 
         def is_copied() -> bool:

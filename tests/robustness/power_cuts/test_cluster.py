@@ -14,6 +14,7 @@ from quiesce import RID
 from quiesce.errors import QuiesceError
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
+from quiesce.rpc.conversion import to_protos
 from quiesce.v1.job_pb2 import JOB_STATE_RUNNING
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.repository import RecoveryPoint, open_repository
@@ -44,7 +45,9 @@ class Site:
 
     def back_up(self) -> None:
         with self.cluster.backups() as backups:
-            until(lambda: all(job.state != JOB_STATE_RUNNING for job in backups.list()), 60, "earlier jobs end")
+            until(
+                lambda: all(job.state != JOB_STATE_RUNNING for job in to_protos(backups.list())), 60, "earlier jobs end"
+            )
             self.snapshot_ids.append(backups.create().wait().snapshot_id)
 
     def wait_for_archive(self) -> None:

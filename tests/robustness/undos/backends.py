@@ -240,7 +240,7 @@ class RealProcesses:
 
     def read_times(self) -> dict[int, tuple[int, int]]:
         with Coordinator(self._cluster.coordinator_address) as coordinator:
-            lines = coordinator.snapshot_records.get_history(self._database, limit=1_000).statements
+            lines = coordinator.snapshot_records.get_history(self._database, limit=1_000).proto.statements
         return {line.id: (line.first_ms, line.last_ms) for line in lines}
 
     def check_database(self) -> None:

@@ -20,6 +20,7 @@ from coordinator.state.jobs import is_running
 from quiesce import errors, reasons
 from quiesce.errors import ErrorKind
 from quiesce.records import RID
+from quiesce.rpc.conversion import to_model
 from quiesce.v1 import node_pb2
 from quiesce.v1.backup_pb2 import PUBLICATION_IN_DOUBT, CreateBackupRequest
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY, Replication
@@ -301,14 +302,17 @@ class Coordinator:
         down = 2 if self.world.has_trouble(1 / 4) else 0
         return await self.world.call(
             lambda: [
-                (Member(node_id=node), errors.Unavailable() if node == down else self._build_status(node))
+                (
+                    to_model(Member(node_id=node)),
+                    errors.Unavailable() if node == down else to_model(self._build_status(node)),
+                )
                 for node in NODES
             ]
         )
 
     async def status(self, node_id: int, **_: object) -> Any:
         self._observe_step()
-        return await self.world.call(lambda: self._build_status(node_id))
+        return await self.world.call(lambda: to_model(self._build_status(node_id)))
 
     async def get_client_latency(self, *_: object, **__: object) -> GetClientLatencyResponse:
         # A measurement is no progress of the backup.
@@ -322,7 +326,8 @@ class Coordinator:
 
         return await self.world.call(transfer)
 
-    async def acquire_lease(self, node_id: int, owner: str, _reason: str, ttl_ms: int, **options: bool) -> Any:
+    async def acquire_lease(self, node_id: int, owner: str, _reason: str, ttl: float, **options: bool) -> Any:
+        ttl_ms = round(ttl * 1000)
         world = self.world
 
         def grant() -> ReplicaLease:
@@ -347,7 +352,8 @@ class Coordinator:
             raise errors.LeaseLost(epoch=epoch)
         return lease
 
-    async def renew_lease(self, epoch: int, ttl_ms: int, *, keep_serving: bool) -> None:
+    async def renew_lease(self, epoch: int, ttl: float, *, keep_serving: bool) -> None:
+        ttl_ms = round(ttl * 1000)
         world, follows_upload = self.world, epoch in self.uploaded and self._observe_step() == "fence"
 
         def renew() -> None:

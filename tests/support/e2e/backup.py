@@ -13,7 +13,8 @@ from quiesce.client.blocking import run_coroutine
 from quiesce.client.connections import ConnectionPool
 from quiesce.errors import QuiesceError
 from quiesce.rpc import methods_pb2 as rpc
-from quiesce.v1 import backup_pb2, job_pb2, node_pb2
+from quiesce.rpc.conversion import to_protos
+from quiesce.v1 import job_pb2, node_pb2
 from quiesce.v1.job_pb2 import JobProgress
 from quiesce_core.schema.system import SYSTEM
 from scripts.harness.cluster import RunningCluster
@@ -42,7 +43,7 @@ class Backup(threading.Thread):
         with self.cluster.backups() as backups:
             try:
                 for update in backups.create(**self.wanted).watch():
-                    self.seen.append(update)
+                    self.seen.append(update.proto)
             except QuiesceError as error:
                 self.error = error
 
@@ -64,7 +65,7 @@ class Backup(threading.Thread):
     def fetch_job(self) -> job_pb2.Job:
         """Ask the coordinator for the whole current state of the job."""
         with self.cluster.backups() as backups:
-            return backups.get(self.job.id)
+            return backups.get(self.job.id).proto
 
     def recorded(self) -> job_pb2.Job:
         """Wait until it uploads, and the cluster has stored that."""
@@ -115,7 +116,7 @@ def wait_until_drainable(cluster: RunningCluster) -> None:
 
     def would_drain() -> bool:
         with contextlib.suppress(QuiesceError):
-            return bool(backups.preview(drain=backup_pb2.DRAIN_ALWAYS))
+            return bool(to_protos(backups.preview(drain="always")))
         return False
 
     with cluster.backups() as backups:

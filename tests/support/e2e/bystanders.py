@@ -15,7 +15,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 from quiesce import Client, create
-from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_DEVELOPER, Role
 from scripts.harness.cli import quiesce, user_environment
 from scripts.harness.cluster import Cluster
 from scripts.harness.waiting import until
@@ -34,13 +33,13 @@ class Bystanders:
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.user_token = self.create_user("bystander", [ROLE_DEVELOPER], database=DATABASE)
-        self.admin_token = self.create_user("bystanders-admin", [ROLE_ADMIN])
+        self.user_token = self.create_user("bystander", ["developer"], database=DATABASE)
+        self.admin_token = self.create_user("bystanders-admin", ["admin"])
         with cluster.client() as client:
             client.database(DATABASE).create_class("Visit")
         self._rounds = 0
 
-    def create_user(self, name: str, roles: Sequence[Role.ValueType], *, database: str = "") -> str:
+    def create_user(self, name: str, roles: Sequence[str], *, database: str = "") -> str:
         """Create a user, for example an attacker, and return its token. It is limited to the new `database`."""
         with self.cluster.client() as client:
             if database:

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import io
 import json
+from collections.abc import Iterator
 from typing import Any
 
 import click
 import pytest
+from google.protobuf.message import Message
 
+from quiesce import models
+from quiesce.rpc.conversion import to_model
 from quiesce.text import clock_ms
 from quiesce.v1.job_pb2 import Job, JobState
 from quiesce.v1.node_pb2 import CheckpointPosition
@@ -48,7 +52,16 @@ class StubClient:
 
     def __getattr__(self, name: str) -> Any:
         answer = self._answers[name]
-        return answer if isinstance(answer, StubClient) else lambda *_, **__: answer
+        return answer if isinstance(answer, StubClient) else lambda *_, **__: to_client_result(answer)
+
+
+def to_client_result(answer: Any) -> Any:
+    """Replace the messages in an answer by their models, as the real client does."""
+    if isinstance(answer, Iterator):
+        return map(to_client_result, answer)
+    if isinstance(answer, list | tuple):
+        return type(answer)(map(to_client_result, answer))
+    return to_model(answer) if isinstance(answer, Message) and hasattr(models, type(answer).__name__) else answer
 
 
 def make_snapshot_summary(number: int, cluster: str = "a") -> SnapshotSummary:

@@ -16,7 +16,7 @@ ADDRESS, INITIAL_ADDRESSES = os.environ["QUIESCE_NODE_ADVERTISE"], os.environ["Q
 def check_salvage_needed(client: Client) -> None:
     """Exit unless the quorum is lost, and this node is the best survivor. Raises QuiesceError."""
     cluster_id = client.admin.status(ADDRESS).cluster_id
-    answers = client.admin.statuses(timeout_s=5)
+    answers = client.admin.statuses(timeout=5)
     statuses = [status for _, status in answers if not isinstance(status, QuiesceError)]
     survivors = [status for status in statuses if status.cluster_id == cluster_id]
     voter_ids = {member.node_id for member, _ in answers if not member.learner}

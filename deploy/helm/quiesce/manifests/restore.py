@@ -21,7 +21,7 @@ REMEDY = "See docs/guide/kubernetes.md#if-the-restore-fails"
 
 def fetch_waiting_states(client: Client) -> dict[str, bool]:
     """Return for each node whether it waits for a restore. Raises Unavailable if a node does not answer."""
-    statuses = {address: client.admin.status(address) for address in ADDRESSES}
+    statuses = {address: client.admin.status(address).proto for address in ADDRESSES}
     return {address: status.serving == SERVING_STATE_AWAITING_RESTORE for address, status in statuses.items()}
 
 
@@ -30,7 +30,7 @@ def needs_restore(client: Client) -> bool:
     if any(fetch_waiting_states(client).values()):
         # If other nodes have data, the command finishes their restore, or refuses to change anything.
         return True
-    if not Lineage.from_member_list(client.admin.members()).ancestors:
+    if not Lineage.from_member_list(client.admin.members().proto).ancestors:
         sys.exit(f"The volumes have the data of a cluster that was never restored. Nothing was changed. {REMEDY}")
     return False
 

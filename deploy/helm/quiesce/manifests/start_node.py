@@ -13,7 +13,7 @@ from pathlib import Path
 
 from nodes.data_directory import DataDirectory
 from quiesce import Client, QuiesceError
-from quiesce.v1.node_pb2 import NodeStatus
+from quiesce.models import NodeStatus
 from quiesce_core.base.durable_files import sync_directory
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 
@@ -75,7 +75,7 @@ def fetch_statuses() -> list[NodeStatus]:
     # Unusable credentials must end the start, because they do not say that there is no cluster.
     with Client(INITIAL_ADDRESSES, timeout=5, **get_daemon_credentials()) as client:
         try:
-            statuses = client.admin.statuses(timeout_s=5)
+            statuses = client.admin.statuses(timeout=5)
         except QuiesceError:
             return []
     return [status for _, status in statuses if not isinstance(status, QuiesceError)]

@@ -26,7 +26,7 @@ def parse_version(text: str) -> list[int]:
 def is_outdated(client: Client, address: str) -> bool:
     """Return whether a node answers, and has an older version than this pod."""
     try:
-        return parse_version(client.admin.status(address, timeout_s=2).version) < parse_version(__version__)
+        return parse_version(client.admin.status(address, timeout=2).version) < parse_version(__version__)
     except QuiesceError:
         return False
 

@@ -11,6 +11,7 @@ import click
 from quiesce import reasons
 from quiesce.audit import hash_entry
 from quiesce.client import Client
+from quiesce.rpc.conversion import to_datetime, to_protos
 from quiesce.text import clock_ms, format_amount, format_time, parse_duration_ms
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce_tools.cli.clients import connect_cluster
@@ -69,7 +70,7 @@ def show_audit_log(
         return
     entries = [
         entry
-        for entry in client.audit.list_entries(since_ms=since)
+        for entry in to_protos(client.audit.list_entries(since=to_datetime(since)))
         if user in ("", entry.user) and call.lower() in entry.call.lower() and _is_about(entry, about)
     ]
     columns: list[Column[AuditEntry]] = [
@@ -93,7 +94,8 @@ def _add_hash(entry: AuditEntry) -> dict[str, Any]:
 
 
 def _verify_audit_log(output: Output, client: Client, expected_hash: str) -> None:
-    entries, unverified_nodes = client.audit.verify()
+    verified, unverified_nodes = client.audit.verify()
+    entries = to_protos(verified)
     if expected_hash and expected_hash.lower() not in {hash_entry(entry).hex() for entry in entries}:
         raise reasons.audit_log_changed(
             detail=f"no entry has the hash {expected_hash}, unless the entry was too old and deleted"

@@ -7,6 +7,7 @@ import click
 from quiesce import reasons
 from quiesce.client import Client
 from quiesce.errors import NotAllowed
+from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms, format_time
 from quiesce.v1.access_pb2 import TokenInfo, User
 from quiesce_tools.cli.clients import connect_cluster
@@ -74,7 +75,11 @@ def create_token(output: Output, name: str, description: str, ttl_ms: int, clust
     The token has the rights of USER, so run `quiesce users create` first.
     The program presents it in the environment variable QUIESCE_TOKEN, and trusts the certificate in QUIESCE_CA.
     """
-    created = connect_cluster(cluster).users.create_token(name, description=description, ttl_ms=ttl_ms)
+    created = (
+        connect_cluster(cluster)
+        .users.create_token(name, description=description, ttl=ttl_ms / 1000 if ttl_ms else None)
+        .proto
+    )
     output.print_result(created, created.token)
 
 
@@ -124,9 +129,9 @@ def _fetch_users(client: Client, user_name: str) -> list[User]:
         NotAllowed: the caller asks for another user, and lacks the right.
     """
     try:
-        users = client.users.list()
+        users = to_protos(client.users.list())
     except NotAllowed:
-        users = [client.users.who_am_i()]
+        users = [client.users.who_am_i().proto]
         if user_name not in ("", users[0].name):
             raise
     selected_users = [user for user in users if user_name in ("", user.name)]

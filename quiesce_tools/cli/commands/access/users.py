@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TextIO, cast
+from typing import TextIO
 
 import click
 import msgspec
@@ -11,6 +11,7 @@ from quiesce import reasons
 from quiesce.client import Client
 from quiesce.contexts import ClusterContext, find_context_by_address, read_contexts
 from quiesce.errors import NotAuthenticated, suppress_errors
+from quiesce.rpc.conversion import to_protos
 from quiesce.text import format_time
 from quiesce.v1.access_pb2 import Role, TokenInfo, User
 from quiesce_tools.cli.clients import connect_cluster
@@ -27,7 +28,7 @@ from quiesce_tools.cli.options import (
 )
 from quiesce_tools.cli.output import Column, Output, pass_output
 from quiesce_tools.context_file import write_contexts
-from quiesce_tools.json_forms import parse_enum_value, to_json
+from quiesce_tools.json_forms import to_json
 
 _ROLES = [name.removeprefix("ROLE_").lower() for name, _ in Role.items() if name != "ROLE_UNSPECIFIED"]
 
@@ -76,7 +77,7 @@ def list_users(output: Output, cluster: str) -> None:
 
     $ quiesce users list
     """
-    users = connect_cluster(cluster).users.list()
+    users = to_protos(connect_cluster(cluster).users.list())
     columns: list[Column[User]] = [
         Column("name"),
         Column("roles", lambda user: ", ".join(to_json(user)["roles"])),
@@ -108,10 +109,6 @@ def _add_grant_options(function: Decorated) -> Decorated:
     return role(database(function))
 
 
-def _parse_roles(roles: tuple[str, ...]) -> list[Role.ValueType]:
-    return [cast("Role.ValueType", parse_enum_value(Role.DESCRIPTOR, role)) for role in roles]
-
-
 @users_group.command("create", cls=MutatingCommand)
 @click.argument("name")
 @_add_grant_options
@@ -136,7 +133,7 @@ def create_user(
     """
     password = "" if no_password else read_password(password_file, f"Password of {name}", confirm=True)
     client = connect_cluster(cluster, _PASSWORD_TIMEOUT_S)
-    user = client.users.create(name, password=password, roles=_parse_roles(roles), databases=databases)
+    user = client.users.create(name, password=password, roles=roles, databases=databases).proto
     hint = "" if roles else f" The user has no rights yet. To let it read: quiesce users update {name} --role reader"
     output.print_result(user, f"User `{name}` created.{hint}")
 
@@ -167,11 +164,15 @@ def update_user(
         raise click.UsageError("--database and --all-databases contradict each other.")
     if not roles and not databases and not all_databases and locked is None:
         raise click.UsageError("Nothing to change. See --help for the options.")
-    user = connect_cluster(cluster).users.update(
-        name,
-        roles=_parse_roles(roles) if roles else None,
-        databases=databases if databases or all_databases else None,
-        locked=locked,
+    user = (
+        connect_cluster(cluster)
+        .users.update(
+            name,
+            roles=roles or None,
+            databases=databases if databases or all_databases else None,
+            locked=locked,
+        )
+        .proto
     )
     output.print_result(user, f"User `{name}` changed.")
 
@@ -226,7 +227,7 @@ def login(output: Output, user: str | None, password_file: TextIO | None, cluste
     """
     user = user or output.prompt_user_name()
     name, _ = _find_tls_context(cluster)
-    token = connect_cluster(cluster, _PASSWORD_TIMEOUT_S).users.log_in(user, read_password(password_file))
+    token = connect_cluster(cluster, _PASSWORD_TIMEOUT_S).users.log_in(user, read_password(password_file)).proto
     with Client(
         cluster, timeout=TIMEOUT_S, follow_primary=False, **find_credentials(cluster) | {"token": token.token}
     ) as client:

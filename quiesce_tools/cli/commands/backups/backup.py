@@ -8,11 +8,13 @@ from contextlib import ExitStack
 import click
 
 from quiesce import reasons
+from quiesce.client.coordinator.backups import DrainMode
 from quiesce.client.coordinator.blocking import Backups
 from quiesce.client.coordinator.recoveries import RECOVERY_ID_PREFIX
 from quiesce.errors import Unavailable
+from quiesce.rpc.conversion import stream_protos, to_protos
 from quiesce.text import format_size
-from quiesce.v1.backup_pb2 import BackupCandidate, Drain
+from quiesce.v1.backup_pb2 import BackupCandidate
 from quiesce.v1.job_pb2 import Job, JobProgress, JobState
 from quiesce_tools.cli.clients import connect_coordinator
 from quiesce_tools.cli.commands.backups.recover import follow_recovery, format_recovery
@@ -87,7 +89,7 @@ def run_backup(
     databases: tuple[str, ...],
     lease_ms: int | None,
     rate_limit: int | None,
-    drain: str,
+    drain: DrainMode,
     full: bool,
     create_repository: bool,
     dry_run: bool,
@@ -102,33 +104,30 @@ def run_backup(
     node is down or the cluster has only one, the backup reads a serving replica at low priority. The backup continues
     after Ctrl-C. `quiesce jobs` shows it. To see its steps, add `--output wide`.
     """
-    drain_mode = Drain.Value(f"DRAIN_{drain.upper()}")
     backups = connect_coordinator(coordinator).backups
     if dry_run:
-        preview_backup(output, backups, databases, node_id or 0, drain_mode)
+        preview_backup(output, backups, databases, node_id or 0, drain)
         return
     backup = backups.create(
         repository=repository or "",
         databases=databases,
         node_id=node_id or 0,
-        lease_ms=lease_ms or 0,
+        lease=lease_ms / 1000 if lease_ms else None,
         rate_limit=rate_limit or 0,
-        drain=drain_mode,
+        drain=drain,
         create_repository=create_repository,
         full=full,
     )
     if detach:
-        job = next(backup.watch()).job
+        job = next(stream_protos(backup.watch())).job
         output.print_result(job, f"Backup {job.id} is running. Follow it with: quiesce jobs show --watch {job.id}")
         return
-    follow_backup(output, coordinator, backup.watch())
+    follow_backup(output, coordinator, stream_protos(backup.watch()))
 
 
-def preview_backup(
-    output: Output, backups: Backups, databases: Sequence[str], node_id: int, drain: Drain.ValueType
-) -> None:
+def preview_backup(output: Output, backups: Backups, databases: Sequence[str], node_id: int, drain: DrainMode) -> None:
     """Show which replica a backup would read now, whether it would drain that replica, and why."""
-    candidates = backups.preview(databases=databases, node_id=node_id, drain=drain)
+    candidates = to_protos(backups.preview(databases=databases, node_id=node_id, drain=drain))
     selected = candidates[0]
 
     def format_choice(candidate: BackupCandidate) -> str:
@@ -155,7 +154,7 @@ def follow_backup(output: Output, coordinator: str, responses: Iterator[JobProgr
             f"Warning: the base or a page stamp was wrong, so all records were read again: {job.backup.reread_reason}. "
             "This snapshot is right. See docs/how-backups-work.md."
         )
-    details = connect_coordinator(coordinator).snapshots.get(job.snapshot_id, repository=job.repository)
+    details = connect_coordinator(coordinator).snapshots.get(job.snapshot_id, repository=job.repository).proto
     properties = build_snapshot_properties(details.summary)
     if not detailed:
         properties = {name: properties[name] for name in _BRIEF_PROPERTIES}
@@ -221,7 +220,7 @@ def list_jobs(output: Output, limit: int, coordinator: str) -> None:
     $ quiesce jobs list --limit 5
     """
     client = connect_coordinator(coordinator, TIMEOUT_S)
-    jobs = [*client.backups.list(limit=limit), *client.recoveries.list(limit=limit)]
+    jobs = [*to_protos(client.backups.list(limit=limit)), *to_protos(client.recoveries.list(limit=limit))]
     columns: list[Column[Job]] = [
         Column("id"),
         Column("state", _describe_state),
@@ -264,17 +263,17 @@ def show_job(output: Output, job_id: str, watch: bool, coordinator: str) -> None
     if job_id.startswith(RECOVERY_ID_PREFIX):
         recoveries = connect_coordinator(coordinator).recoveries
         if watch:
-            follow_recovery(output, recoveries.watch(job_id))
+            follow_recovery(output, stream_protos(recoveries.watch(job_id)))
             return
-        recovery = recoveries.get(job_id)
+        recovery = recoveries.get(job_id).proto
         output.print_result(recovery, format_recovery(recovery))
         return
     backups = connect_coordinator(coordinator, TIMEOUT_S).backups
     job_id = _resolve_job_id(backups, job_id)
     if watch:
-        follow_backup(output, coordinator, backups.watch(job_id), detailed=True)
+        follow_backup(output, coordinator, stream_protos(backups.watch(job_id)), detailed=True)
         return
-    job = backups.get(job_id)
+    job = backups.get(job_id).proto
     output.print_result(job, format_job(job))
 
 
@@ -288,9 +287,9 @@ def cancel_job(output: Output, job_id: str, coordinator: str) -> None:
     $ quiesce jobs cancel job-20261218T183000Z-3fa9c1
     """
     if job_id.startswith(RECOVERY_ID_PREFIX):
-        recovery = connect_coordinator(coordinator).recoveries.cancel(job_id)
+        recovery = connect_coordinator(coordinator).recoveries.cancel(job_id).proto
         text = recovery.error.message or f"Recovery {recovery.id} had succeeded already."
         output.print_result(recovery, text)
         return
-    job = connect_coordinator(coordinator).backups.cancel(job_id)
+    job = connect_coordinator(coordinator).backups.cancel(job_id).proto
     output.print_result(job, f"Backup {job.id}: {format_enum(job, 'state')}.")

@@ -8,8 +8,8 @@ from contextlib import ExitStack
 import click
 
 from quiesce.records.recovery_target import format_point
+from quiesce.rpc.conversion import stream_protos, to_protos
 from quiesce.text import format_duration, format_size, format_time
-from quiesce.v1.drill_pb2 import Assertion
 from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_SUCCEEDED, Job, JobProgress
 from quiesce_core.snapshot.manifest import LATEST
 from quiesce_tools.cli.clients import connect_coordinator
@@ -66,7 +66,7 @@ def run_drill(
     snapshot_id: str,
     policy: str,
     repository: str | None,
-    assertions: tuple[Assertion, ...],
+    assertions: tuple[tuple[str, str], ...],
     source_cluster: str,
     coordinator: str,
 ) -> None:
@@ -87,7 +87,7 @@ def run_drill(
         resolved_id = route.resolve_id(snapshot_id or LATEST)
     drills = connect_coordinator(coordinator, TIMEOUT_S).drills
     drill = drills.run(resolved_id, repository=repository or "", policy=policy, assertions=assertions)
-    job = _show_drill_progress(output, drill.watch())
+    job = _show_drill_progress(output, stream_protos(drill.watch()))
     output.print_result(job, _format_drill_report(job))
 
 
@@ -129,7 +129,7 @@ def list_drills(output: Output, limit: int, coordinator: str) -> None:
 
     $ quiesce drills list --limit 5
     """
-    reports = connect_coordinator(coordinator, TIMEOUT_S).drills.list(limit=limit)
+    reports = to_protos(connect_coordinator(coordinator, TIMEOUT_S).drills.list(limit=limit))
     columns: list[Column[Job]] = [
         Column("snapshot", "snapshot_id"),
         Column("outcome", format_outcome),

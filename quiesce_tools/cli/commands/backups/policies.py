@@ -6,7 +6,7 @@ import re
 import time
 from collections.abc import Callable, Sequence
 from datetime import tzinfo
-from functools import partial, reduce
+from functools import partial
 from typing import Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -14,7 +14,9 @@ import click
 
 from quiesce import reasons
 from quiesce.client.coordinator.blocking import Backups, Policies
+from quiesce.client.coordinator.policies import build_policy_spec
 from quiesce.errors import QuiesceError, suppress_errors
+from quiesce.rpc.conversion import stream_protos, to_protos
 from quiesce.text import (
     escape_to_single_line,
     format_age,
@@ -24,7 +26,6 @@ from quiesce.text import (
     parse_duration_ms,
 )
 from quiesce.v1 import policy_pb2
-from quiesce.v1.drill_pb2 import Assertion
 from quiesce.v1.policy_pb2 import Policy, RetentionRules
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_tools.cli.clients import connect_coordinator
@@ -35,7 +36,6 @@ from quiesce_tools.cli.options import (
     COUNT,
     DRAIN_HELP,
     DRAIN_MODES,
-    DURATION,
     LEASE_HELP,
     LONG_TIMEOUT_S,
     NAMED_REPOSITORY,
@@ -48,7 +48,6 @@ from quiesce_tools.cli.options import (
     coordinator_option,
 )
 from quiesce_tools.cli.output import Column, Output, pass_output
-from quiesce_tools.json_forms import parse_enum_value
 from quiesce_tools.schedule_text import format_schedule
 
 _POLL_INTERVAL_S = 0.2
@@ -101,7 +100,7 @@ def format_retention_rules(rules: RetentionRules) -> str:
     return ", ".join(parts) or "everything"
 
 
-def _parse_assertion(text: str) -> Assertion:
+def _parse_assertion(text: str) -> tuple[str, str]:
     # The SQL engine takes long to import.
     from quiesce.sql.parsing.parser import parse_statement
     from quiesce.sql.syntax import Select
@@ -115,7 +114,7 @@ def _parse_assertion(text: str) -> Assertion:
         raise ValueError(error.message()) from None
     if not isinstance(statement, Select):
         raise ValueError("an assertion is a SELECT")  # noqa: TRY004  click reports a ValueError
-    return Assertion(database=database, query=query.strip())
+    return database, query.strip()
 
 
 assert_option = click.option(
@@ -127,99 +126,83 @@ assert_option = click.option(
 )
 
 
-def _spec_option(flag: str, path: str, value_type: Any, help_text: str, **settings: Any) -> Callable[[Any], Any]:
-    """Return an option that sets the field of `PolicySpec` with this path. The coordinator knows its default."""
-    # Click needs an identifier as the name of a parameter.
-    return click.option(flag, path.replace(".", "__"), type=value_type, help=help_text, **settings)
+def _spec_option(flag: str, value_type: Any, help_text: str, **settings: Any) -> Callable[[Any], Any]:
+    """Return the option for the keyword of `PolicySettings` with the same name. The coordinator knows its default."""
+    return click.option(flag, type=value_type, help=help_text, **settings)
 
 
+_SECONDS = ParsedValue("duration", lambda text: parse_duration_ms(text) / 1000)
 _advanced_option = partial(_spec_option, cls=AdvancedOption)
 _names_option = partial(_spec_option, multiple=True, metavar="NAME")
 _cron_option = partial(_spec_option, metavar="EXPRESSION")
 
 _SPEC_OPTIONS = (
-    _cron_option("--cron", "schedule.cron", str, "Schedule, such as '30 2 * * *' or @daily."),
-    _spec_option("--every", "schedule.every_ms", DURATION, "Run at this interval. The minimum is 1m."),
-    _spec_option("--zone", "schedule.zone", str, "Time zone, such as Europe/Berlin.  [default: UTC]", metavar="ZONE"),
-    _advanced_option(
-        "--jitter", "schedule.jitter_ms", DURATION, "Spread policies with the same schedule over this time."
-    ),
+    _cron_option("--cron", str, "Schedule, such as '30 2 * * *' or @daily."),
+    _spec_option("--every", _SECONDS, "Run at this interval. The minimum is 1m."),
+    _spec_option("--zone", str, "Time zone, such as Europe/Berlin.  [default: UTC]", metavar="ZONE"),
+    _advanced_option("--jitter", _SECONDS, "Spread policies with the same schedule over this time."),
     _advanced_option(
         "--overlap",
-        "schedule.overlap",
         click.Choice(["skip", "wait", "cancel"]),
         "If the previous run has not ended: skip the new run, wait, or cancel the previous run.  [default: skip]",
     ),
     _advanced_option(
         "--missed",
-        "schedule.missed",
         click.Choice(["run-once", "skip"]),
         "If no coordinator was running: start one run for all missed ones, or none.  [default: run-once]",
     ),
-    _advanced_option("--retries", "schedule.retries", COUNT, "Maximum retries of a run.  [default: 3]"),
+    _advanced_option("--retries", COUNT, "Maximum retries of a run.  [default: 3]"),
     _advanced_option(
         "--retry-pause",
-        "schedule.retry_pause_ms",
-        DURATION,
+        _SECONDS,
         "Pause before the first retry. It doubles each time.  [default: 1m]",
     ),
-    _names_option(
-        "--database", "databases", str, "Back up only this database. Repeatable.", shell_complete=complete_databases
-    ),
-    _spec_option("--repository", "repository", NAMED_REPOSITORY, "Repository, if not the default one.", metavar="NAME"),
-    _names_option("--copy-to", "copy_to", NAMED_REPOSITORY, "Copy the snapshots to this one, too. Repeatable."),
-    _spec_option("--continuous", "continuous_ms", DURATION, "Keep each second of this period restorable."),
-    _spec_option("--rate-limit", "rate_limit", SIZE, "Maximum bytes read per second, for example 50M."),
-    _advanced_option("--lease", "lease_ms", DURATION, LEASE_HELP),
-    _advanced_option("--drain", "drain", click.Choice(DRAIN_MODES), f"{DRAIN_HELP}  [default: auto]"),
-    _cron_option("--drill-cron", "drill.schedule.cron", str, "Schedule of test restores (`quiesce drills`)."),
-    _spec_option("--drill-every", "drill.schedule.every_ms", DURATION, "Their interval, instead of --drill-cron."),
+    _names_option("--database", str, "Back up only this database. Repeatable.", shell_complete=complete_databases),
+    _spec_option("--repository", NAMED_REPOSITORY, "Repository, if not the default one.", metavar="NAME"),
+    _names_option("--copy-to", NAMED_REPOSITORY, "Copy the snapshots to this one, too. Repeatable."),
+    _spec_option("--continuous", _SECONDS, "Keep each second of this period restorable."),
+    _spec_option("--rate-limit", SIZE, "Maximum bytes read per second, for example 50M."),
+    _advanced_option("--lease", _SECONDS, LEASE_HELP),
+    _advanced_option("--drain", click.Choice(DRAIN_MODES), f"{DRAIN_HELP}  [default: auto]"),
+    _cron_option("--drill-cron", str, "Schedule of test restores (`quiesce drills`)."),
+    _spec_option("--drill-every", _SECONDS, "Their interval, instead of --drill-cron."),
     assert_option,
-    _spec_option("--keep-last", "retention.keep_last", COUNT, "Keep this many of the newest snapshots."),
+    _spec_option("--keep-last", COUNT, "Keep this many of the newest snapshots."),
     # Only one of the periods is listed, because the help must fit a screen.
     _spec_option(
         "--keep-daily",
-        "retention.daily",
         COUNT,
         "Keep the last snapshot of each of this many days. Also --keep-hourly, -weekly, -monthly and -yearly.",
     ),
-    _advanced_option("--keep-hourly", "retention.hourly", COUNT, "The same for hours."),
-    _advanced_option("--keep-weekly", "retention.weekly", COUNT, "The same for weeks."),
-    _advanced_option("--keep-monthly", "retention.monthly", COUNT, "The same for months."),
-    _advanced_option("--keep-yearly", "retention.yearly", COUNT, "The same for years."),
+    _advanced_option("--keep-hourly", COUNT, "The same for hours."),
+    _advanced_option("--keep-weekly", COUNT, "The same for weeks."),
+    _advanced_option("--keep-monthly", COUNT, "The same for months."),
+    _advanced_option("--keep-yearly", COUNT, "The same for years."),
     _spec_option(
         "--keep-within",
-        "retention.within_ms",
-        ParsedValue("duration", _parse_keep_within_ms),
+        ParsedValue("duration", lambda text: _parse_keep_within_ms(text) / 1000),
         "Keep all younger snapshots, for example 48h or 30d.",
     ),
-    _advanced_option("--keep-at-least", "retention.minimum", COUNT, "Keep at least this many snapshots.  [default: 1]"),
+    _advanced_option("--keep-at-least", COUNT, "Keep at least this many snapshots.  [default: 1]"),
 )
 
 
 def _add_spec_options(function: Decorated) -> Decorated:
-    """Add the options that `create` and `update` share. `_build_policy_spec` reads their values."""
+    """Add the options that `create` and `update` share. `_collect_settings` reads their values."""
     for option in reversed(_SPEC_OPTIONS):
         function = option(function)
     return function
 
 
-def _build_policy_spec(option_values: dict[str, Any]) -> tuple[policy_pb2.PolicySpec, list[str]]:
-    """Return the values of the given options, and the paths of their fields."""
-    values = {name.replace("__", "."): value for name, value in option_values.items() if value not in (None, ())}
-    for schedule, prefix in (("schedule", "--"), ("drill.schedule", "--drill-")):
-        if f"{schedule}.cron" in values and f"{schedule}.every_ms" in values:
-            raise click.UsageError(f"Give {prefix}cron or {prefix}every, not both.")
-    spec = policy_pb2.PolicySpec()
-    for path, value in values.items():
-        *parents, name = path.split(".")
-        message: Any = reduce(getattr, parents, spec)
-        field = message.DESCRIPTOR.fields_by_name[name]
-        if field.is_repeated:
-            getattr(message, name).extend(value)
-        else:
-            setattr(message, name, parse_enum_value(field.enum_type, value) if field.enum_type else value)
-    return spec, list(values)
+def _collect_settings(option_values: dict[str, Any]) -> dict[str, Any]:
+    """Return the keyword arguments of the client for the options that were given."""
+    settings = {name: value for name, value in option_values.items() if value not in (None, ())}
+    if "database" in settings:
+        settings["databases"] = settings.pop("database")
+    for prefix, flag_prefix in (("", "--"), ("drill_", "--drill-")):
+        if f"{prefix}cron" in settings and f"{prefix}every" in settings:
+            raise click.UsageError(f"Give {flag_prefix}cron or {flag_prefix}every, not both.")
+    return settings
 
 
 @policies_group.command("create", cls=MutatingCommand)
@@ -232,22 +215,21 @@ def create_policy(output: Output, /, name: str, coordinator: str, **option_value
 
     $ quiesce policies create nightly --cron "30 2 * * *" --keep-daily 30
     """
-    spec, _ = _build_policy_spec(option_values)
-    if spec.schedule.WhichOneof("timing") is None:
+    settings = _collect_settings(option_values)
+    if "cron" not in settings and "every" not in settings:
         raise click.UsageError("A policy needs a schedule, for example --every 1d or --cron '30 2 * * *'.")
-    check_retention_rules(spec.retention)
-    spec.name = name
-    policy = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies.create(spec)
-    _print_changed_policy(output, policy, "created", spec)
+    check_retention_rules(build_policy_spec(name, settings).retention)
+    policy = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies.create(name, **settings).proto
+    _print_changed_policy(output, policy, "created", settings)
 
 
-def _print_changed_policy(output: Output, policy: Policy, verb: str, changes: policy_pb2.PolicySpec) -> None:
+def _print_changed_policy(output: Output, policy: Policy, verb: str, changes: dict[str, Any]) -> None:
     for warning in policy.warnings:
         output.print_message(f"Warning: {warning}.")
     if policy.paused:
         outlook = f"It starts no runs until you resume it: quiesce policies update {policy.spec.name} --resume"
     else:
-        outlook = f"Next run: {_format_next_run(policy)}.{_CONTINUOUS_NOTE if changes.continuous_ms else ''}"
+        outlook = f"Next run: {_format_next_run(policy)}.{_CONTINUOUS_NOTE if changes.get('continuous') else ''}"
     output.print_result(policy, f'Policy "{policy.spec.name}" {verb}. {outlook}')
 
 
@@ -281,29 +263,31 @@ def update_policy(
 
     A --keep-… option with 0 removes that rule. --assert replaces all assertions.
     """
-    spec, paths = _build_policy_spec(option_values)
-    for flag, path in (
+    settings = _collect_settings(option_values)
+    for flag, keyword in (
         (all_databases, "databases"),
         (no_copies, "copy_to"),
-        (no_continuous, "continuous_ms"),
-        (no_drill, "drill"),
+        (no_continuous, "continuous"),
+        (no_drill, "drill_cron"),
+        (no_drill, "drill_every"),
         (no_assertions, "assertions"),
     ):
-        if flag and any(changed_path.split(".")[0] == path for changed_path in paths):
-            raise click.UsageError(f"Two options contradict each other about {path}.")
-        paths += [path] if flag else []
-    if not paths and pause is None:
+        if flag and keyword in settings:
+            raise click.UsageError(f"Two options contradict each other about {keyword}.")
+        if flag:
+            settings[keyword] = None
+    if not settings and pause is None:
         raise click.UsageError("Nothing to change. See --help for the options.")
-    if paths and pause is not None:
+    if settings and pause is not None:
         # They are two calls, so a failure could leave the command half done.
         raise click.UsageError("Give --pause or --resume in a command of its own, without other changes.")
     policies = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies
-    if paths:
-        _print_changed_policy(output, policies.update(name, spec, paths), "changed", spec)
+    if settings:
+        _print_changed_policy(output, policies.update(name, **settings).proto, "changed", settings)
     elif pause:
-        _print_changed_policy(output, policies.pause(name), "paused", spec)
+        _print_changed_policy(output, policies.pause(name).proto, "paused", settings)
     else:
-        _print_changed_policy(output, policies.resume(name), "resumed", spec)
+        _print_changed_policy(output, policies.resume(name).proto, "resumed", settings)
 
 
 @policies_group.command(name="list")
@@ -314,7 +298,7 @@ def list_policies(output: Output, coordinator: str) -> None:
 
     $ quiesce policies list
     """
-    policy_list = connect_coordinator(coordinator, TIMEOUT_S).policies.list()
+    policy_list = to_protos(connect_coordinator(coordinator, TIMEOUT_S).policies.list())
     columns: list[Column[Policy]] = [
         Column("name", "spec.name"),
         Column("when", "spec.schedule", partial(format_schedule, with_zone=False)),
@@ -338,8 +322,8 @@ def show_policy(output: Output, name: str, coordinator: str) -> None:
     $ quiesce policies show nightly
     """
     policies = connect_coordinator(coordinator, TIMEOUT_S).policies
-    policy = policies.get(name)
-    next_runs = policies.list_next_runs(name, count=_SHOWN_RUNS)
+    policy = policies.get(name).proto
+    next_runs = to_protos(policies.list_next_runs(name, count=_SHOWN_RUNS))
     output.print_result(policy, _format_policy(policy, next_runs), next_runs=next_runs)
 
 
@@ -386,9 +370,9 @@ def run_policy(output: Output, name: str, wait: bool, coordinator: str) -> None:
         policies.run(name)
         backups = connect_coordinator(coordinator, TIMEOUT_S).backups
         job_id = _wait_for_next_job(output, policies, backups, name, previous_job_id)
-        follow_backup(output, coordinator, backups.watch(job_id))
+        follow_backup(output, coordinator, stream_protos(backups.watch(job_id)))
         return
-    policy = policies.run(name)
+    policy = policies.run(name).proto
     output.print_result(
         policy, f'Policy "{name}" started. Follow the backup with: quiesce jobs show --watch {policy.job_id}'
     )
@@ -422,7 +406,7 @@ def delete_policy(output: Output, name: str, coordinator: str) -> None:
     $ quiesce policies delete nightly
     """
     policies = connect_coordinator(coordinator, TIMEOUT_S).policies
-    output.confirm_change(lambda: _describe_policy_loss(policies.get(name)))
+    output.confirm_change(lambda: _describe_policy_loss(policies.get(name).proto))
     policies.delete(name)
     output.print_result({"name": name, "deleted": True}, f'Policy "{name}" deleted.')
 

@@ -14,6 +14,7 @@ from quiesce import reasons
 from quiesce.errors import NotApplied, Unavailable, is_error
 from quiesce.records.changes import format_statement_ids
 from quiesce.records.recovery_target import format_point
+from quiesce.rpc.conversion import stream_protos
 from quiesce.text import format_amount, format_time
 from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, Job, JobProgress
 from quiesce.v1.recovery_pb2 import PlannedRecord, RecoveryReport, UploadResponse
@@ -95,18 +96,20 @@ def run_recovery(
         if file is not None:
             # The coordinator keeps the file while this stream is open: until the client is closed.
             responses = coordinator.recoveries.upload(file, passphrase=_check_file(file, source.passphrase_file))
-            options["upload_id"] = _follow_upload(output, responses, file.stat().st_size)
+            options["upload_id"] = _follow_upload(output, stream_protos(responses), file.stat().st_size)
         run = coordinator.recoveries.run
 
         def start_dry_run(change_limit: int) -> Iterator[JobProgress]:
             snapshot_id = "" if file else source.snapshot
-            return run(snapshot_id, at=source.target, dry_run=True, change_limit=change_limit, **options).watch()
+            job = run(snapshot_id, at=source.target, dry_run=True, change_limit=change_limit, **options)
+            return stream_protos(job.watch())
 
         def start_recovery(plan: Job) -> Iterator[JobProgress]:
             # `latest` and a time may mean another state by now.
             request = plan.recovery.request
             target = source.target and RecoveryTarget(position=request.point.position)
-            return run(request.snapshot_id, at=target, **options).watch()
+            job = run(request.snapshot_id, at=target, **options)
+            return stream_protos(job.watch())
 
         confirm_and_run(output, start_dry_run, start_recovery, dry_run=dry_run, detach=detach)
 

@@ -364,7 +364,7 @@ def accept_repository(output: Output, repository: str, coordinator: str) -> None
     also lets policies copy snapshots to a repository with shorter locks. It needs the role `admin`.
     """
     snapshots = connect_coordinator(coordinator, TIMEOUT_S).snapshots
-    status = snapshots.list_repositories(repository)[0]
+    status = snapshots.list_repositories(repository)[0].proto
     if not status.HasField("actual"):
         raise reasons.build_error_from_reason(status.error_reason, dict(status.error_fields))
     expected, actual = Protection.from_message(status.expected), Protection.from_message(status.actual)

@@ -312,7 +312,7 @@ def _fetch_waiting_members(cluster: str, wait: DaemonStartWait) -> dict[int, str
     address = addresses[0]
     client = connect_cluster(cluster)
     restored = (status for status in _fetch_statuses(client, addresses) if status.HasField("restored_by"))
-    status = next(restored, None) or wait.call(partial(client.admin.status, address))
+    status = next(restored, None) or wait.call(partial(client.admin.status, address)).proto
     if status.serving != SERVING_STATE_AWAITING_RESTORE and not status.HasField("restored_by"):
         raise reasons.not_awaiting_restore(node_id=status.node_id, address=address)
     if not status.members:
@@ -339,7 +339,7 @@ def _fetch_statuses(client: Client, addresses: Iterable[str]) -> list[NodeStatus
     statuses = []
     for address in addresses:
         with suppress(QuiesceError):
-            statuses.append(client.admin.status(address, timeout_s=_STATUS_TIMEOUT_S))
+            statuses.append(client.admin.status(address, timeout=_STATUS_TIMEOUT_S).proto)
     return statuses
 
 
@@ -491,7 +491,7 @@ def _get_snapshot(output: Output, source: Source, snapshot_id: str, **options: A
 
     def get_within(timeout_s: float) -> SnapshotDetails:
         snapshots = connect_coordinator(source.coordinator, timeout_s).snapshots
-        return snapshots.get(snapshot_id, repository=source.repository, **options)
+        return snapshots.get(snapshot_id, repository=source.repository, **options).proto
 
     deadline_s = time.monotonic() + LONG_TIMEOUT_S
     try:
@@ -548,12 +548,14 @@ def _restore_into_waiting_nodes(
     arguments: dict[str, Any] = {
         "until": until if has_changes else None,
         "repository": source.repository,
-        "exclusions": options.exclusions,
+        "exclude_databases": options.exclusions.databases,
+        "exclude_indexes": options.exclusions.indexes,
+        "exclude_users": options.exclusions.users,
         "staging": options.staging,
         "standby": options.standby,
     }
     if options.dry_run:
-        plan = snapshots.plan_restore(manifest.snapshot_id, members, **arguments)
+        plan = snapshots.plan_restore(manifest.snapshot_id, members, **arguments).proto
     else:
         with (
             node_client() as client,
@@ -561,7 +563,9 @@ def _restore_into_waiting_nodes(
             _suggest_earlier_snapshot(output, point),
             _show_slowest_node(output) as show_progress,
         ):
-            plan = snapshots.restore(manifest.snapshot_id, members, on_progress=show_progress, **arguments)
+            plan = snapshots.restore(
+                manifest.snapshot_id, members, on_progress=lambda report: show_progress(report.proto), **arguments
+            ).proto
     restored = decode_manifest(plan.point_manifest) if has_changes else manifest
     is_promoted = any(status.replication.role == CLUSTER_ROLE_PRIMARY for status in statuses)
     summary = RestoreSummary(manifest, restored, point, options, plan, is_promoted=options.standby and is_promoted)

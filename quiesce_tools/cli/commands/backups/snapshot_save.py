@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from quiesce.errors import InvalidRequest
+from quiesce.rpc.conversion import to_protos
 from quiesce.text import escape_to_single_line, format_amount, format_size, format_time
 from quiesce_core.snapshot.manifest import LATEST, decode_manifest
 from quiesce_core.snapshot.pages import SegmentRow
@@ -123,7 +124,7 @@ def _open_through_coordinator(source: Source, names: Sequence[str]) -> Iterator[
 def _find_readable_database(source: Source) -> str:
     """Return one database of a snapshot that the user may read. Only with it can the user open the snapshot."""
     snapshot, records = source.snapshot, connect_coordinator(source.coordinator).snapshot_records
-    for readable in () if source.source_cluster else records.list(source.repository):
+    for readable in () if source.source_cluster else to_protos(records.list(source.repository)):
         if snapshot == readable.id or (snapshot == LATEST and readable.complete):
             return readable.databases[0]
     raise InvalidRequest(

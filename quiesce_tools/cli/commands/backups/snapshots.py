@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 import click
 
 from quiesce.errors import DamagedObject, QuiesceError, UnknownSnapshot
+from quiesce.rpc.conversion import to_protos
 from quiesce.text import (
     clock_ms,
     escape_to_single_line,
@@ -140,7 +141,9 @@ def _build_snapshot_columns(output: Output, summaries: list[SnapshotSummary]) ->
 
 
 def _list_readable_snapshots(output: Output, source: Source) -> None:
-    snapshots = connect_coordinator(source.coordinator, LONG_TIMEOUT_S).snapshot_records.list(source.repository)[::-1]
+    snapshots = to_protos(
+        connect_coordinator(source.coordinator, LONG_TIMEOUT_S).snapshot_records.list(source.repository)
+    )[::-1]
     output.print_rows(
         snapshots,
         [Column("id"), Column("taken", "log_position.time_ms", format_time), Column("databases", format=", ".join)],
@@ -199,7 +202,7 @@ def _fetch_retention_decision(output: Output, source: Source, snapshot_id: str) 
         return None
     try:
         snapshots = connect_coordinator(source.coordinator, LONG_TIMEOUT_S).snapshots
-        return snapshots.explain(snapshot_id, repository=source.repository).decision
+        return snapshots.explain(snapshot_id, repository=source.repository).proto.decision
     except QuiesceError as error:
         output.print_message(f"Warning: the retention of the snapshot is unknown. {error}")
         return None
@@ -347,12 +350,16 @@ def forget_snapshots(output: Output, policies: tuple[str, ...], dry_run: bool, c
     if not dry_run:
         output.confirm_change(
             lambda: _describe_forgotten_snapshots(
-                [decision for policy in policies for decision in retention.plan(policy)]
+                [decision for policy in policies for decision in to_protos(retention.plan(policy))]
             )
         )
     outcomes: list[_RetentionOutcome] = []
     for policy in policies:
-        result = ApplyRetentionResponse(decisions=retention.plan(policy)) if dry_run else retention.apply(policy)
+        result = (
+            ApplyRetentionResponse(decisions=to_protos(retention.plan(policy)))
+            if dry_run
+            else retention.apply(policy).proto
+        )
         if result.removed_change_files:
             output.print_message(f"{format_amount(result.removed_change_files, 'change files')} deleted.")
         outcomes += _list_outcomes(policy, result, dry_run=dry_run)
@@ -423,8 +430,8 @@ def accept_loss(output: Output, repository: str, coordinator: str) -> None:
     The command also accepts a trial cluster that has used the repository.
     """
     snapshots = connect_coordinator(coordinator).snapshots
-    output.confirm_change(lambda: _describe_loss(snapshots.accept_loss(repository=repository, dry_run=True)))
-    others = snapshots.accept_loss(repository=repository)
+    output.confirm_change(lambda: _describe_loss(snapshots.accept_loss(repository=repository, dry_run=True).proto))
+    others = snapshots.accept_loss(repository=repository).proto
     text = "Nothing to accept: no snapshot is in conflict, and the recovery window has lost no time."
     if accepted := _describe_loss(others):
         text = f"Loss accepted. {accepted} Nothing is deleted."
@@ -456,11 +463,11 @@ def hand_over_snapshots(output: Output, source_cluster: str, repository: str, co
     snapshots = connect_coordinator(coordinator).snapshots
 
     def describe_loss() -> str:
-        others = snapshots.hand_over(source_cluster, repository=repository, dry_run=True)
+        others = snapshots.hand_over(source_cluster, repository=repository, dry_run=True).proto
         return f"The policies of this cluster may then delete {_format_other_snapshots(others)}."
 
     output.confirm_change(describe_loss)
-    others = snapshots.hand_over(source_cluster, repository=repository)
+    others = snapshots.hand_over(source_cluster, repository=repository).proto
     plans = "".join(f"\nSee the plan: quiesce snapshots forget --policy {name} --dry-run" for name in others.policies)
     output.print_result(others, f"Handed over: {_format_other_snapshots(others)}.{plans}")
 

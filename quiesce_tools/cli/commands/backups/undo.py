@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
+from quiesce.rpc.conversion import stream_protos, to_datetime
 from quiesce.v1.job_pb2 import Job, JobProgress
-from quiesce.v1.recovery_pb2 import OnConflict
 from quiesce_tools.cli.clients import connect_coordinator, wait_for_coordinator
 from quiesce_tools.cli.commands.backups.history import PAST_TIME
 from quiesce_tools.cli.commands.backups.recover import confirm_and_run, follow_recovery
@@ -16,7 +16,6 @@ from quiesce_tools.cli.completion import complete_databases
 from quiesce_tools.cli.options import MutatingCommand, add_yes_option, coordinator_option, coordinator_repository_option
 from quiesce_tools.cli.output import Output, pass_output
 from quiesce_tools.cli.part_recovery import ON_CONFLICT, add_steps_option
-from quiesce_tools.json_forms import parse_enum_value
 
 
 @click.command(name="undo", cls=MutatingCommand)
@@ -57,21 +56,26 @@ def undo_statement(
     """
     if not statements and since_ms is None:
         raise click.UsageError("Name a STATEMENT, or select statements with --user and --since.")
-    options["on_conflict"] = parse_enum_value(OnConflict.DESCRIPTOR, options["on_conflict"])
     recoveries = connect_coordinator(coordinator).recoveries
-    selection: dict[str, Any] = {"since_ms": since_ms or 0, "until_ms": until_ms or 0, "database": database}
+    selection: dict[str, Any] = {
+        "since": to_datetime(since_ms or 0),
+        "until": to_datetime(until_ms or 0),
+        "database": database,
+    }
     # The job makes all checks of a dry run before it writes. After --detach, though, nobody would see its refusal.
     if output.confirmed and not (dry_run or detach):
         job = wait_for_coordinator(output, lambda: recoveries.undo(*statements, **selection, **options))
-        follow_recovery(output, job.watch())
+        follow_recovery(output, stream_protos(job.watch()))
         return
 
     def start_dry_run(change_limit: int) -> Iterator[JobProgress]:
-        return recoveries.undo(*statements, **selection, **options, dry_run=True, change_limit=change_limit).watch()
+        job = recoveries.undo(*statements, **selection, **options, dry_run=True, change_limit=change_limit)
+        return stream_protos(job.watch())
 
     def start_undo(plan: Job) -> Iterator[JobProgress]:
         # A time may select more statements by now than the user has confirmed.
         undo = plan.recovery.request.undo.resolved
-        return recoveries.undo(*undo.ids, *undo.schema_ids, database=plan.recovery.request.database, **options).watch()
+        job = recoveries.undo(*undo.ids, *undo.schema_ids, database=plan.recovery.request.database, **options)
+        return stream_protos(job.watch())
 
     confirm_and_run(output, start_dry_run, start_undo, dry_run=dry_run, detach=detach)

@@ -14,6 +14,7 @@ from nodes.levels import describe_level, explain_blocked_level
 from quiesce import reasons
 from quiesce.addresses import parse_node_address
 from quiesce.client import Client
+from quiesce.client.admin import to_status_protos
 from quiesce.errors import InvalidConfiguration, InvalidRequest, QuiesceError, is_error
 from quiesce.text import escape_to_single_line, format_amount, format_exact_duration, format_rfc3339, format_size
 from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ReplicaLease
@@ -57,7 +58,7 @@ def list_nodes(output: Output, cluster: str) -> None:
     store and found no damage.
     """
     client = connect_cluster(cluster)
-    statuses, member_list = client.admin.statuses(), client.admin.members()
+    statuses, member_list = to_status_protos(client.admin.statuses()), client.admin.members().proto
     nodes = build_node_reports(statuses)
     columns: list[Column[NodeReport]] = [
         Column("id", "node_id", str),
@@ -120,7 +121,7 @@ def show_or_hold_level(output: Output, hold: bool | None, cluster: str) -> None:
     client = connect_cluster(cluster)
     if hold is not None:
         client.admin.hold_level(hold)
-    statuses = client.admin.statuses()
+    statuses = to_status_protos(client.admin.statuses())
     level, supported = get_cluster_levels(statuses)
     text = describe_level(level, supported, [member.node_id for member, _ in statuses])
     output.print_result(level, text, supported=supported)
@@ -144,7 +145,7 @@ def drain_node(output: Output, node_id: int, ttl_ms: int, reason: str, cluster: 
     $ quiesce nodes drain 2 --for 10m --reason "new disk"
     """
     owner = f"{get_os_user_name()}@{socket.gethostname()}"
-    lease = connect_cluster(cluster).admin.acquire_lease(node_id, owner, reason, ttl_ms)
+    lease = connect_cluster(cluster).admin.acquire_lease(node_id, owner, reason, ttl_ms / 1000).proto
     output.print_result(
         lease,
         f"Node {node_id} is drained for at most {format_exact_duration(ttl_ms)} (epoch {lease.epoch}).\n"
@@ -173,7 +174,7 @@ def undrain_node(output: Output, node_id: int, cluster: str) -> None:
 def _find_drain_lease(client: Client, node_id: int) -> ReplicaLease | None:
     """Return the lease under which a node is drained, or None. The leader has its latest state."""
     client.admin.members()
-    for _, status in client.admin.statuses():
+    for _, status in to_status_protos(client.admin.statuses()):
         if isinstance(status, NodeStatus) and status.role == NodeRole.NODE_ROLE_LEADER:
             lease = status.lease
             is_drained = status.HasField("lease") and lease.node_id == node_id and not lease.keep_serving
@@ -192,7 +193,7 @@ def release_space(output: Output, node_id: int, cluster: str) -> None:
 
     Their scans, queries, exports and backups move to another node, or fail.
     """
-    response = connect_cluster(cluster).admin.release_space(node_id)
+    response = connect_cluster(cluster).admin.release_space(node_id).proto
     views, checkpoints = response.views, response.checkpoints
     output.print_result(
         response,
@@ -254,7 +255,7 @@ def add_node(output: Output, node: tuple[int, str], promote: bool, wait_ms: int,
     """
     node_id, address = node
     client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
-    member_list = client.admin.add_node(node_id, address)
+    member_list = client.admin.add_node(node_id, address).proto
     start_command = _build_node_start_command(node_id, address, member_list)
     json_form = {"node_id": node_id, "address": address, "start": start_command}
     added_text = (
@@ -318,8 +319,8 @@ def replace_node(output: Output, node_id: int, address: str, wait_ms: int, clust
     old data aside, copies the data from the leader, and becomes a voter. You can interrupt and repeat the command.
     """
     client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
-    output.confirm_change(lambda: _describe_node_replacement(node_id, client.admin.members()))
-    successor = _find_successor(node_id, client.admin.replace_node(node_id, address))
+    output.confirm_change(lambda: _describe_node_replacement(node_id, client.admin.members().proto))
+    successor = _find_successor(node_id, client.admin.replace_node(node_id, address).proto)
     if successor.learner:
         output.print_message(
             f"Node {successor.node_id} replaces node {node_id} at {successor.address}. "
@@ -399,8 +400,8 @@ def remove_node(output: Output, node_id: int, force: bool, cluster: str) -> None
     answer would be no majority. To remove a running node, they must be one more than a majority, or you need --force.
     """
     client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
-    output.confirm_change(lambda: _describe_node_removal(node_id, client.admin.members()))
-    member_list = client.admin.remove_node(node_id, force=force)
+    output.confirm_change(lambda: _describe_node_removal(node_id, client.admin.members().proto))
+    member_list = client.admin.remove_node(node_id, force=force).proto
     remaining_ids = sorted(member.node_id for member in member_list.members)
     output.print_result(
         member_list,
@@ -458,7 +459,7 @@ def _check_node_at_address(client: Client, node_id: int, address: str) -> None:
         # The cluster refuses the change, and names its nodes.
         return
     try:
-        status = client.admin.status(address, timeout_s=TIMEOUT_S)
+        status = client.admin.status(address, timeout=TIMEOUT_S)
     except QuiesceError:
         detail = f"node {node_id} does not answer at {address}"
     else:

@@ -63,11 +63,11 @@ def demote_primary(output: Output, cancel: bool, force: bool, wait_ms: int, coor
     if cancel:
         if force:
             output.confirm_change(lambda: "If a promoted standby still runs, two clusters will accept writes.")
-        output.print_result(standby.cancel_demotion(force=force), "The cluster accepts writes.")
+        output.print_result(standby.cancel_demotion(force=force).proto, "The cluster accepts writes.")
         return
     output.confirm_change(lambda: "The cluster will refuse all writes until you promote a standby, or cancel.")
     warnings: list[str] = []
-    token = standby.demote(force=force, wait_s=wait_ms / 1000, on_warning=warnings.append)
+    token = standby.demote(force=force, wait=wait_ms / 1000, on_warning=warnings.append)
     lines = [
         *(f"Warning: {warning}" for warning in warnings),
         "The cluster refuses writes. Keep it running until this command has succeeded on the standby:",
@@ -107,8 +107,8 @@ def promote_standby(
         raise click.UsageError("--without-catch-up and --allow-obsolete need --force.")
     promote = partial(connect_coordinator(coordinator).standby.promote, force=force, allow_obsolete=allow_obsolete)
     if force:
-        output.confirm_change(lambda: _describe_loss(promote(dry_run=True)))
-    result = promote(after, without_catch_up=without_catch_up, wait_s=wait_ms / 1000)
+        output.confirm_change(lambda: _describe_loss(promote(dry_run=True).proto))
+    result = promote(after, without_catch_up=without_catch_up, wait=wait_ms / 1000).proto
     lines = [f"The cluster accepts writes. It has those of the old primary up to {_format_reached(result)}."]
     lines += (f"Warning: {warning}" for warning in result.warnings)
     if result.paused_policies and not result.replication.source.staging:

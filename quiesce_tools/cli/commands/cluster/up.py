@@ -26,8 +26,10 @@ from nodes.offline.cluster_layout import ClusterLayout, build_layout, lock_clust
 from quiesce import reasons
 from quiesce.addresses import join_address, split_address, to_client_address, to_internal_address
 from quiesce.client import AsyncClient, AsyncCoordinator
+from quiesce.client.admin import to_status_protos
 from quiesce.contexts import LOCAL, ClusterContext, find_context_by_address, read_contexts
 from quiesce.errors import InvalidConfiguration, QuiesceError, is_error
+from quiesce.rpc.conversion import to_protos
 from quiesce.text import format_amount
 from quiesce.v1.access_pb2 import ROLE_ADMIN, User
 from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
@@ -250,7 +252,7 @@ async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certifi
     context = ClusterContext(nodes, layout.coordinator, cluster_id)
     if certificates is not None:
         async with _connect_nodes(layout, READY_TIMEOUT_S) as client:
-            users = await client.users.list()
+            users = to_protos(await client.users.list())
             token = previous.token if previous is not None else ""
             token_ids = tuple(info.id for user in users if not user.locked for info in user.tokens)
             if not hash_token(token).startswith(token_ids):
@@ -259,7 +261,7 @@ async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certifi
                 admin_name = _choose_admin_name(users)
                 if all(user.name != admin_name for user in users):
                     access |= {"user": admin_name, "password": secrets.token_urlsafe(12)}
-                    await client.users.create(admin_name, password=access["password"], roles=[ROLE_ADMIN])
+                    await client.users.create(admin_name, password=access["password"], roles=["admin"])
                 description = f"quiesce up, {get_os_user_name()}"
                 token = (await client.users.create_token(admin_name, description=description)).token
         context = msgspec.structs.replace(context, ca=str(certificates / AUTHORITY), token=token)
@@ -352,7 +354,7 @@ async def _wait_for_nodes(layout: ClusterLayout) -> int:
     async with _connect_nodes(layout, _POLL_INTERVAL_S * 10) as client:
         while True:
             with contextlib.suppress(QuiesceError):
-                statuses = await client.admin.statuses()
+                statuses = to_status_protos(await client.admin.statuses())
                 serving = {
                     status.node_id: status
                     for _, status in statuses
@@ -381,7 +383,7 @@ def _is_node_ready(status: NodeStatus) -> bool:
 
 async def _wait_for_coordinator(layout: ClusterLayout) -> None:
     async with AsyncCoordinator(
-        layout.coordinator, timeout_s=_POLL_INTERVAL_S * 10, **get_daemon_credentials()
+        layout.coordinator, timeout=_POLL_INTERVAL_S * 10, **get_daemon_credentials()
     ) as coordinator:
         while True:
             with contextlib.suppress(QuiesceError):

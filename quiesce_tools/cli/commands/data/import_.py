@@ -20,11 +20,12 @@ from typing import IO, Any, TypeVar
 import click
 import msgspec
 
+from quiesce import models
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.client.blocking import run_coroutine
 from quiesce.errors import DeadlineExceeded, FileUnusable, InvalidRequest, QuiesceError, Unavailable
 from quiesce.text import format_amount
-from quiesce.v1.orientdb_pb2 import ImportResponse, ImportSettings
+from quiesce.v1.orientdb_pb2 import ImportSettings
 from quiesce_core.base.durable_files import build_write_error, fsync
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_core.orientdb import (
@@ -408,7 +409,8 @@ async def import_via_coordinator(
     """Send the file, and show the progress of the import and its report."""
     received_report = bytearray()
 
-    def show_response(response: ImportResponse) -> None:
+    def show_response(answer: models.ImportResponse) -> None:
+        response = answer.proto
         match response.WhichOneof("event"):
             case "received":
                 progress.show_stage("Send", response.received, file.stat().st_size, "bytes")
@@ -424,12 +426,12 @@ async def import_via_coordinator(
             case "report":
                 received_report.extend(response.report)
 
-    settings = import_options_to_message(options)
+    settings = {field.name: value for field, value in import_options_to_message(options).ListFields()}
     try:
         with ExitStack() as bars:
             progress = StagedProgress(output, bars)
             async with AsyncCoordinator(coordinator, **find_credentials(coordinator)) as client:
-                report = await client.orientdb_files.import_file(file, database, settings, on_progress=show_response)
+                report = await client.orientdb_files.import_file(file, database, on_progress=show_response, **settings)
     except QuiesceError:
         # A dry run reports first, and then fails as the import would. A lost connection may have cut the report.
         with suppress(msgspec.DecodeError):

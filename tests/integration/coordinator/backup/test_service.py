@@ -17,11 +17,12 @@ from coordinator.jobs import manager
 from coordinator.jobs.backup.jobs import build_backup_job
 from coordinator.jobs.feed import BACKLOG, ProgressFeed
 from coordinator.repositories.access import RepositoryHandle
-from quiesce import errors, reasons
+from quiesce import errors, models, reasons
 from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.backups import AsyncBackups
 from quiesce.client.coordinator.snapshots import AsyncSnapshots
 from quiesce.errors import ErrorKind
+from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms
 from quiesce.v1 import backup_pb2, job_pb2, job_pb2_grpc, snapshot_pb2_grpc
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, JobProgress
@@ -86,13 +87,13 @@ async def running(cluster: BackupCluster, tmp_path: Path) -> AsyncIterator[tuple
         yield coordinator, client
 
 
-async def collect(stream: AsyncIterator[JobProgress]) -> list[JobProgress]:
-    return [progress async for progress in stream]
+async def collect(stream: AsyncIterator[models.JobProgress]) -> list[JobProgress]:
+    return [progress.proto async for progress in stream]
 
 
 async def back_up(client: AsyncBackups, **options: Any) -> job_pb2.Job:
     backup = await client.create(**options)
-    return await backup.wait()
+    return (await backup.wait()).proto
 
 
 async def test_a_backup_from_end_to_end(running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster) -> None:
@@ -118,7 +119,7 @@ async def test_a_backup_from_end_to_end(running: tuple[Coordinator, AsyncBackups
         "CATCHING_UP",
         "SERVING",
     ]
-    assert (await coordinator.snapshots.get("latest")).summary.id == job.snapshot_id
+    assert (await coordinator.snapshots.get("latest")).proto.summary.id == job.snapshot_id
     assert (await coordinator.snapshots.verify(job.snapshot_id)).done
     assert cluster.lease is None
     assert cluster.list_checkpoints() == []
@@ -129,7 +130,7 @@ async def test_a_backup_from_end_to_end(running: tuple[Coordinator, AsyncBackups
 async def test_a_job_is_shown_with_its_steps(running: tuple[Coordinator, AsyncBackups]) -> None:
     _, client = running
     last = await back_up(client)
-    shown = await client.get(last.id)
+    shown = (await client.get(last.id)).proto
     assert shown == last
     text = format_job(shown)
     assert text.startswith(f"Backup:       {last.id}, succeeded\n")
@@ -183,7 +184,7 @@ async def test_client_disconnect_does_not_end_job(
 async def test_backup_runs_although_its_handle_is_never_used(running: tuple[Coordinator, AsyncBackups]) -> None:
     coordinator, client = running
     await client.create()
-    [job] = await client.list()
+    [job] = to_protos(await client.list())
     assert (await coordinator.leading.wait_for_end(job.id)).state == JOB_STATE_SUCCEEDED
 
 
@@ -194,11 +195,11 @@ async def test_handle_shows_progress_waits_again_after_a_timeout_and_cancels(
     cluster.worker_may_end.clear()
     backup = await client.create()
     with raises_error(reasons.job_still_running):
-        await backup.wait(timeout_s=2)
-    current = await backup.progress()
+        await backup.wait(timeout=2)
+    current = (await backup.progress()).proto
     assert (current.job_id, current.step, current.progress.unit) == (backup.id, "snapshot", "pages")
-    assert (await client.get(backup.id)).progress.total == current.progress.total
-    cancelled = await backup.cancel()
+    assert (await client.get(backup.id)).proto.progress.total == current.progress.total
+    cancelled = (await backup.cancel()).proto
     assert cancelled.state == job_pb2.JOB_STATE_CANCELLED
     assert not cancelled.HasField("progress")
     with raises_error(reasons.backup_cancelled):
@@ -217,7 +218,7 @@ async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluste
     cluster.worker_may_end.clear()
     creating = asyncio.create_task(back_up(client))
     await async_until(lambda: "take_snapshot" in cluster.calls)
-    job = await client.cancel((await client.list())[0].id)
+    job = (await client.cancel((await client.list())[0].id)).proto
     assert job.state == job_pb2.JOB_STATE_CANCELLED
     assert cluster.lease is None
     await async_until(lambda: not cluster.running_workers)
@@ -225,7 +226,7 @@ async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluste
         await creating
     assert await coordinator.snapshots.list() == []
     # Cancelling what has ended changes nothing.
-    assert (await client.cancel(job.id)).state == job_pb2.JOB_STATE_CANCELLED
+    assert (await client.cancel(job.id)).state == "cancelled"
 
 
 @pytest.mark.parametrize(
@@ -249,7 +250,7 @@ async def test_failure_is_typed_and_releases_lease(
         await back_up(client)
     assert cluster.lease is None
     assert await coordinator.snapshots.list() == []
-    job = (await client.list())[0]
+    job = (await client.list())[0].proto
     assert job.state == job_pb2.JOB_STATE_FAILED
     assert job.error.reason == raised.reason
     with raises_error(raised):
@@ -322,7 +323,7 @@ async def test_retry_waits_for_healthy_cluster_then_reports_first_error(
 ) -> None:
     _, client = running
     cluster.worker_may_end.clear()
-    creating = asyncio.create_task(back_up(client, drain=backup_pb2.DRAIN_ALWAYS))
+    creating = asyncio.create_task(back_up(client, drain="always"))
     await async_until(lambda: "take_snapshot" in cluster.calls)
     cluster.disconnect(2)
     cluster.fail["worker"] = [errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset")]
@@ -355,7 +356,7 @@ async def test_replica_that_dies_before_its_checkpoint_is_replaced(
 ) -> None:
     _, client = running
     cluster.hooks[call] = lambda *_: cluster.disconnect(2)
-    job = await back_up(client, lease_ms=30_000)
+    job = await back_up(client, lease=30)
     assert (job.backup.node_id, job.backup.drained, cluster.lease) == (3, False, None)
 
 
@@ -365,7 +366,7 @@ async def test_a_degraded_cluster_is_backed_up_without_draining(
     coordinator, client = running
     cluster.disconnect(3)
     with pytest.raises(errors.ClusterDegraded, match="node 3"):
-        await back_up(client, drain=backup_pb2.DRAIN_ALWAYS)
+        await back_up(client, drain="always")
     assert [one.drained for one in await client.preview()] == [False] * 3
     job = await back_up(client)
     assert (job.state, job.backup.node_id, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, 2, False)
@@ -526,7 +527,7 @@ async def test_worker_is_waited_for_until_its_request_is_overdue(
     monkeypatch.setattr(cluster.async_client.admin, "take_snapshot", report_waits)
     with pytest.raises(errors.RepositoryUnreachable, match="writing packs/a: it hangs"):
         await back_up(client)
-    (job,) = await client.list()
+    (job,) = to_protos(await client.list())
     assert (job.attempts, job.backup.failed_nodes) == (1, [])
 
 
@@ -549,7 +550,7 @@ async def test_invalid_requests_are_rejected(running: tuple[Coordinator, AsyncBa
     with raises_error(reasons.unknown_node):
         await back_up(client, node_id=9)
     with pytest.raises(errors.InvalidRequest):
-        await back_up(client, lease_ms=5)
+        await back_up(client, lease=0.005)
     with raises_error(reasons.unknown_job):
         await collect(client.watch("nothing"))
     with raises_error(reasons.unknown_job):
@@ -582,9 +583,9 @@ async def test_watcher_follows_job_to_next_coordinator(cluster: BackupCluster, t
         AsyncCoordinator(f"{one.address},{two.address}") as client,
     ):
         await one.jobs.ready.wait()
-        creating = asyncio.create_task(back_up(client.backups, lease_ms=60_000, full=True))
+        creating = asyncio.create_task(back_up(client.backups, lease=60, full=True))
         await async_until(lambda: "take_snapshot" in cluster.calls)
-        [left] = await client.backups.list()
+        [left] = to_protos(await client.backups.list())
         await one.leading.stop()
         cluster.worker_may_end.set()
         job = await creating

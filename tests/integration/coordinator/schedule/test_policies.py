@@ -22,11 +22,13 @@ from coordinator.policies.timing import Cron
 from coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from coordinator.upkeep.queue import WorkQueue
 from coordinator.upkeep.scheduler import Scheduler
-from quiesce import errors, reasons
+from quiesce import errors, models, reasons
 from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.policies import AsyncPolicies
 from quiesce.errors import InvalidRequest
 from quiesce.records import create, decode_document, encode_document
+from quiesce.rpc import methods_pb2 as rpc
+from quiesce.rpc.conversion import to_datetime, to_protos
 from quiesce.v1 import job_pb2, policy_pb2, policy_pb2_grpc
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.job_pb2 import JobState
@@ -43,6 +45,19 @@ MINUTE = 60_000
 HOUR = 60 * MINUTE
 # A whole hour, Unix milliseconds.
 START = 1_795_000_000_000 // HOUR * HOUR
+
+
+async def create_from_spec(client: AsyncPolicies, spec: policy_pb2.PolicySpec) -> models.Policy:
+    """Send any message, as a client in another language can."""
+    return models.Policy.from_proto(await client._call(rpc.Policies.Create(spec=spec)))
+
+
+async def update_from_spec(
+    client: AsyncPolicies, name: str, spec: policy_pb2.PolicySpec, paths: list[str]
+) -> models.Policy:
+    return models.Policy.from_proto(
+        await client._call(rpc.Policies.Update(name=name, spec=spec, fields={"paths": paths}))
+    )
 
 
 def make_policy_spec(name: str = "hourly", **fields: object) -> policy_pb2.PolicySpec:
@@ -146,23 +161,29 @@ async def wait_for_jobs(coordinator: Coordinator, count: int, state: str = "succ
 
 async def test_a_run_starts_when_it_is_due_and_not_before(running: tuple[Coordinator, AsyncPolicies]) -> None:
     coordinator, client = running
-    created = await client.create(make_policy_spec())
+    created = (await create_from_spec(client, make_policy_spec())).proto
     assert created.next_ms == START + HOUR
     coordinator.at(START + HOUR - 1)
     await asyncio.sleep(0.1)
     assert await list_job_ids(coordinator) == []
     coordinator.at(START + HOUR + 5)
     [job] = await wait_for_jobs(coordinator, 1)
-    found = await client.get("hourly")
+    found = (await client.get("hourly")).proto
     assert found.job_id == job
     assert (await coordinator.jobs.find_job(job)).policy == "hourly"
     assert found.last_success_ms > 0
     assert found.next_ms == START + 2 * HOUR
     assert found.events[0].text == "created"
     assert "snapshot" in found.events[-1].text
-    assert [one.at_ms for one in await client.list_next_runs(count=2)] == [START + 2 * HOUR, START + 3 * HOUR]
+    assert [one.at_ms for one in to_protos(await client.list_next_runs(count=2))] == [
+        START + 2 * HOUR,
+        START + 3 * HOUR,
+    ]
     # Runs of the past, but none from before the policy was created.
-    assert [one.at_ms for one in await client.list_next_runs(count=2, since_ms=1)] == [START + HOUR, START + 2 * HOUR]
+    assert [one.at_ms for one in to_protos(await client.list_next_runs(count=2, since=to_datetime(1)))] == [
+        START + HOUR,
+        START + 2 * HOUR,
+    ]
     # The next moment, the next job; the other replica's turn.
     coordinator.at(START + 2 * HOUR)
     assert len(await wait_for_jobs(coordinator, 2)) == 2
@@ -171,9 +192,9 @@ async def test_a_run_starts_when_it_is_due_and_not_before(running: tuple[Coordin
 
 async def test_invalid_policies_are_rejected(running: tuple[Coordinator, AsyncPolicies]) -> None:
     _, client = running
-    await client.create(make_policy_spec())
+    await create_from_spec(client, make_policy_spec())
     with raises_error(reasons.policy_exists):
-        await client.create(make_policy_spec())
+        await create_from_spec(client, make_policy_spec())
     for wrong in (
         policy_pb2.PolicySpec(name="no schedule"),
         policy_pb2.PolicySpec(name="a", schedule=policy_pb2.Schedule()),
@@ -186,11 +207,11 @@ async def test_invalid_policies_are_rejected(running: tuple[Coordinator, AsyncPo
         make_policy_spec(""),
     ):
         with pytest.raises(errors.InvalidRequest):
-            await client.create(wrong)
+            await create_from_spec(client, wrong)
     for call in (client.get, client.pause, client.resume, client.run, client.delete, client.list_next_runs):
         with raises_error(reasons.unknown_policy):
             await call("nobody")
-    assert [policy.spec.name for policy in await client.list()] == ["hourly"]
+    assert [policy.spec.name for policy in to_protos(await client.list())] == ["hourly"]
     await client.delete("hourly")
     assert await client.list() == []
 
@@ -202,12 +223,12 @@ def test_midnight_means_daily() -> None:
 
 async def test_paused_policy_starts_no_runs_and_does_not_catch_up(running: tuple[Coordinator, AsyncPolicies]) -> None:
     coordinator, client = running
-    await client.create(make_policy_spec())
-    assert (await client.pause("hourly")).next_ms == 0
+    await create_from_spec(client, make_policy_spec())
+    assert (await client.pause("hourly")).proto.next_ms == 0
     coordinator.at(START + 5 * HOUR + 1)
     await asyncio.sleep(0.1)
     assert await client.list_next_runs() == []
-    assert (await client.resume("hourly")).next_ms == START + 6 * HOUR
+    assert (await client.resume("hourly")).proto.next_ms == START + 6 * HOUR
     await asyncio.sleep(0.1)
     assert await list_job_ids(coordinator) == []
     coordinator.at(START + 6 * HOUR)
@@ -218,7 +239,7 @@ async def test_second_manual_run_waits_for_first(
     running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster
 ) -> None:
     coordinator, client = running
-    await client.create(make_policy_spec(overlap=policy_pb2.OVERLAP_WAIT))
+    await create_from_spec(client, make_policy_spec(overlap=policy_pb2.OVERLAP_WAIT))
     cluster.worker_may_end.clear()
     job = (await client.run("hourly")).job_id
     await async_until(lambda: cluster.drained)
@@ -233,7 +254,7 @@ async def test_overlap_cancel_cancels_running_backup(
     running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster
 ) -> None:
     coordinator, client = running
-    await client.create(make_policy_spec(overlap=policy_pb2.OVERLAP_CANCEL))
+    await create_from_spec(client, make_policy_spec(overlap=policy_pb2.OVERLAP_CANCEL))
     cluster.worker_may_end.clear()
     first = (await client.run("hourly")).job_id
     await async_until(lambda: cluster.drained)
@@ -248,18 +269,18 @@ async def test_failed_run_is_retried_then_alarms_until_success(
     running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster
 ) -> None:
     coordinator, client = running
-    await client.create(make_policy_spec(retries=1, retry_pause_ms=MINUTE))
+    await create_from_spec(client, make_policy_spec(retries=1, retry_pause_ms=MINUTE))
     damaged = errors.DamagedObject(object="packs/1", repository="r", detail="its bytes do not fit its digest")
     cluster.fail["worker"] = [damaged] * 2
     published = coordinator.published
     coordinator.at(START + HOUR)
     await wait_for_jobs(coordinator, 1, "failed")
-    policy = await client.get("hourly")
+    policy = (await client.get("hourly")).proto
     assert (policy.failures, policy.alarm) == (1, False)
     assert "packs/1" in policy.last_error
     coordinator.at(START + HOUR + MINUTE)
     await wait_for_jobs(coordinator, 2, "failed")
-    policy = await client.get("hourly")
+    policy = (await client.get("hourly")).proto
     assert (policy.failures, policy.alarm) == (2, True)
     assert any(event.text.startswith("ALARM: 2 failed") for event in policy.events)
     # No further attempt, until the next run.
@@ -269,7 +290,7 @@ async def test_failed_run_is_retried_then_alarms_until_success(
     assert published == []
     coordinator.at(START + 2 * HOUR)
     await wait_for_jobs(coordinator, 1)
-    policy = await client.get("hourly")
+    policy = (await client.get("hourly")).proto
     assert (policy.failures, policy.alarm, policy.last_error) == (0, False, "")
     assert published == ["hourly"]
 
@@ -283,7 +304,7 @@ async def test_a_run_that_cannot_begin_fails_or_waits(
     wrong = make_policy_spec("wrong")
     wrong.databases.append("atlantis")
     await cluster.async_client.create_database("atlantis")
-    await client.create(wrong)
+    await create_from_spec(client, wrong)
     cluster.drop_database("atlantis")
     await client.run("wrong")
 
@@ -296,7 +317,7 @@ async def test_a_run_that_cannot_begin_fails_or_waits(
     cluster.worker_may_end.clear()
     await coordinator.leading.start_backup(CreateBackupRequest(), "")
     await async_until(lambda: cluster.drained)
-    await client.create(make_policy_spec())
+    await create_from_spec(client, make_policy_spec())
     await client.run("hourly")
 
     async def waits() -> bool:
@@ -313,7 +334,7 @@ async def test_policies_take_turns(running: tuple[Coordinator, AsyncPolicies], c
     coordinator, client = running
     cluster.worker_may_end.clear()
     for name in ("a", "b"):
-        await client.create(make_policy_spec(name))
+        await create_from_spec(client, make_policy_spec(name))
     await client.run("a")
     await async_until(lambda: cluster.drained)
     # The id of a run contains its time.
@@ -331,7 +352,7 @@ async def test_repository_that_leaves_the_configuration_does_not_stop_other_poli
     coordinator, client = running
     cluster.worker_may_end.clear()
     for name in ("a", "b"):
-        await client.create(make_policy_spec(name))
+        await create_from_spec(client, make_policy_spec(name))
     await client.run("a")
     await async_until(lambda: cluster.drained)
     # As after a takeover by a coordinator with other repositories.
@@ -359,7 +380,7 @@ async def test_hanging_repository_does_not_delay_other_policies(running: tuple[C
     hanging = make_policy_spec("a")
     hanging.repository = "offsite"
     for spec in (hanging, make_policy_spec("b")):
-        await client.create(spec)
+        await create_from_spec(client, spec)
         await client.run(spec.name)
     await async_until(lambda: list_job_ids(coordinator, "succeeded"))
     assert [job.policy for job in await coordinator.jobs.list_jobs()] == ["b"]
@@ -383,7 +404,7 @@ async def test_next_coordinator_continues_run(
     elif died == "during the job":
         cluster.worker_may_end.clear()
     async with serving(first) as client:
-        await client.create(make_policy_spec(retry_pause_ms=MINUTE))
+        await create_from_spec(client, make_policy_spec(retry_pause_ms=MINUTE))
         if died == "after the job had ended":
             # The news does not reach the scheduler.
             monkeypatch.setattr(first.scheduler, "wake", lambda: None)
@@ -408,7 +429,7 @@ async def test_next_coordinator_continues_run(
     async with serving(second) as client:
         await wait_for_jobs(second, 1)
         assert len(cluster.drained) == (2 if died == "during the job" else 1)
-        policy = await client.get("hourly")
+        policy = (await client.get("hourly")).proto
         assert not policy.running
         assert policy.last_success_ms
         assert len(await list_job_ids(second)) == 1
@@ -418,7 +439,7 @@ async def test_two_coordinators_start_each_run_once(cluster: BackupCluster, tmp_
     repository = new_repository(tmp_path)
     one, other = Coordinator(cluster, repository), Coordinator(cluster, repository, "other")
     async with serving(one) as client, serving(other, leads=False):
-        await client.create(make_policy_spec())
+        await create_from_spec(client, make_policy_spec())
         for hour in range(1, 4):
             for coordinator in (one, other):
                 coordinator.at(START + hour * HOUR)
@@ -444,7 +465,7 @@ async def test_slow_coordinator_does_not_start_duplicate_run(
     monkeypatch.setattr(slow.jobs, "start", late)
     cluster.worker_may_end.clear()
     async with serving(slow) as client, serving(other):
-        await client.create(make_policy_spec(retries=0))
+        await create_from_spec(client, make_policy_spec(retries=0))
         slow.at(START + HOUR)
 
         async def decided() -> bool:
@@ -471,7 +492,7 @@ async def test_rules_that_keep_snapshots_longer_than_their_locks_cause_a_warning
         spec = policy_pb2.PolicySpec(name=f"p{number}", schedule=policy_pb2.Schedule(cron="30 2 * * *"))
         spec.retention.CopyFrom(policy_pb2.RetentionRules(**rules))
         spec.copy_to.extend([copy_to] if copy_to else [])
-        return list((await client.create(spec)).warnings)
+        return list((await create_from_spec(client, spec)).warnings)
 
     assert await warnings(1, "") == []
     assert await warnings(2, daily=30, keep_last=30, weekly=4) == []
@@ -483,7 +504,8 @@ async def test_rules_that_keep_snapshots_longer_than_their_locks_cause_a_warning
     ):
         [warning] = await warnings(10 + number, **rules)
         assert "for 31 days" in warning
-    changed = await client.update(
+    changed = await update_from_spec(
+        client,
         "p2",
         policy_pb2.PolicySpec(retention=policy_pb2.RetentionRules(within_ms=40 * 24 * HOUR)),
         ["retention.within_ms"],
@@ -498,19 +520,21 @@ async def test_an_update_changes_one_setting_and_keeps_the_rest(
     await cluster.async_client.create_database("shop")
     spec = make_policy_spec(zone="Europe/Berlin", retries=7)
     spec.retention.daily = 3
-    await client.create(spec)
+    await create_from_spec(client, spec)
     coordinator.at(START + HOUR)
     await wait_for_jobs(coordinator, 1)
-    before = await client.get("hourly")
+    before = (await client.get("hourly")).proto
     change = policy_pb2.PolicySpec(rate_limit=5)
-    after = await client.update("hourly", change, ["rate_limit"])
+    after = (await update_from_spec(client, "hourly", change, ["rate_limit"])).proto
     assert (after.spec.rate_limit, after.last_success_ms, after.job_id) == (5, before.last_success_ms, before.job_id)
     assert [event.text for event in after.events] == [*(one.text for one in before.events), "changed: rate_limit"]
     after.spec.rate_limit = 0
     assert after.spec == before.spec
     # Back to the default; and a schedule of the other kind takes the place of the first.
     change = policy_pb2.PolicySpec(schedule=policy_pb2.Schedule(cron="0 3 * * *"))
-    changed = await client.update("hourly", change, ["schedule.cron", "schedule.retries", "retention.daily"])
+    changed = (
+        await update_from_spec(client, "hourly", change, ["schedule.cron", "schedule.retries", "retention.daily"])
+    ).proto
     schedule = changed.spec.schedule
     assert (schedule.cron, schedule.every_ms, schedule.zone) == ("0 3 * * *", 0, "Europe/Berlin")
     assert (schedule.retries, changed.spec.retention.daily) == (3, 0)
@@ -523,23 +547,25 @@ async def test_concurrent_updates_are_all_applied(
     await cluster.async_client.create_database("shop")
     named = make_policy_spec()
     named.databases.append("shop")
-    await client.create(named)
+    await create_from_spec(client, named)
     # Each has seen the policy before another one changes it.
     cluster.hooks["get_definition"] = lambda _: asyncio.sleep(0.05)
     spec = policy_pb2.PolicySpec(rate_limit=5, lease_ms=60_000)
     spec.retention.daily = 4
     paths = ["rate_limit", "lease_ms", "retention.daily"]
-    await asyncio.gather(*(client.update("hourly", spec, [path]) for path in paths))
-    found = (await client.get("hourly")).spec
+    await asyncio.gather(*(update_from_spec(client, "hourly", spec, [path]) for path in paths))
+    found = (await client.get("hourly")).proto.spec
     assert (found.rate_limit, found.lease_ms, found.retention.daily) == (5, 60_000, 4)
 
 
 async def test_schedule_change_causes_no_missed_runs(running: tuple[Coordinator, AsyncPolicies]) -> None:
     coordinator, client = running
-    await client.create(policy_pb2.PolicySpec(name="daily", schedule=policy_pb2.Schedule(every_ms=24 * HOUR)))
+    await create_from_spec(
+        client, policy_pb2.PolicySpec(name="daily", schedule=policy_pb2.Schedule(every_ms=24 * HOUR))
+    )
     coordinator.time_ms = START + 5 * HOUR + 1
     change = policy_pb2.PolicySpec(schedule=policy_pb2.Schedule(every_ms=HOUR))
-    assert (await client.update("daily", change, ["schedule.every_ms"])).next_ms == START + 6 * HOUR
+    assert (await update_from_spec(client, "daily", change, ["schedule.every_ms"])).proto.next_ms == START + 6 * HOUR
     await asyncio.sleep(0.2)
     assert await coordinator.jobs.list_jobs() == []
 
@@ -551,9 +577,9 @@ async def test_policy_must_name_existing_databases_and_repositories(
     spec = make_policy_spec()
     spec.databases.append("shop")
     with pytest.raises(errors.UnknownDatabase):
-        await client.create(spec)
+        await create_from_spec(client, spec)
     await cluster.async_client.create_database("shop")
-    await client.create(spec)
+    await create_from_spec(client, spec)
     own = coordinator.repositories.get("").location
     for change, path, error in [
         (policy_pb2.PolicySpec(databases=["shop", "gone"]), "databases", errors.UnknownDatabase),
@@ -567,12 +593,12 @@ async def test_policy_must_name_existing_databases_and_repositories(
         (policy_pb2.PolicySpec(), "schedule.every_ms", errors.InvalidRequest),
     ]:
         with raises_error(error):
-            await client.update("hourly", change, [path])
+            await update_from_spec(client, "hourly", change, [path])
     with pytest.raises(errors.InvalidRequest):
-        await client.update("hourly", policy_pb2.PolicySpec(), [])
+        await update_from_spec(client, "hourly", policy_pb2.PolicySpec(), [])
     with raises_error(reasons.unknown_policy):
-        await client.update("daily", policy_pb2.PolicySpec(), ["databases"])
-    assert (await client.get("hourly")).spec.databases == ["shop"]
+        await update_from_spec(client, "daily", policy_pb2.PolicySpec(), ["databases"])
+    assert (await client.get("hourly")).proto.spec.databases == ["shop"]
 
 
 async def test_a_restored_cluster_has_the_policies_paused(
@@ -581,7 +607,7 @@ async def test_a_restored_cluster_has_the_policies_paused(
     _, client = running
     spec = make_policy_spec()
     spec.drill.schedule.every_ms = HOUR
-    await client.create(spec)
+    await create_from_spec(client, spec)
     documents = await running[0].policies.build_manifest_documents()
     restored = BackupCluster(tmp_path / "restored")
     coordinator = Coordinator(restored, new_repository(tmp_path / "other"))
@@ -590,12 +616,12 @@ async def test_a_restored_cluster_has_the_policies_paused(
         [create(msgspec.structs.asdict(one), class_name="Policy") for one in documents]
     )
     async with serving(coordinator) as other:
-        [found] = await other.list()
-        assert (found.spec, found.paused, found.next_ms) == ((await client.get("hourly")).spec, True, 0)
+        [found] = to_protos(await other.list())
+        assert (found.spec, found.paused, found.next_ms) == ((await client.get("hourly")).proto.spec, True, 0)
         coordinator.at(START + 5 * HOUR)
         await asyncio.sleep(0.1)
         assert await coordinator.jobs.list_jobs() == []
-        assert (await other.resume("hourly")).next_ms == START + 6 * HOUR
+        assert (await other.resume("hourly")).proto.next_ms == START + 6 * HOUR
         coordinator.at(START + 6 * HOUR)
         assert len(await wait_for_jobs(coordinator, 1)) == 1
 

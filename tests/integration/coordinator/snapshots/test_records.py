@@ -374,7 +374,7 @@ async def test_read_that_outlasts_its_call_is_continued_by_the_repetition(
     monkeypatch.setattr(records, "reasons", SimpleNamespace(**vars(reasons) | {"snapshot_read_timeout": count_timeout}))
 
     def count_records() -> int:
-        with Coordinator(site.address, insecure=True, repository_wait_s=60) as client:
+        with Coordinator(site.address, insecure=True, repository_wait=60) as client:
             database = client.snapshot_records.open("s1", "world")
             pages = database.list_pages()[:1]
             mount.hang(site.repository.location, "get_range")

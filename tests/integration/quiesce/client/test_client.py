@@ -625,7 +625,7 @@ async def coordinators() -> AsyncIterator[tuple[str, list[_Coordinator]]]:
 
 async def test_client_fails_over_from_unresponsive_coordinator(coordinators: tuple[str, list[_Coordinator]]) -> None:
     addresses, (silent, other) = coordinators
-    async with AsyncCoordinator(addresses, timeout_s=2) as client:
+    async with AsyncCoordinator(addresses, timeout=2) as client:
         for _ in range(3):
             assert [job.id for job in await client.backups.list()] == ["job-1"]
     assert (silent.asked, other.asked) == (1, 3)
@@ -635,7 +635,7 @@ async def test_services_share_the_leader_after_concurrent_failures(
     coordinators: tuple[str, list[_Coordinator]],
 ) -> None:
     addresses, (silent, other) = coordinators
-    async with AsyncCoordinator(addresses, timeout_s=2) as client:
+    async with AsyncCoordinator(addresses, timeout=2) as client:
         await asyncio.gather(client.backups.list(), client.drills.list())
         await client.policies.run("nightly")
     assert (silent.asked, other.asked) == (2, 3)
@@ -664,7 +664,7 @@ async def test_non_idempotent_call_does_not_fail_over(
     coordinators: tuple[str, list[_Coordinator]],
 ) -> None:
     addresses, (silent, other) = coordinators
-    async with AsyncCoordinator(addresses, timeout_s=2) as client:
+    async with AsyncCoordinator(addresses, timeout=2) as client:
         with pytest.raises(DeadlineExceeded):
             await client.policies.run("nightly")
         assert (silent.asked, other.asked) == (1, 0)

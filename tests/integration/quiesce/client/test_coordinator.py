@@ -31,7 +31,7 @@ async def test_read_timeout_is_not_an_unknown_outcome() -> None:
 
     async with await asyncio.start_server(stay_silent, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
-        async with AsyncCoordinator(f"127.0.0.1:{port}", timeout_s=0.2) as coordinator:
+        async with AsyncCoordinator(f"127.0.0.1:{port}", timeout=0.2) as coordinator:
             with pytest.raises(NoAnswer) as caught:
                 await coordinator.backups.list()
             with pytest.raises(DeadlineExceeded) as unknown:
@@ -91,7 +91,7 @@ async def test_job_is_followed_while_its_coordinator_cannot_use_the_cluster() ->
     job_pb2_grpc.add_JobsServicer_to_server(Interrupted(), server.grpc)  # type: ignore[abstract]
     try:
         async with AsyncCoordinator(f"127.0.0.1:{await server.start([])}") as coordinator:
-            states = [progress.job.state async for progress in coordinator.backups.watch("job")]
+            states = [progress.proto.job.state async for progress in coordinator.backups.watch("job")]
     finally:
         await server.stop(0)
     assert states[-1] == JOB_STATE_SUCCEEDED

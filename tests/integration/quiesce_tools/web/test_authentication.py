@@ -14,6 +14,7 @@ from quiesce.client import AsyncClient
 from quiesce.client.access import AsyncUsers
 from quiesce.client.raw import AsyncRawClient
 from quiesce.limits import HTTP_STRANGER_BYTES
+from quiesce.rpc.conversion import to_model
 from quiesce.v1.access_pb2 import ROLE_READER, Token, User
 from quiesce.v1.database_pb2 import Database
 from quiesce_core.server.certificates import create_authority
@@ -36,7 +37,9 @@ async def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> WebServer:
         return Token(token="token")  # noqa: S106
 
     monkeypatch.setattr(AsyncUsers, "log_in", log_in)
-    monkeypatch.setattr(AsyncUsers, "who_am_i", lambda _: asyncio.sleep(0, User(name="ada", roles=[ROLE_READER])))
+    monkeypatch.setattr(
+        AsyncUsers, "who_am_i", lambda _: asyncio.sleep(0, to_model(User(name="ada", roles=[ROLE_READER])))
+    )
     monkeypatch.setattr(AsyncRawClient, "get_definition", lambda *_: asyncio.sleep(0, Database()))
     monkeypatch.setattr(capacity, "HTTP_CONNECTIONS", 16)
     monkeypatch.setattr(authentication, "time", type("StoppedClock", (), {"monotonic": float}))

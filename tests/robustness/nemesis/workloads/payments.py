@@ -19,7 +19,6 @@ from quiesce.client.coordinator.backups import AsyncBackups
 from quiesce.errors import NotApplied, OutcomeUnknown, QuiesceError, Scope, StaleVersion, TransactionAborted
 from quiesce.records import Record
 from quiesce.text import clock_ms
-from quiesce.v1.backup_pb2 import DRAIN_NEVER
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
 from tests.robustness.nemesis.backup_site import COORDINATOR
 from tests.robustness.nemesis.history import Operation
@@ -180,14 +179,14 @@ async def _run_backup(backups: AsyncBackups, database: str) -> Job:
     job = Job()
     loop = asyncio.get_running_loop()
     # A drain would move the leadership, and disturb the faults that aim at the leader.
-    backup = await backups.create(databases=[database], repository="default", lease_ms=_LEASE_MS, drain=DRAIN_NEVER)
+    backup = await backups.create(databases=[database], repository="default", lease=_LEASE_MS / 1000, drain="never")
     try:
         async with asyncio.timeout(None) as timeout:
             async for update in backup.watch():
-                job = update.job
+                job = update.proto.job
                 timeout.reschedule(loop.time() + _CHECKPOINT_TIMEOUT_S if update.step == "checkpoint" else None)
     except TimeoutError:
-        return await backup.cancel()
+        return (await backup.cancel()).proto
     return job
 
 

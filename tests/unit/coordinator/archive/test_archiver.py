@@ -392,7 +392,7 @@ async def test_diverged_replica_neither_spoils_nor_stops_the_archive(
 
 
 async def test_archive_continues_with_one_node_down_and_one_drained(three_nodes: LoggingCluster) -> None:
-    await three_nodes.async_client.admin.acquire_lease(3, "test", "maintenance", 3_600_000)
+    await three_nodes.async_client.admin.acquire_lease(3, "test", "maintenance", 3600)
     three_nodes.disconnect(2)
     three_nodes.write(30, "x" * 100_000)
     await archive_all(three_nodes)

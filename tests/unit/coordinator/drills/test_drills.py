@@ -124,7 +124,7 @@ async def wait_for_outcomes(coordinator: Coordinator, outcomes: list[str]) -> No
 
 async def run_drill(client: AsyncDrills, snapshot_id: str = "", policy: str = "") -> Job:
     drill = await client.run(snapshot_id, policy=policy)
-    return await drill.wait()
+    return (await drill.wait()).proto
 
 
 async def test_drill_verifies_its_snapshot_and_is_listed(coordinator: Coordinator) -> None:

@@ -107,7 +107,7 @@ async def test_divergence_that_only_a_backup_knows_is_shown_until_the_node_agree
         InProcessCluster(),
         [job(confirmed_nodes=[2, 3]), job(diverged_nodes=[1], confirmed_nodes=[2, 3])],
     )
-    [member, *_] = (await cluster.async_client.admin.members()).members
+    [member, *_] = (await cluster.async_client.admin.members()).proto.members
     context, list_backups = make_context(cluster, AnyRepositories(), int), AsyncMock(return_value=backups)
     await context.policies.add_policy(PROVEN)
     config, checks = (

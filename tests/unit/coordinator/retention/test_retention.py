@@ -28,6 +28,7 @@ from quiesce import errors, reasons
 from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.policies import AsyncRetention
 from quiesce.limits import COPY_WAIT_DAYS
+from quiesce.rpc.conversion import to_protos
 from quiesce.text import DAY_MS
 from quiesce.v1 import retention_pb2_grpc, snapshot_pb2_grpc
 from quiesce_core.repository import Repository, open_repository
@@ -65,20 +66,20 @@ async def test_retention_deletes_only_expired_snapshots_of_policy(running: tuple
     await coordinator.snapshots.pin("s1", "the auditors look at it", by="ann")
 
     snapshots = coordinator.snapshots
-    planned = await client.plan("nightly")
+    planned = to_protos(await client.plan("nightly"))
     assert [(one.snapshot_id, one.keep) for one in planned] == [
         ("s4", True), ("s3", True), ("s2", False), ("s1", True), ("s0", False),
     ]  # fmt: skip
     # The next backup takes the place of s3.
     coordinator.time_ms += DAY_MS
-    planned = await client.plan("nightly", after_next_run=True)
+    planned = to_protos(await client.plan("nightly", after_next_run=True))
     assert [one.snapshot_id for one in planned if not one.keep] == ["s3", "s2", "s0"]
     assert len(coordinator.snapshot_ids()) == 7, "a plan removes nothing"
-    assert list((await snapshots.explain("s3")).decision.reasons) == ["last 2 of 2"]
-    assert list((await snapshots.explain("s1")).decision.reasons) == ["pinned: the auditors look at it (ann)"]
-    assert not (await snapshots.explain("s0")).decision.keep
-    assert "only an operator" in (await snapshots.explain("by-hand")).decision.reasons[0]
-    assert "another cluster" in (await snapshots.explain("elsewhere")).decision.reasons[0]
+    assert list((await snapshots.explain("s3")).proto.decision.reasons) == ["last 2 of 2"]
+    assert list((await snapshots.explain("s1")).proto.decision.reasons) == ["pinned: the auditors look at it (ann)"]
+    assert not (await snapshots.explain("s0")).proto.decision.keep
+    assert "only an operator" in (await snapshots.explain("by-hand")).proto.decision.reasons[0]
+    assert "another cluster" in (await snapshots.explain("elsewhere")).proto.decision.reasons[0]
 
     applied = await client.apply("nightly")
     assert list(applied.removed) == ["s0", "s2"]
@@ -129,7 +130,7 @@ async def test_retention_waits_for_a_copy(running: tuple[Coordinator, AsyncReten
     coordinator, client = running
     offsite = await add_second_site(coordinator, tmp_path)
     assert (await client.apply("nightly")).removed == ["s0"]
-    assert "waits for its copy" in (await coordinator.snapshots.explain("s1")).decision.reasons[0]
+    assert "waits for its copy" in (await coordinator.snapshots.explain("s1")).proto.decision.reasons[0]
     await coordinator.run_due_retention()
     done = CopyState(offsite, "s2", (START + 2 * HOUR) // 1_000)
     await coordinator.policies.update_policy("nightly", lambda policy: policy.with_copy_state(done))
@@ -359,13 +360,13 @@ async def test_garbage_is_kept_for_grace_period(running: tuple[Coordinator, Asyn
     coordinator, client = running
     coordinator.snapshot("s0", START, policy="")
     await coordinator.snapshots.delete("s0", force=True)
-    found = await client.collect(dry_run=True)
+    found = (await client.collect(dry_run=True)).proto
     assert (found.removed, found.waiting) == (0, 1)
     assert (await client.collect()).waiting == 1
     coordinator.time_ms += DAY_MS - 1
     assert (await client.collect()).removed == 0
     coordinator.time_ms += 1
-    found = await client.collect()
+    found = (await client.collect()).proto
     assert (found.removed, found.waiting) == (1, 0)
     assert not list((Path(coordinator.repository) / "tables").rglob("*.table"))
 

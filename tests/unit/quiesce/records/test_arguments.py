@@ -49,7 +49,7 @@ def client() -> Client:
         (lambda c: c.database("d").create_class("C", properties=["a"]), "`properties` must be a dict"),
         (lambda c: c.database("d").create_index("C", "name"), "`fields` must be a list of names of fields"),
         (lambda c: c.raw.alter_schema("d", ["CREATE CLASS C"]), "`changes` must be"),
-        (lambda c: c.admin.remove_node("node 2"), "`node_id` must be a whole number .* not the str 'node 2'"),
+        (lambda c: c.admin.remove_node("node 2").proto, "`node_id` must be a whole number .* not the str 'node 2'"),
         (lambda _: create("Ada", class_name="P"), "`document` must be a dict"),
         (lambda _: create({}, class_name="P", position="1"), "`position` must be a whole number"),
         (lambda _: update(ADA, {}, expected_version=-1), "`expected_version` must be a whole number"),
@@ -62,7 +62,7 @@ def client() -> Client:
             "`members` must be a dict",
         ),
         (lambda _: asyncio.run(AsyncCoordinator("localhost:1").backups.create(databases="shop")), "must be a list"),
-        (lambda _: AsyncCoordinator("localhost:1", idle_s=0), "`idle_s` must be a number of seconds above 0"),
+        (lambda _: AsyncCoordinator("localhost:1", idle_timeout=0), "`idle_s` must be a number of seconds above 0"),
     ],
 )
 def test_the_error_names_the_argument(client: Client, call: Callable[[Any], Any], message: str) -> None:

@@ -10,6 +10,7 @@ from importlib import import_module
 
 import quiesce.v1
 from quiesce.records.changes import format_statement_id
+from quiesce.rpc.fields import TIMESTAMP_FIELDS
 from quiesce.v1.access_pb2 import User
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce.v1.history_pb2 import StatementSummary
@@ -17,7 +18,7 @@ from quiesce.v1.job_pb2 import Job, JobEvent, JobState
 from quiesce.v1.node_pb2 import AcquireLeaseRequest, RestoreProgress, RestoreStep
 from quiesce_tools.cli.formatting import show_restore_progress
 from quiesce_tools.cli.output import Output, StagedProgress
-from quiesce_tools.json_forms import TIMESTAMP_FIELDS, to_json
+from quiesce_tools.json_forms import to_json
 
 DURATIONS = {
     "age_ms", "clock_ahead_ms", "clock_error_ms", "every_ms", "expires_after_ms", "grace_ms", "jitter_ms",

@@ -10,6 +10,7 @@ import pytest
 import yaml
 
 from quiesce.client.coordinator import blocking
+from quiesce.rpc.conversion import to_model
 from quiesce.v1.job_pb2 import JobEvent, JobProgress
 from quiesce.v1.snapshot_pb2 import SnapshotDetails
 from quiesce_tools.cli import main
@@ -83,7 +84,7 @@ def test_backup_prints_ten_lines_at_most(monkeypatch: pytest.MonkeyPatch) -> Non
     progress.events.extend([JobEvent(at_ms=1, step="propose", text="x")] * 20)
     progress.job.backup.reread_reason = "a wrong stamp"
     progress.progress.total = 2
-    monkeypatch.setattr(blocking, "Backups", StubClient(create=SimpleNamespace(watch=lambda: [progress])))
+    monkeypatch.setattr(blocking, "Backups", StubClient(create=SimpleNamespace(watch=lambda: [to_model(progress)])))
     monkeypatch.setattr(blocking, "Snapshots", StubClient(get=SnapshotDetails(summary=make_snapshot_summary(0))))
     brief, wide = io.StringIO(), io.StringIO()
     for stream, options in ((brief, []), (wide, ["-o", "wide"])):
