@@ -25,6 +25,7 @@ from coordinator.config import parse_coordinator_config
 from nodes.config import parse_node_config
 from nodes.data_directory import IDENTITY_FILE
 from quiesce.errors import NoAnswer
+from quiesce.rpc.conversion import to_model
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, Member, MemberList, NodeStatus
 from quiesce_tools.cli.commands.backups.restore import restore_snapshot
 from quiesce_tools.cli.commands.cluster.coordinator import start_coordinator
@@ -47,6 +48,7 @@ from tests.support.kubernetes import (
     render_overlay,
     resolve_process,
 )
+from tests.support.tools.output import to_client_result
 
 # `quiesce` commands in the pods read these, and so do the daemons.
 COMMON_VARIABLES = {"QUIESCE_CLUSTER", "QUIESCE_COORDINATOR", "QUIESCE_CERTIFICATES", "QUIESCE_KEY_FILE"}
@@ -315,7 +317,7 @@ def test_pod_waits_for_cluster_that_it_cannot_bootstrap(admin: mock.Mock) -> Non
 
 
 def test_job_restores_when_all_nodes_wait(admin: mock.Mock) -> None:
-    admin.status.side_effect = [WAITING_STATUS, NO_ANSWER, *[WAITING_STATUS] * 3]
+    admin.status.side_effect = map(to_client_result, [WAITING_STATUS, NO_ANSWER, *[WAITING_STATUS] * 3])
     words = run_script(*process(RESTORE_JOB, *OTHER_OPTIONS))
     assert words[:2] == ["quiesce", "restore"]
     values = parse_arguments(restore_snapshot, words[2:], {})
@@ -328,12 +330,12 @@ def test_job_restores_when_all_nodes_wait(admin: mock.Mock) -> None:
 
 def test_job_succeeds_without_restore_only_in_a_restored_cluster(admin: mock.Mock) -> None:
     job = process(RESTORE_JOB, *OTHER_OPTIONS)
-    admin.status.return_value, admin.members.return_value = SERVING_STATUS, MemberList()
+    admin.status.return_value, admin.members.return_value = to_model(SERVING_STATUS), to_model(MemberList())
     with pytest.raises(SystemExit, match="never restored"):
         run_script(*job)
-    admin.members.return_value.ancestors.add(cluster_id="old")
+    admin.members.return_value.proto.ancestors.add(cluster_id="old")
     assert run_script(*job) == []
-    admin.status.side_effect = [SERVING_STATUS, SERVING_STATUS, WAITING_STATUS]
+    admin.status.side_effect = map(to_client_result, [SERVING_STATUS, SERVING_STATUS, WAITING_STATUS])
     # The command finishes the node that still waits, or refuses to change anything.
     assert run_script(*job)[:2] == ["quiesce", "restore"]
 

@@ -13,14 +13,12 @@ from coordinator.health.state import HealthState
 from quiesce import reasons
 from quiesce.client import Coordinator
 from quiesce.errors import InvalidConfiguration
-from quiesce.v1 import policy_pb2
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster, free_ports
 from scripts.harness.waiting import until
 from tests.support.e2e.metrics import dashboard_queries, exported, rule_expressions, scrape, unknown_names, value
 
 # No run is due during the test.
-YEARLY = policy_pb2.Schedule(cron="@yearly")
 
 
 @pytest.mark.long
@@ -28,14 +26,7 @@ def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path
     with Cluster(tmp_path, metrics=True, node_options=STABLE_LEADER, repositories=["offsite"]) as cluster:
         coordinator = cluster.metrics[cluster.coordinator_address]
         with Coordinator(cluster.coordinator_address) as coordinator_client:
-            coordinator_client.policies.create(
-                policy_pb2.PolicySpec(
-                    name="yearly",
-                    schedule=YEARLY,
-                    drill=policy_pb2.Drill(schedule=YEARLY),
-                    copy_to=["offsite"],
-                )
-            )
+            coordinator_client.policies.create("yearly", cron="@yearly", drill_cron="@yearly", copy_to=["offsite"])
             until(lambda: value(coordinator, "policy_failures", "yearly") == 0, 30, "the policy among the metrics")
             until(lambda: value(coordinator, "coordinator_leads") == 1, 30, "that it leads among the metrics")
             # The age of the policy itself: a new one raises no alert.

@@ -16,7 +16,6 @@ from scripts.harness.cluster import free_ports
 from scripts.harness.waiting import async_until
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import new_repository
-from tests.support.coordinator.specs import make_spec
 
 
 async def test_backups_of_a_policy_are_copied_and_pruned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -35,9 +34,7 @@ async def test_backups_of_a_policy_are_copied_and_pruned(tmp_path: Path, monkeyp
     running = asyncio.create_task(coordinator.run(stop, None))
     try:
         async with AsyncCoordinator(settings["listen"]) as coordinator_client:
-            await coordinator_client.policies.create(
-                make_spec(cron="@yearly", copy_to=["offsite"], retention={"keep_last": 1})
-            )
+            await coordinator_client.policies.create("nightly", cron="@yearly", copy_to=["offsite"], keep_last=1)
 
             async def count_events(word: str) -> int:
                 return sum(word in event.text for event in (await coordinator_client.policies.get("nightly")).events)

@@ -13,6 +13,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
+from datetime import timedelta
 from pathlib import Path
 
 from quiesce import AsyncClient
@@ -21,9 +22,8 @@ from quiesce.client.admin import to_status_protos
 from quiesce.errors import CoordinatorNotLeader, Unavailable
 from quiesce.records import Record
 from quiesce.records.changes import ChangePosition
-from quiesce.text import DAY_MS, clock_ms
+from quiesce.text import clock_ms
 from quiesce.v1.node_pb2 import NodeStatus
-from quiesce.v1.policy_pb2 import PolicySpec, Schedule
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.repository import RecoveryPoint, Repository, open_repository
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
@@ -70,22 +70,23 @@ class RecoveryPointCheck:
     async def turn_on(self, run_minutes: float) -> None:
         """Create the policy, and wait until the recovery window has begun. From then on, the bucket fails."""
         interval_ms = 60_000 * max(1, round(run_minutes / _MAX_SCHEDULED_SNAPSHOTS))
-        # A drain would move the leadership, and disturb the faults that aim at the leader.
-        spec = PolicySpec(
-            name="continuous",
-            schedule=Schedule(every_ms=interval_ms, retry_pause_ms=1000),
-            repository=ARCHIVE_REPOSITORY,
-            continuous_ms=DAY_MS,
-            drain="never",
-            lease_ms=10_000,
-        )
 
+        # A drain would move the leadership, and disturb the faults that aim at the leader.
         def create_policy() -> bool:
             with (
                 Coordinator(COORDINATOR, timeout=60) as coordinator,
                 contextlib.suppress(Unavailable, CoordinatorNotLeader),
             ):
-                return bool(coordinator.policies.create(spec).proto)
+                coordinator.policies.create(
+                    "continuous",
+                    every=interval_ms / 1000,
+                    retry_pause=1,
+                    repository=ARCHIVE_REPOSITORY,
+                    continuous=timedelta(days=1),
+                    drain="never",
+                    lease=10,
+                )
+                return True
             return False
 
         await asyncio.to_thread(until, create_policy, _ARCHIVED_WITHIN_S, "the policy is created", every_s=0.5)

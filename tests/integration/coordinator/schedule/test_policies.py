@@ -49,14 +49,14 @@ START = 1_795_000_000_000 // HOUR * HOUR
 
 async def create_from_spec(client: AsyncPolicies, spec: policy_pb2.PolicySpec) -> models.Policy:
     """Send any message, as a client in another language can."""
-    return models.Policy.from_proto(await client._call(rpc.Policies.Create(spec=spec)))
+    return models.Policy.from_proto(await client._call(rpc.Policies.Create(spec=spec)))  # noqa: SLF001
 
 
 async def update_from_spec(
     client: AsyncPolicies, name: str, spec: policy_pb2.PolicySpec, paths: list[str]
 ) -> models.Policy:
     return models.Policy.from_proto(
-        await client._call(rpc.Policies.Update(name=name, spec=spec, fields={"paths": paths}))
+        await client._call(rpc.Policies.Update(name=name, spec=spec, fields={"paths": paths}))  # noqa: SLF001
     )
 
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import cast
+from typing import Any, cast
 
 import pytest
 
 from coordinator.jobs.backup.cluster import survey_cluster
 from coordinator.jobs.restore import NewMembers, check_members, restore_cluster, survey_new_members
 from quiesce import errors, reasons
+from quiesce.rpc.conversion import to_model
 from quiesce.v1 import node_pb2
 from quiesce.v1.node_pb2 import (
     NODE_ROLE_FOLLOWER,
@@ -34,15 +35,17 @@ class FakeAdmin:
         Member(node_id=3, address="n:3", match_index=1, active=False, learner=True),
     )
 
-    async def statuses(self, *, timeout_s: float = 2.0) -> list[tuple[Member, NodeStatus]]:
+    async def statuses(self) -> Any:
         return [
             (
-                member,
-                NodeStatus(
-                    node_id=member.node_id,
-                    role=NODE_ROLE_LEADER if member.node_id == 1 else NODE_ROLE_FOLLOWER,
-                    serving=SERVING_STATE_SERVING,
-                    members=self.members,
+                to_model(member),
+                to_model(
+                    NodeStatus(
+                        node_id=member.node_id,
+                        role=NODE_ROLE_LEADER if member.node_id == 1 else NODE_ROLE_FOLLOWER,
+                        serving=SERVING_STATE_SERVING,
+                        members=self.members,
+                    )
                 ),
             )
             for member in self.members
@@ -67,9 +70,9 @@ class FakeNodes:
         self.left: set[str] = set()
         self.hang = asyncio.Event()
 
-    async def status(self, node: int | str, *, timeout_s: float | None = None) -> NodeStatus:
+    async def status(self, node: int | str, *, timeout: float | None = None) -> Any:
         state = node_pb2.SERVING_STATE_SERVING if node in self.holding else node_pb2.SERVING_STATE_AWAITING_RESTORE
-        return NodeStatus(node_id=int(str(node)[2:]), serving=state)
+        return to_model(NodeStatus(node_id=int(str(node)[2:]), serving=state))
 
     async def prepare_restore(self, address: str, cluster_id: str, *, timeout_s: float) -> None:
         assert not self.started, "a node could finish before all are prepared"
@@ -146,10 +149,10 @@ class DisconnectingNodes(FakeNodes):
         self.hang.set()
         self._statuses = iter([None, NodeStatus(cluster_id=cluster_id)] if cluster_id is not None else [])
 
-    async def status(self, node: int | str, *, timeout_s: float | None = None) -> NodeStatus:
+    async def status(self, node: int | str, *, timeout: float | None = None) -> Any:
         if (status := next(self._statuses, None)) is None:
             raise self.fail["n:2"]
-        return status
+        return to_model(status)
 
 
 async def test_restore_succeeds_if_only_the_last_message_is_lost() -> None:
