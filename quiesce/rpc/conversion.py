@@ -44,7 +44,7 @@ class Model(dict[str, Any], Generic[MessageT]):
     @classmethod
     def from_proto(cls, message: MessageT) -> Self:
         """Return the model of a protobuf message."""
-        model = cls({field.name: _read_field(message, field) for field in cls._model_fields})
+        model: Self = cls({field.name: _read_field(message, field) for field in cls._model_fields})
         model.proto = message
         return model
 

@@ -7,6 +7,7 @@ import re
 from typing import Any
 
 from quiesce.records import RID, Float, Long
+from quiesce.records.types import is_string
 from quiesce.sql import syntax
 
 _PLAIN_NAME = re.compile(r"[^\W\d][\w$]*\Z|\$[\w$]+\Z")
@@ -37,7 +38,7 @@ def format_literal(value: Any) -> str:
         return "null"
     if isinstance(value, bool):
         return "true" if value else "false"
-    if isinstance(value, str):
+    if is_string(value):
         escaped = value.replace("\\", "\\\\").replace("'", "\\'").replace("\n", "\\n").replace("\r", "\\r")
         return f"'{escaped}'"
     if isinstance(value, RID):

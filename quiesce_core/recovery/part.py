@@ -22,7 +22,7 @@ from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.errors import NotApplied, QuiesceError, UnknownDatabase, is_error, wrap_errors_after_change
 from quiesce.limits import RECOVERY_LISTED_SKIPS, RECOVERY_WRITE_ATTEMPTS
-from quiesce.records import RID, Record
+from quiesce.records import RID, RawRecord
 from quiesce.records.changes import format_statement_id
 from quiesce.records.point_database import PointDatabase
 from quiesce.records.schema import Schema
@@ -157,7 +157,7 @@ class PartRecovery:
                 async for event in events:
                     self._attempt.report_progress("select")
                     # A user who undoes the unfinished run, and then repeats it, wants its records back.
-                    self._sheet.add_later_writes(() if is_undo(event.statement_id) else event.records)
+                    self._sheet.add_later_writes(() if is_undo(event.change.statement_id) else event.records)
         selector = PartSelector(source, self._live, self._sheet, self.rules, self._attempt)
         await selector.select_records(self._request.selection)
         await selector.add_related_records(self._request.selection.with_links)
@@ -254,7 +254,7 @@ class PartRecovery:
                 if (task := self._sheet.find_task(rid)) is not None:
                     add_field_changes(messages[rid], self._list_differences(current, task))
 
-    def _list_differences(self, current: Record, task: RecordTask) -> list[FieldDifference]:
+    def _list_differences(self, current: RawRecord, task: RecordTask) -> list[FieldDifference]:
         if task.reversal is None:
             return self.rules.graph.list_differences(current, task.record)
         return list(compare_fields(current, task.record, task.reversal.field_writers))

@@ -14,7 +14,8 @@ from collections.abc import AsyncGenerator, Iterable, Sequence
 from itertools import chain
 
 from quiesce import reasons
-from quiesce.client import AsyncClient, WatchEvent
+from quiesce.client import AsyncClient
+from quiesce.client.watch import RawWatchEvent
 from quiesce.errors import (
     BatchTooLarge,
     ChangesTrimmed,
@@ -30,8 +31,8 @@ from quiesce.errors import (
     suppress_errors,
 )
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, RECOVERY_STEP_RECORDS
-from quiesce.records import RID, Record, RecordKind, delete, expect
-from quiesce.records.changes import ChangePosition
+from quiesce.records import RID, RawRecord, RecordKind, delete, expect
+from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1 import record_pb2
 from quiesce.v1.recovery_pb2 import ON_CONFLICT_OVERWRITE, RECORD_ACTION_CONFLICT, RECORD_ACTION_RELINK
 from quiesce_core.base.failpoints import hit_failpoint
@@ -92,20 +93,20 @@ class LiveDatabase:
             raise reasons.database_replaced(database=schema.name)
         self.schema = schema
 
-    async def read_records(self, ids: Iterable[RID]) -> AsyncGenerator[dict[RID, Record]]:
+    async def read_records(self, ids: Iterable[RID]) -> AsyncGenerator[dict[RID, RawRecord]]:
         """Yield the records that exist, in parts that fit into one answer."""
         chunks = list(batch_items(sorted(ids), max_count=GET_IDS))
         while chunks:
             chunk = chunks.pop()
             try:
-                records = await self.client.database(self.schema.name).get(chunk)
+                response = await self.client.raw.get(self.schema.name, chunk)
             except ReadTooLarge:
                 chunks += (chunk[: len(chunk) // 2], chunk[len(chunk) // 2 :])
             else:
-                versions = (record.version for record in records.values())
+                versions = (record.version for record in response.records)
                 self.highest_read_version = max([self.highest_read_version, *versions])
-                self.last_read_index = records.log_index
-                yield records
+                self.last_read_index = response.index
+                yield {record.rid: record for record in map(RawRecord.from_proto, response.records)}
 
     async def find_missing(self, ids: Iterable[RID]) -> set[RID]:
         """Return the ids without a record."""
@@ -114,15 +115,13 @@ class LiveDatabase:
             missing.difference_update(records)
         return missing
 
-    async def read_events(self, after_index: int) -> AsyncGenerator[WatchEvent]:
+    async def read_events(self, after_index: int) -> AsyncGenerator[RawWatchEvent]:
         """Yield the transactions from a log index up to now, as far as the change log has them."""
         with suppress_errors(reasons.change_log_off, ChangesTrimmed):
-            async with contextlib.aclosing(self.client.database(self.schema.name).watch(progress=True)) as events:
+            async with contextlib.aclosing(self.client.raw.watch(self.schema.name)) as events:
                 end = (await anext(events)).token
-            after = end._replace(position=ChangePosition(after_index))
-            async with contextlib.aclosing(
-                self.client.database(self.schema.name).watch(after=after, progress=True)
-            ) as events:
+            after = WatchToken(end.cluster_id, ChangePosition(after_index))
+            async with contextlib.aclosing(self.client.raw.watch(self.schema.name, after=after)) as events:
                 async for event in events:
                     yield event
                     if event.token.position >= end.position:
@@ -274,7 +273,7 @@ class PartWriter:
         Raises:
             BatchTooLarge: the tasks do not fit into one write.
         """
-        records: dict[RID, Record] = {}
+        records: dict[RID, RawRecord] = {}
         read_ids: set[RID] = set()
         size_bytes = 0
         while ids := list_ids_to_read(tasks, records, self._rules) - read_ids:
@@ -292,7 +291,7 @@ class PartWriter:
             raise BatchTooLarge(size=size_bytes, unit="bytes", limit=BATCH_BYTES)
         return plan
 
-    async def _read_records(self, ids: set[RID], *, on_draft: bool) -> AsyncGenerator[Record]:
+    async def _read_records(self, ids: set[RID], *, on_draft: bool) -> AsyncGenerator[RawRecord]:
         drafted_ids = set()
         for rid, drafted in self._sheet.read_changed_records(ids) if on_draft else ():
             drafted_ids.add(rid)

@@ -18,12 +18,12 @@ from quiesce.client.coordinator.snapshot_records import AsyncServedDatabase, Asy
 from quiesce.client.sql.statements import ClientDatabase, StatementThread
 from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, RepositoryMissing, UnknownDatabase
 from quiesce.limits import HTTP_STATEMENT_S, STATUS_DIFFERENCES, STATUS_REQUEST_S, STATUS_SNAPSHOTS
-from quiesce.records import RID, Record
+from quiesce.records import RID, RawRecord
 from quiesce.records.changes import ChangePosition
 from quiesce.records.schema import Schema
 from quiesce.rpc.conversion import to_protos
-from quiesce.sql.point_queries import PointView
-from quiesce.sql.rows import Row
+from quiesce.sql.point_queries import PointView, query_point_database
+from quiesce.sql.rows import SqlRow
 from quiesce.sql.syntax import Select
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
@@ -123,13 +123,13 @@ class SnapshotExecution(StatementExecution):
         self._database = ServedDatabase(database, thread)
         self._view = PointView(self._database)
 
-    def _execute_select(self, select: Select) -> Iterator[Row]:
-        return self._database.query(select)
+    def _execute_select(self, select: Select) -> Iterator[SqlRow]:
+        return query_point_database(self._database, select)
 
     def _fetch_schema(self) -> Schema:
         return self._view.schema
 
-    def _get_records(self, rids: Sequence[RID]) -> Iterable[Record]:
+    def _get_records(self, rids: Sequence[RID]) -> Iterable[RawRecord]:
         return self._view.get(rids)
 
 
@@ -140,7 +140,8 @@ async def compare_with_now(
 
     With `class_name`, return the first records of that class that differ. Otherwise return the counts of all classes.
     """
-    request.read_only, path = True, path.resolve(database.point)
+    request.read_only = True
+    path = path.resolve(database.point.proto if database.point else None)
 
     def compare(thread: StatementThread) -> dict[str, Any]:
         with contextlib.ExitStack() as stack:
@@ -152,7 +153,9 @@ async def compare_with_now(
             served = ServedDatabase(database, thread)
             diff = DatabaseDiff(PointView(served), view, [class_name] if class_name else [])
             # Otherwise old ids may name other records, and `quiesce recover` refuses a part.
-            can_recover_part = diff.is_same_database and lineage is not None and lineage.includes(database.snapshot)
+            can_recover_part = (
+                diff.is_same_database and lineage is not None and lineage.includes(database.snapshot.proto)
+            )
             if class_name:
                 records = (record for record in diff.iter_records() if record.class_name == class_name)
                 return _describe_records(path, records, can_recover_part=can_recover_part)

@@ -246,7 +246,7 @@ class StatusPage:
         if path is None:
             return _database_to_json(await session.client.raw.get_definition(name), session.user)
         opened = await self._open_snapshot(request, path)
-        return _database_to_json(opened.definition, session.user) | {"point": opened.point}
+        return _database_to_json(opened.definition, session.user) | {"point": opened.point and opened.point.proto}
 
     async def _run_query(self, request: WebRequest) -> Response:
         """Run a statement that only reads, and return at most STATUS_ROWS rows."""

@@ -25,6 +25,7 @@ class AsyncOrientDbFiles(ServiceClient):
 
     async def import_file(
         self,
+        /,
         path: str | Path,
         database: str,
         *,

@@ -18,7 +18,7 @@ from quiesce.client.calls import fetch_pages
 from quiesce.client.coordinator.calls import ServiceClient
 from quiesce.errors import InvalidRequest, QuiesceError, ReadTooLarge
 from quiesce.limits import MESSAGE_BYTES
-from quiesce.records import RID, arguments
+from quiesce.records import RID, Row, arguments
 from quiesce.records.arguments import SqlParameters
 from quiesce.records.point_database import PageSummary
 from quiesce.records.recovery_target import to_target, to_time_ms
@@ -29,7 +29,6 @@ from quiesce.v1 import snapshot_records_pb2 as messages
 
 if TYPE_CHECKING:
     from quiesce.client.sql.statements import CoroutineRunner
-    from quiesce.sql.rows import Row
     from quiesce.sql.syntax import Select
     from quiesce.v1.database_pb2 import Database
     from quiesce.v1.recovery_target_pb2 import RecoveryTarget
@@ -125,7 +124,7 @@ class AsyncSnapshotRecords(ServiceClient):
         self,
         database: str,
         *,
-        record: RID | None = None,
+        record: RID | str | None = None,
         since: datetime | None = None,
         until: datetime | None = None,
         user: str = "",
@@ -241,8 +240,9 @@ class ServedDatabase:
         """Run a SELECT, and yield its rows. AsyncServedDatabase.query describes the errors."""
         from quiesce.client.sql.statements import parse_argument, split_parameters
         from quiesce.sql.point_queries import query_point_database
+        from quiesce.sql.public_results import convert_rows
 
-        return query_point_database(self, parse_argument(statement, *split_parameters(parameters)))
+        return convert_rows(query_point_database(self, parse_argument(statement, *split_parameters(parameters))))
 
     def list_pages(self) -> Sequence[PageSummary]:
         """Return the pages that have records, in the order of their record ids."""

@@ -6,13 +6,14 @@ records of its class. Blocks and checksums are checked by the shell's `quiesce n
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
 from quiesce import reasons
+from quiesce.client.raw import unpack_records
 from quiesce.errors import InvalidDocument
-from quiesce.records import RID, Document, Record, RecordKind
+from quiesce.records import RID, Document, RawRecord, RecordKind
 from quiesce.records.schema import Schema
 from quiesce.sql.database_access import fetch_records
 from quiesce.sql.expressions.conversion import is_collection
@@ -53,8 +54,8 @@ def check_database(session: ConsoleSession, output: Output) -> None:
     schema = session.fetch_schema()
     state = _CheckState()
     output.print_message("Checking records...")
-    for record in session.client.database(session.database_name).scan():
-        state.records.add([record.rid])
+    for record in _scan_records(session):
+        state.records.add([record.rid.parts])
         state.record_count += 1
     state.records.close()
     _check_links(session, schema, state)
@@ -83,7 +84,7 @@ def _check_links(session: ConsoleSession, schema: Schema, state: _CheckState) ->
     """Check the targets of links. Records can change during the scan, so each missing target is looked up once more."""
     suspect_links: list[tuple[RID, str, RID]] = []
     edges: list[tuple[RID, Document]] = []
-    for record in session.client.database(session.database_name).scan():
+    for record in _scan_records(session):
         if record.kind is RecordKind.BLOB:
             continue
         try:
@@ -93,7 +94,7 @@ def _check_links(session: ConsoleSession, schema: Schema, state: _CheckState) ->
             continue
         for path, link in _iter_links(document, ""):
             state.link_count += 1
-            if link not in state.records:
+            if link.parts not in state.records:
                 suspect_links.append((record.rid, path, link))
         class_name = document.class_name
         if class_name is not None and schema.is_subclass(class_name, "E"):
@@ -122,8 +123,16 @@ def _find_missing_records(session: ConsoleSession, rids: list[RID]) -> set[RID]:
     return set(rids) - {record.rid for record in _read_records(session, rids)}
 
 
-def _read_records(session: ConsoleSession, rids: list[RID]) -> Iterator[Record]:
-    return fetch_records(lambda batch: session.client.database(session.database_name).get(batch).values(), rids)
+def _read_records(session: ConsoleSession, rids: list[RID]) -> Iterator[RawRecord]:
+    def fetch_batch(batch: Iterable[RID]) -> Iterator[RawRecord]:
+        return map(RawRecord.from_proto, session.client.raw.get(session.database_name, batch).records)
+
+    return fetch_records(fetch_batch, rids)
+
+
+def _scan_records(session: ConsoleSession) -> Iterator[RawRecord]:
+    for batch in session.client.raw.scan_packed(session.database_name):
+        yield from unpack_records(batch)
 
 
 def _check_edges(session: ConsoleSession, edges: list[tuple[RID, Document]], state: _CheckState) -> None:
@@ -169,7 +178,7 @@ def _check_index(session: ConsoleSession, schema: Schema, index: IndexDefinition
         for rid in (RID.from_proto(entry.id) for entry in response.entries):
             if rid.cluster not in clusters:
                 state.add_problem(f"index `{index.name}` names {rid}, which is not of class `{index.class_name}`")
-            elif rid not in state.records:
+            elif rid.parts not in state.records:
                 suspect_rids.append(rid)
         missing = _find_missing_records(session, suspect_rids)
         for rid in suspect_rids:

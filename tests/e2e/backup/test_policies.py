@@ -79,7 +79,7 @@ def test_policy_lifecycle(cluster: Cluster) -> None:
         assert job.id == found["job_id"]
         assert job.state == job_pb2.JOB_STATE_SUCCEEDED
     with cluster.snapshots() as snapshots:
-        assert snapshots.get(job.snapshot_id).summary.records >= PEOPLE
+        assert snapshots.get(job.snapshot_id).records >= PEOPLE
 
     assert policies(cluster, "update", "nightly", "--pause").code == 0
     assert shown(cluster, "nightly")["next_ms"] == 0

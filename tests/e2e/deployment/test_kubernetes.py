@@ -189,8 +189,8 @@ def test_a_host_is_drained_during_the_backup_of_its_node(pods: Pods) -> None:
                 (pod,) = (name for name in pods.running if (pods.directory / name / f"node-{stopped}").exists())
                 assert pods.running[pod].stop() == 0
                 pods.start_node(int(pod.rpartition("-")[2]) + 1)
-    assert progress.job.state == JOB_STATE_SUCCEEDED
-    assert progress.job.backup.node_id != stopped != 0
+    assert progress.proto.job.state == JOB_STATE_SUCCEEDED
+    assert progress.proto.job.backup.node_id != stopped != 0
     pods.wait_until_ready(*FIRST)
 
 

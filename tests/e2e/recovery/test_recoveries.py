@@ -56,7 +56,7 @@ def test_whole_database_comes_back_while_others_serve(production: Production) ->
         writers = hammer(client, 1)
 
         orders = client.database("orders")
-        [(newest, _)] = orders.write([create(person(100), class_name="Person")])
+        newest = orders.write([create(person(100), class_name="Person")])[0].rid
         client.drop_database("orders")
         refused(site.try_run("recover", "latest", "--database", "orders"), reasons.confirmation_required, snapshot_id)
         refused(
@@ -70,7 +70,7 @@ def test_whole_database_comes_back_while_others_serve(production: Production) ->
         assert (first["state"], first["recovery"]["report"]["records"]) == ("succeeded", 20)
         assert first["recovery"]["request"]["snapshot_id"] == snapshot_id
         assert contents(client, "orders") == original
-        [(following, _)] = orders.write([create(person(100), class_name="Person")])
+        following = orders.write([create(person(100), class_name="Person")])[0].rid
         assert following.position == newest.position + 1
         refused(
             site.try_run("recover", "latest", "--database", "orders", "--yes"),
@@ -145,7 +145,7 @@ def create_hub(client: Client) -> RID:
     """Create a vertex with 1,000 edges, and return its id."""
     orders = client.database("orders")
     orders.create_class("Customer", extends="V")
-    hub, *others = (rid for rid, _ in orders.write([create({}, class_name="Customer")] * 1_001))
+    hub, *others = (written.rid for written in orders.write([create({}, class_name="Customer")] * 1_001))
     # One statement creates 500 edges at most.
     for half in (others[:500], others[500:]):
         orders.command(f"CREATE EDGE E FROM {hub} TO [{', '.join(map(str, half))}]")

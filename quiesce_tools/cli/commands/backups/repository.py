@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from quiesce import reasons
+from quiesce import models, reasons
 from quiesce.errors import (
     ArchiveDiverged,
     ExitCode,
@@ -369,7 +369,7 @@ def accept_repository(output: Output, repository: str, coordinator: str) -> None
         raise reasons.build_error_from_reason(status.error_reason, dict(status.error_fields))
     expected, actual = Protection.from_message(status.expected), Protection.from_message(status.actual)
     output.confirm_change(lambda: f"This accepts repository {status.address}, which is {actual}. It was {expected}.")
-    snapshots.accept_repository(status.name, status.actual)
+    snapshots.accept_repository(status.name, models.RepositoryProtection.from_proto(status.actual))
     output.print_result(status.actual, f"Repository {status.address} accepted: {actual}.", repository=status.address)
 
 

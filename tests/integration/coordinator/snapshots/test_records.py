@@ -19,7 +19,7 @@ from coordinator.api import snapshot_records as records
 from coordinator.api.snapshot_records import SnapshotRecordsService
 from coordinator.repositories.access import Repositories
 from coordinator.repositories.statements import StatementSearch
-from quiesce import reasons
+from quiesce import models, reasons
 from quiesce.client import AsyncCoordinator, Coordinator
 from quiesce.client.coordinator.snapshot_records import ServedDatabase
 from quiesce.errors import DamagedObject, InvalidRequest, NotAllowed, QuiesceError, ServerOverloaded
@@ -91,8 +91,8 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
     take_snapshot_with_delta(store, repository, "s1")
     configured = {"default": repository.location, "other": other.location}
 
-    async def fetch_members() -> MemberList:
-        return members
+    async def fetch_members() -> models.MemberList:
+        return models.MemberList.from_proto(members)
 
     service = SnapshotRecordsService(
         repositories=Repositories(InProcessCluster().async_client, configured),

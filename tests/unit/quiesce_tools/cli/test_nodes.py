@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from quiesce import reasons
+from quiesce.rpc.conversion import to_model
 from quiesce.v1.node_pb2 import MemberList
 from quiesce_tools.cli.commands.cluster import nodes
 from quiesce_tools.cli.main import run
@@ -21,12 +22,13 @@ def test_stalled_promotion_reports_its_reason(
     # The node gets entries for 20 s, then it is silent for 25 s.
     matches = iter([*range(20), *[20] * 25])
 
-    def promote(_node: int) -> None:
+    def promote(_node: int) -> object:
         if (match := next(matches, None)) is not None:
             raise reasons.membership_change_refused(detail="node 4 does not answer", match_index=match, last_index=30)
+        return to_model(MemberList())
 
     admin = SimpleNamespace(
-        add_node=lambda *_: MemberList(members=[{"node_id": 1, "address": "a:1"}]), promote_node=promote
+        add_node=lambda *_: to_model(MemberList(members=[{"node_id": 1, "address": "a:1"}])), promote_node=promote
     )
     monkeypatch.setattr(nodes, "connect_cluster", lambda *_: SimpleNamespace(admin=admin))
     assert run(["nodes", "add", "4=10.0.0.4:7101", "--promote"]) == 0
