@@ -129,6 +129,6 @@ class AsyncStandby(ServiceClient):
             wait_ms=to_duration_ms("wait", wait),
         )
         if after:
-            call.request.after.CopyFrom(WatchToken.parse(after).to_message())
+            call.request.after.CopyFrom(WatchToken(after).to_message())
         # A failover also waits for repositories that do not answer.
         return models.PromoteResponse.from_proto(await self._call(call, extra_s=2 * call.request.wait_ms / 1000))

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -686,3 +687,11 @@ def test_policy_history_is_bounded_and_deduplicated() -> None:
     assert len(policy.events) == 50
     assert policy.events[-1].text == "99"
     assert job_pb2.Job(policy="a").policy == "a"
+
+
+async def test_keywords_change_and_reset_only_their_settings(running: tuple[Coordinator, AsyncPolicies]) -> None:
+    _, client = running
+    await client.create("p", cron="@daily", keep_daily=7, keep_last=3, drill_cron="@weekly", retries=0)
+    policy = await client.update("p", every=timedelta(hours=2), cron=None, keep_last=None, drill_cron=None)
+    assert (policy["schedule"].every, policy["schedule"].retries, policy.drill) == (timedelta(hours=2), 0, None)
+    assert (policy["retention"].daily, policy["retention"].keep_last) == (7, 0)
