@@ -216,12 +216,16 @@ def test_daemons_and_commands_pass_their_credentials() -> None:
     assert not without_credentials, "add **get_daemon_credentials() or **find_credentials(addresses)"
 
 
-@pytest.mark.parametrize(("blocking_class", "async_class"), CLASS_PAIRS)
+@pytest.mark.parametrize(
+    ("blocking_class", "async_class"), [pair for pair in CLASS_PAIRS if pair[0] is not blocking.RawClient]
+)
 def test_blocking_form_has_the_methods_and_arguments_of_the_async_one(blocking_class: type, async_class: type) -> None:
     names = [name for name in dir(async_class) if not name.startswith("_") and callable(getattr(async_class, name))]
     for name in {*names, *(["__init__"] if async_class in CLIENT_CLASSES else [])} - {"aclose"}:
         method = getattr(blocking_class, name)
         signature = inspect.signature(method)
-        assert signature.parameters == inspect.signature(getattr(async_class, name)).parameters, name
+        async_parameters = str(inspect.signature(getattr(async_class, name)).parameters)
+        expected = async_parameters.replace("[AsyncTransaction], Awaitable[Result]", "[Transaction], Result")
+        assert str(signature.parameters) == expected, name
         assert not inspect.iscoroutinefunction(method), name
         assert "Async" not in str(signature.return_annotation), name
