@@ -675,6 +675,12 @@ class StatementNotSupported(NotApplied, status=Status.UNIMPLEMENTED):
     template = "{what} is not supported{instead}."
 
 
+class StatementTimeout(DeadlineExceeded, NotApplied):
+    """A query or a command has reached its `timeout` before it changed anything."""
+
+    template = "The statement did not finish within its timeout of {seconds:duration}. Increase `timeout`."
+
+
 class TransactionAborted(NotApplied, status=Status.ABORTED):
     """A transaction has lost its consistent view, and must be run again from its beginning."""
 

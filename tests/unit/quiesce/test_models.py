@@ -11,8 +11,9 @@ import pytest
 from fastapi.encoders import jsonable_encoder
 from pydantic import TypeAdapter
 
-from quiesce import Coordinator, models, to_json
+from quiesce import Coordinator, models
 from quiesce.errors import InvalidRequest
+from quiesce.records import to_json
 from quiesce.v1 import access_pb2, job_pb2, policy_pb2
 
 STARTED = datetime(2023, 11, 14, 22, 13, 20, 123_000, tzinfo=UTC)

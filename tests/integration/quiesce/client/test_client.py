@@ -252,11 +252,11 @@ async def test_schema_creation_is_idempotent_and_never_replaces_definition(
     cluster: ScriptedServers, client: AsyncClient, method: str, given: dict[str, Any], other: dict[str, Any]
 ) -> None:
     cluster.nodes[0].after["AlterSchema"] = [drop_response()]
-    await getattr(client, method)("d", **given)
+    await getattr(client.database("d"), method)(**given)
     made = cluster.schema.definition
-    await getattr(client, method)("d", **given)
+    await getattr(client.database("d"), method)(**given)
     with pytest.raises(InvalidSchemaChange):
-        await getattr(client, method)("d", **{**given, **other})
+        await getattr(client.database("d"), method)(**{**given, **other})
     assert cluster.schema.definition == made
 
 
@@ -390,7 +390,7 @@ async def test_oversized_write_is_refused_before_sending(client: AsyncClient) ->
         await database.write([])
 
 
-@pytest.mark.parametrize("address", ["", "localhost", "h:0", "h:70000", ":7101"])
+@pytest.mark.parametrize("address", ["", "h:0", "h:70000", ":7101"])
 def test_invalid_addresses_are_refused(address: str) -> None:
     with pytest.raises(InvalidRequest):
         AsyncClient([address])

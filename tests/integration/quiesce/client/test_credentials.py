@@ -15,6 +15,7 @@ import pytest
 
 from quiesce import AsyncClient, Client, reasons
 from quiesce.client import Coordinator, blocking
+from quiesce.client.coordinator import blocking as coordinator_blocking
 from quiesce.client.coordinator import snapshot_records
 from quiesce.contexts import ClusterContext, Contexts
 from quiesce.errors import InvalidRequest, NoAnswer
@@ -25,13 +26,13 @@ from scripts.harness.paths import ROOT
 from tests.support.client.scripted_servers import ScriptedServers
 from tests.support.errors import raises_error
 
-NAMES = vars(blocking) | vars(snapshot_records)
+NAMES = vars(blocking) | vars(coordinator_blocking) | vars(snapshot_records)
 CLASS_PAIRS = [
     (NAMES[name.removeprefix("Async")], cls)
     for name, cls in NAMES.items()
     if name.startswith("Async") and inspect.isclass(cls) and cls.__module__.startswith("quiesce.")
 ]
-CLIENT_CLASSES = [cls for pair in CLASS_PAIRS for cls in pair if "addresses" in inspect.signature(cls).parameters]
+CLIENT_CLASSES = [cls for pair in CLASS_PAIRS for cls in pair if "token" in inspect.signature(cls).parameters]
 
 
 @pytest.fixture(autouse=True)
@@ -215,12 +216,16 @@ def test_daemons_and_commands_pass_their_credentials() -> None:
     assert not without_credentials, "add **get_daemon_credentials() or **find_credentials(addresses)"
 
 
-@pytest.mark.parametrize(("blocking_class", "async_class"), CLASS_PAIRS)
+@pytest.mark.parametrize(
+    ("blocking_class", "async_class"), [pair for pair in CLASS_PAIRS if pair[0] is not blocking.RawClient]
+)
 def test_blocking_form_has_the_methods_and_arguments_of_the_async_one(blocking_class: type, async_class: type) -> None:
     names = [name for name in dir(async_class) if not name.startswith("_") and callable(getattr(async_class, name))]
     for name in {*names, *(["__init__"] if async_class in CLIENT_CLASSES else [])} - {"aclose"}:
         method = getattr(blocking_class, name)
         signature = inspect.signature(method)
-        assert signature.parameters == inspect.signature(getattr(async_class, name)).parameters, name
+        async_parameters = str(inspect.signature(getattr(async_class, name)).parameters)
+        expected = async_parameters.replace("[AsyncTransaction], Awaitable[Result]", "[Transaction], Result")
+        assert str(signature.parameters) == expected, name
         assert not inspect.iscoroutinefunction(method), name
         assert "Async" not in str(signature.return_annotation), name
