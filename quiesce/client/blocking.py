@@ -12,7 +12,8 @@ from contextvars import Context
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
-from quiesce.client.admin import AsyncAdmin, AsyncAuditLog, AsyncUsers
+from quiesce.client.access import AsyncAuditLog, AsyncUsers
+from quiesce.client.admin import AsyncAdmin
 from quiesce.client.client import AsyncClient
 from quiesce.client.database import AsyncDatabase
 from quiesce.client.raw import AsyncRawClient

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Self
 
 from quiesce.client import schema
-from quiesce.client.admin import AsyncAdmin, AsyncAuditLog, AsyncUsers
+from quiesce.client.access import AsyncAuditLog, AsyncUsers
+from quiesce.client.admin import AsyncAdmin
 from quiesce.client.calls import CallDispatcher
 from quiesce.client.database import AsyncDatabase
 from quiesce.client.raw import AsyncRawClient

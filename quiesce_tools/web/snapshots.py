@@ -21,6 +21,7 @@ from quiesce.limits import HTTP_STATEMENT_S, STATUS_DIFFERENCES, STATUS_REQUEST_
 from quiesce.records import RID, RawRecord
 from quiesce.records.changes import ChangePosition
 from quiesce.records.schema import Schema
+from quiesce.rpc.conversion import to_protos
 from quiesce.sql.point_queries import PointView, query_point_database
 from quiesce.sql.rows import SqlRow
 from quiesce.sql.syntax import Select
@@ -88,7 +89,7 @@ async def list_readable_snapshots(records: AsyncSnapshotRecords) -> dict[str, An
         with contextlib.suppress(TimeoutError, QuiesceError):
             try:
                 async with asyncio.timeout(STATUS_REQUEST_S / 2):
-                    return await records.list(name)
+                    return to_protos(await records.list(name))
             except RepositoryMissing:
                 # No backup has created it yet.
                 return []
@@ -139,7 +140,8 @@ async def compare_with_now(
 
     With `class_name`, return the first records of that class that differ. Otherwise return the counts of all classes.
     """
-    request.read_only, path = True, path.resolve(database.point)
+    request.read_only = True
+    path = path.resolve(database.point.proto if database.point else None)
 
     def compare(thread: StatementThread) -> dict[str, Any]:
         with contextlib.ExitStack() as stack:
@@ -151,7 +153,9 @@ async def compare_with_now(
             served = ServedDatabase(database, thread)
             diff = DatabaseDiff(PointView(served), view, [class_name] if class_name else [])
             # Otherwise old ids may name other records, and `quiesce recover` refuses a part.
-            can_recover_part = diff.is_same_database and lineage is not None and lineage.includes(database.snapshot)
+            can_recover_part = (
+                diff.is_same_database and lineage is not None and lineage.includes(database.snapshot.proto)
+            )
             if class_name:
                 records = (record for record in diff.iter_records() if record.class_name == class_name)
                 return _describe_records(path, records, can_recover_part=can_recover_part)

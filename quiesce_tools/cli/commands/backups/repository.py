@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from quiesce import reasons
+from quiesce import models, reasons
 from quiesce.errors import (
     ArchiveDiverged,
     ExitCode,
@@ -364,12 +364,12 @@ def accept_repository(output: Output, repository: str, coordinator: str) -> None
     also lets policies copy snapshots to a repository with shorter locks. It needs the role `admin`.
     """
     snapshots = connect_coordinator(coordinator, TIMEOUT_S).snapshots
-    status = snapshots.list_repositories(repository)[0]
+    status = snapshots.list_repositories(repository)[0].proto
     if not status.HasField("actual"):
         raise reasons.build_error_from_reason(status.error_reason, dict(status.error_fields))
     expected, actual = Protection.from_message(status.expected), Protection.from_message(status.actual)
     output.confirm_change(lambda: f"This accepts repository {status.address}, which is {actual}. It was {expected}.")
-    snapshots.accept_repository(status.name, status.actual)
+    snapshots.accept_repository(status.name, models.RepositoryProtection.from_proto(status.actual))
     output.print_result(status.actual, f"Repository {status.address} accepted: {actual}.", repository=status.address)
 
 

@@ -22,7 +22,7 @@ from coordinator.upkeep.results import UpkeepResults
 from coordinator.upkeep.scheduler import Scheduler
 from quiesce import errors, reasons
 from quiesce.client import AsyncCoordinator
-from quiesce.client.coordinator.services import AsyncDrills
+from quiesce.client.coordinator.backups import AsyncDrills
 from quiesce.v1 import job_pb2_grpc
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR, User
 from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
@@ -124,7 +124,7 @@ async def wait_for_outcomes(coordinator: Coordinator, outcomes: list[str]) -> No
 
 async def run_drill(client: AsyncDrills, snapshot_id: str = "", policy: str = "") -> Job:
     drill = await client.run(snapshot_id, policy=policy)
-    return await drill.wait()
+    return (await drill.wait()).proto
 
 
 async def test_drill_verifies_its_snapshot_and_is_listed(coordinator: Coordinator) -> None:

@@ -9,6 +9,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from quiesce import models
 from quiesce.errors import RepositoryStalled
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus, HealthCondition, HealthReport
@@ -39,8 +40,8 @@ async def read_overview(
 ) -> dict[str, Any]:
     """Return the overview for a coordinator that has these repositories, no jobs, and a policy only with `archive`."""
 
-    async def list_policies() -> list[Policy]:
-        return [Policy(spec=PolicySpec(name="p", continuous_ms=1))] if archive else []
+    async def list_policies() -> list[models.Policy]:
+        return [models.Policy.from_proto(Policy(spec=PolicySpec(name="p", continuous_ms=1)))] if archive else []
 
     async def fetch_report() -> HealthReport:
         return HealthReport(archive=archive)
@@ -48,11 +49,11 @@ async def read_overview(
     async def list_nothing(*_arguments: object, **_: object) -> list[object]:
         return []
 
-    async def list_repositories(**_: object) -> list[RepositoryStatus]:
-        return [*repositories]
+    async def list_repositories(**_: object) -> list[models.RepositoryStatus]:
+        return list(map(models.RepositoryStatus.from_proto, repositories))
 
-    async def list_snapshots(repository: str) -> list[SnapshotSummary]:
-        return snapshots[repository]
+    async def list_snapshots(repository: str) -> list[models.SnapshotSummary]:
+        return list(map(models.SnapshotSummary.from_proto, snapshots[repository]))
 
     coordinator: Any = SimpleNamespace(
         backups=SimpleNamespace(list=list_nothing),
