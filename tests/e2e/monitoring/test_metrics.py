@@ -13,14 +13,12 @@ from coordinator.health.state import HealthState
 from quiesce import reasons
 from quiesce.client import Coordinator
 from quiesce.errors import InvalidConfiguration
-from quiesce.v1 import policy_pb2
 from scripts.harness.cli import quiesce
 from scripts.harness.cluster import STABLE_LEADER, Cluster, free_ports
 from scripts.harness.waiting import until
 from tests.support.e2e.metrics import dashboard_queries, exported, rule_expressions, scrape, unknown_names, value
 
 # No run is due during the test.
-YEARLY = policy_pb2.Schedule(cron="@yearly")
 
 
 @pytest.mark.long
@@ -28,20 +26,13 @@ def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path
     with Cluster(tmp_path, metrics=True, node_options=STABLE_LEADER, repositories=["offsite"]) as cluster:
         coordinator = cluster.metrics[cluster.coordinator_address]
         with Coordinator(cluster.coordinator_address) as coordinator_client:
-            coordinator_client.policies.create(
-                policy_pb2.PolicySpec(
-                    name="yearly",
-                    schedule=YEARLY,
-                    drill=policy_pb2.Drill(schedule=YEARLY),
-                    copy_to=["offsite"],
-                )
-            )
+            coordinator_client.policies.create("yearly", cron="@yearly", drill_cron="@yearly", copy_to=["offsite"])
             until(lambda: value(coordinator, "policy_failures", "yearly") == 0, 30, "the policy among the metrics")
             until(lambda: value(coordinator, "coordinator_leads") == 1, 30, "that it leads among the metrics")
             # The age of the policy itself: a new one raises no alert.
             assert math.isfinite(value(coordinator, "policy_success_age_seconds", "yearly"))
             coordinator_client.policies.run("yearly")
-            until(lambda: coordinator_client.policies.get("yearly").last_success_ms, 60, "a run")
+            until(lambda: coordinator_client.policies.get("yearly").proto.last_success_ms, 60, "a run")
         until(lambda: value(coordinator, "jobs", "succeeded") == 1, 30, "the run among the metrics")
         shown = scrape(coordinator)
         assert math.isfinite(shown["policy_verified_age_seconds"]["yearly"])
@@ -84,7 +75,7 @@ def test_policy_and_node_metrics_are_served_while_cluster_is_down(tmp_path: Path
             assert shown["raft_apply_duration_seconds_count"][""] > 0
         away = cluster.followers()[0]
         with cluster.client() as client:
-            client.admin.acquire_lease(away, "test", "a test", 60_000)
+            client.admin.acquire_lease(away, "test", "a test", 60)
         address = cluster.metrics[cluster.members[away]]
         until(lambda: value(address, "node_state", "drained") == 1, 20, "the drained node's state")
         assert (value(address, "node_drained"), value(address, "node_serving")) == (1, 0)

@@ -19,7 +19,7 @@ from coordinator.api import snapshot_records as records
 from coordinator.api.snapshot_records import SnapshotRecordsService
 from coordinator.repositories.access import Repositories
 from coordinator.repositories.statements import StatementSearch
-from quiesce import reasons
+from quiesce import models, reasons
 from quiesce.client import AsyncCoordinator, Coordinator
 from quiesce.client.coordinator.snapshot_records import ServedDatabase
 from quiesce.errors import DamagedObject, InvalidRequest, NotAllowed, QuiesceError, ServerOverloaded
@@ -91,8 +91,8 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
     take_snapshot_with_delta(store, repository, "s1")
     configured = {"default": repository.location, "other": other.location}
 
-    async def fetch_members() -> MemberList:
-        return members
+    async def fetch_members() -> models.MemberList:
+        return models.MemberList.from_proto(members)
 
     service = SnapshotRecordsService(
         repositories=Repositories(InProcessCluster().async_client, configured),
@@ -374,7 +374,7 @@ async def test_read_that_outlasts_its_call_is_continued_by_the_repetition(
     monkeypatch.setattr(records, "reasons", SimpleNamespace(**vars(reasons) | {"snapshot_read_timeout": count_timeout}))
 
     def count_records() -> int:
-        with Coordinator(site.address, insecure=True, repository_wait_s=60) as client:
+        with Coordinator(site.address, insecure=True, repository_wait=60) as client:
             database = client.snapshot_records.open("s1", "world")
             pages = database.list_pages()[:1]
             mount.hang(site.repository.location, "get_range")
