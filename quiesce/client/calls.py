@@ -12,7 +12,7 @@ import contextlib
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from random import Random, SystemRandom
+from random import Random
 from typing import TYPE_CHECKING, Any
 
 from quiesce import reasons
@@ -80,8 +80,7 @@ class CallDispatcher:
     ) -> None:
         self.timeout_s = timeout_s
         self._attempt_timeout_s = attempt_timeout_s
-        # It has no state, so forked workers do not all choose the same nodes and pauses.
-        self._random = SystemRandom()
+        self._random = Random()  # noqa: S311  for load balancing, not for security
         self.connections = ConnectionPool(credentials)
         self.router = Router(seeds, self._random)
         self.tracker = PrimaryTracker(self.router, self.connections, self._move_to if follow_primary else None)
@@ -574,7 +573,8 @@ class Discovery:
             attempts.contacted.clear()
         self._connections.bind_to_loop()
         if self._drain_watch_task is None:
-            # This is the first call in this event loop.
+            # This is the first call in this event loop. Forked workers must not all choose the same nodes and pauses.
+            self._random.seed()
             self._tracker.schedule_search()
         self._last_used_s = time.monotonic()
         if self._drain_watch_task is None or self._drain_watch_task.done():
