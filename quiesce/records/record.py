@@ -115,7 +115,8 @@ class Record(Row):
     Example:
         >>> ada["name"], ada.class_name, ada.version
         ('Ada', 'Person', 1)
-        >>> ada["@rid"] == ada.rid
+        >>> [selected] = shop.query("SELECT FROM Person WHERE name = 'Ada'")
+        >>> selected == shop.get([ada["@rid"]])[ada.rid]
         True
     """
 

@@ -49,7 +49,7 @@ class AsyncRecoveries(AsyncJobClient):
         target_database: str = "",
         replace: bool = False,
         classes: Sequence[str] | None = None,
-        records: Iterable[RID] | None = None,
+        records: Iterable[RID | str] | None = None,
         where: str | None = None,
         with_links: int = 0,
         on_conflict: ConflictRule | None = None,
