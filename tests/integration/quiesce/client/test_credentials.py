@@ -32,6 +32,7 @@ CLASS_PAIRS = [
     for name, cls in NAMES.items()
     if name.startswith("Async") and inspect.isclass(cls) and cls.__module__.startswith("quiesce.")
 ]
+PUBLIC_PAIRS = [pair for pair in CLASS_PAIRS if pair[0] is not blocking.RawClient]
 CLIENT_CLASSES = [cls for pair in CLASS_PAIRS for cls in pair if "token" in inspect.signature(cls).parameters]
 
 
