@@ -89,7 +89,7 @@ def site(cluster: Cluster) -> Iterator[ExampleSite]:
 @pytest.mark.parametrize("test", find_examples(), ids=lambda test: test.name.removeprefix("quiesce."))
 def test_example(site: ExampleSite, test: doctest.DocTest, tmp_path: Path) -> None:
     site.reset_cluster()
-    if any("coordinator" in example.source for example in test.examples):
+    if any("coordinator" in example.source or ".watch(" in example.source for example in test.examples):
         site.reset_coordinator()
     cluster = site.cluster
     ada, grace = sorted(site.shop.scan(), key=lambda person: person["name"])

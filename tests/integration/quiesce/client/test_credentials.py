@@ -217,9 +217,7 @@ def test_daemons_and_commands_pass_their_credentials() -> None:
     assert not without_credentials, "add **get_daemon_credentials() or **find_credentials(addresses)"
 
 
-@pytest.mark.parametrize(
-    ("blocking_class", "async_class"), [pair for pair in CLASS_PAIRS if pair[0] is not blocking.RawClient]
-)
+@pytest.mark.parametrize(("blocking_class", "async_class"), PUBLIC_PAIRS)
 def test_blocking_form_has_the_methods_and_arguments_of_the_async_one(blocking_class: type, async_class: type) -> None:
     names = [name for name in dir(async_class) if not name.startswith("_") and callable(getattr(async_class, name))]
     for name in {*names, *(["__init__"] if async_class in CLIENT_CLASSES else [])} - {"aclose"}:
