@@ -390,6 +390,25 @@ class InvalidRequest(NotApplied, status=Status.INVALID_ARGUMENT):
     template = "The request is not valid: {detail}."
 
 
+class ClientClosed(QuiesceError, status=Status.FAILED_PRECONDITION):
+    """The client was closed before or during the call."""
+
+    template = (
+        "The client is closed. Create a new client. A change that was in progress during `close()` may have been "
+        "applied, and a job that has started continues."
+    )
+
+
+class UnsafeFork(NotApplied, status=Status.FAILED_PRECONDITION):
+    """No client works in this process, because it was forked while gRPC was busy."""
+
+    template = (
+        "This process cannot use gRPC, because it was forked while process {parent_pid} was using it. Before the fork, "
+        "finish all calls, iterators, transactions and jobs, and close asynchronous clients and other gRPC channels. "
+        'Or start workers with `multiprocessing.get_context("spawn")`, or run the web server without `--preload`.'
+    )
+
+
 # --- data
 
 

@@ -18,11 +18,13 @@ from grpc.aio import AioRpcError, Metadata
 from quiesce import reasons
 from quiesce.client import AsyncClient, AsyncCoordinator, Client, writes
 from quiesce.client import calls as calls_module
-from quiesce.client.blocking import Blocking, LoopThread, make_blocking_iterator, run_coroutine
+from quiesce.client.blocking import Blocking, make_blocking_iterator
 from quiesce.client.connections import ConnectionPool
+from quiesce.client.loop_thread import LoopThread, run_coroutine
 from quiesce.client.results import WriteResult
 from quiesce.errors import (
     BatchTooLarge,
+    ClientClosed,
     CoordinatorNotLeader,
     DeadlineExceeded,
     InvalidRequest,
@@ -409,7 +411,7 @@ async def test_the_blocking_client_is_used_by_many_threads(cluster: ScriptedServ
                 client.database("d").write([])
         assert set(threading.enumerate()) <= threads
         client.close()
-        with pytest.raises(RuntimeError):
+        with pytest.raises(ClientClosed):
             client.database("d").get([])
 
     await asyncio.to_thread(work)
