@@ -175,6 +175,7 @@ lint: lint-proto lint-page lint-workflows ## Check style, types, generated files
 	$(call say,generated files: quiesce/v1$(,) the SQL parser$(,) errors$(,) rights and limits in docs)
 	@$(BIN)/python scripts/generate_proto.py --check
 	@$(BIN)/python scripts/generate_parser.py --check
+	@$(BIN)/python scripts/generate_blocking.py --check
 	@$(BIN)/python scripts/generate_docs.py --check
 	@$(BIN)/python -m tests.support.guarantees --check
 	$(call say,structure: layers$(,) cycles and names)
@@ -213,9 +214,10 @@ docs: $(DOCS_GROUP) ## Build the documentation site in build/site; any warning i
 	@$(BIN)/sphinx-build --quiet --fail-on-warning --fresh-env --doctree-dir build/doctrees docs build/site
 
 .PHONY: generate
-generate: $(LINT_GROUP) ## Generate quiesce/v1, the tables of the SQL parser, and the lists of errors, rights, limits and tests in docs/
+generate: $(LINT_GROUP) ## Generate quiesce/v1, the blocking clients, the tables of the SQL parser, and the lists of errors, rights, limits and tests in docs/
 	@$(BIN)/python scripts/generate_proto.py
 	@$(BIN)/python scripts/generate_parser.py
+	@$(BIN)/python scripts/generate_blocking.py
 	@$(BIN)/python scripts/generate_docs.py
 	@$(BIN)/python -m tests.support.guarantees
 

@@ -11,8 +11,6 @@ from docutils import nodes
 from sphinx.addnodes import pending_xref
 from sphinx.application import Sphinx
 
-import quiesce
-
 project = "Quiesce"
 copyright = "the Quiesce authors"  # noqa: A001
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
@@ -28,8 +26,8 @@ myst_heading_anchors = 4
 default_role = "code"
 autodoc_member_order = "bysource"
 autodoc_default_options = {"members": True}
-# The package imports its names on first use, and autodoc sees only those that are imported.
-vars(quiesce).update({name: getattr(quiesce, name) for name in quiesce.__all__})
+# The arguments of a client are in the docstring of its constructor.
+autoclass_content = "both"
 
 _DOCS = Path(__file__).resolve().parent
 _PAGE_LINK = re.compile(r"\]\((?!\.\./)([\w/-]+)\.(?:md|rst)\)")

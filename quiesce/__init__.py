@@ -1,21 +1,98 @@
 """The client library of Quiesce, a replicated record store that backs itself up while it serves.
 
-`Client` and `AsyncClient` read and write the records of a cluster. `create`, `update`, `delete`, `expect` and
-`expect_free_key` make the operations of a write. `quiesce.records` has the types of values that Python lacks. Every
-error is a `QuiesceError`; `quiesce.errors` defines them. `Coordinator` and `AsyncCoordinator` manage backups.
+* `Client` connects to a cluster, and its `Database` handles run SQL, transactions and record operations.
+  `create`, `update` and `delete` build the operations of a write.
+* `Row` and `Record` are dicts, and `to_json` serializes them. `quiesce.records` has the types that Python lacks.
+* `Coordinator` takes, schedules and restores backups. `quiesce.models` describes its results.
+* Every error is a `QuiesceError`. The usual ones are exported here, and `quiesce.errors` has all classes.
+  Rarer errors share a class, and are told apart by the attribute `reason`, such as "UNKNOWN_USER" for UnknownUser.
 
-This package is a distribution of its own. It must stay pure Python, and import nothing that only Unix has.
+For asyncio, use `AsyncClient` and `AsyncCoordinator`, which have the same methods.
+
+Example:
+    >>> with quiesce.Client(f"quiesce://{address}") as client:
+    ...     library = client.create_database("library", exist_ok=True)
+    ...     _ = library.command("CREATE CLASS Book IF NOT EXISTS")
+    ...     _ = library.command("INSERT INTO Book SET title = ?", ["Emma"])
+    ...     [book["title"] for book in library.query("SELECT FROM Book")]
+    ['Emma']
 """
 
-from __future__ import annotations
+# This package is a distribution of its own. It must stay pure Python, and import nothing that only Unix has.
+# The aliases keep these two modules out of the completions that editors offer after `quiesce.`.
+import importlib as _importlib
+import typing as _typing
 
-import importlib
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from quiesce.client import AsyncClient, AsyncCoordinator, Client, Coordinator
-    from quiesce.errors import DuplicateKey, NotApplied, OutcomeUnknown, QuiesceError, StaleVersion
-    from quiesce.records import RID, Document, Record, create, delete, expect, expect_free_key, update
+if _typing.TYPE_CHECKING:
+    from quiesce import errors, models, reasons, records
+    from quiesce.client import (
+        AsyncClient,
+        AsyncCoordinator,
+        AsyncDatabase,
+        AsyncJobHandle,
+        AsyncScan,
+        ClassInfo,
+        Client,
+        Coordinator,
+        Database,
+        DatabaseInfo,
+        GetResult,
+        IndexInfo,
+        JobHandle,
+        LookupResult,
+        Matches,
+        Scan,
+        WatchedRecord,
+        WatchEvent,
+        WriteResult,
+        WrittenRecord,
+    )
+    from quiesce.client.coordinator.snapshot_records import AsyncServedDatabase, ServedDatabase
+    from quiesce.client.sql.transactions import AsyncTransaction, Transaction
+    from quiesce.errors import (
+        BatchTooLarge,
+        ChangesTrimmed,
+        ClientClosed,
+        ConstraintViolated,
+        DatabaseExists,
+        DeadlineExceeded,
+        DuplicateKey,
+        InvalidDocument,
+        InvalidRequest,
+        InvalidSchemaChange,
+        InvalidStatement,
+        NoAnswer,
+        NoLeader,
+        NotAllowed,
+        NotApplied,
+        NotAuthenticated,
+        OutcomeUnknown,
+        PartlyApplied,
+        QuiesceError,
+        StaleVersion,
+        StatementTimeout,
+        TransactionAborted,
+        Unavailable,
+        UnknownClass,
+        UnknownDatabase,
+        UnknownRecord,
+        UnknownSnapshot,
+        UnsafeFork,
+    )
+    from quiesce.records import (
+        RID,
+        CommandResult,
+        Document,
+        Record,
+        Row,
+        create,
+        create_blob,
+        delete,
+        expect,
+        expect_free_key,
+        to_json,
+        update,
+    )
 
     __version__: str
 
@@ -23,44 +100,99 @@ __all__ = [
     "RID",
     "AsyncClient",
     "AsyncCoordinator",
+    "AsyncDatabase",
+    "AsyncJobHandle",
+    "AsyncScan",
+    "AsyncServedDatabase",
+    "AsyncTransaction",
+    "BatchTooLarge",
+    "ChangesTrimmed",
+    "ClassInfo",
     "Client",
+    "ClientClosed",
+    "CommandResult",
+    "ConstraintViolated",
     "Coordinator",
+    "Database",
+    "DatabaseExists",
+    "DatabaseInfo",
+    "DeadlineExceeded",
     "Document",
     "DuplicateKey",
+    "GetResult",
+    "IndexInfo",
+    "InvalidDocument",
+    "InvalidRequest",
+    "InvalidSchemaChange",
+    "InvalidStatement",
+    "JobHandle",
+    "LookupResult",
+    "Matches",
+    "NoAnswer",
+    "NoLeader",
+    "NotAllowed",
     "NotApplied",
+    "NotAuthenticated",
     "OutcomeUnknown",
+    "PartlyApplied",
     "QuiesceError",
     "Record",
+    "Row",
+    "Scan",
+    "ServedDatabase",
     "StaleVersion",
+    "StatementTimeout",
+    "Transaction",
+    "TransactionAborted",
+    "Unavailable",
+    "UnknownClass",
+    "UnknownDatabase",
+    "UnknownRecord",
+    "UnknownSnapshot",
+    "UnsafeFork",
+    "WatchEvent",
+    "WatchedRecord",
+    "WriteResult",
+    "WrittenRecord",
     "__version__",
     "create",
+    "create_blob",
     "delete",
+    "errors",
     "expect",
     "expect_free_key",
+    "models",
+    "reasons",
+    "records",
+    "to_json",
     "update",
 ]
 
-
-# The names that are not from `quiesce.client`.
-_MODULE_BY_NAME = {
-    **dict.fromkeys(("DuplicateKey", "NotApplied", "OutcomeUnknown", "QuiesceError", "StaleVersion"), "errors"),
-    **dict.fromkeys(
-        ("RID", "Document", "Record", "create", "delete", "expect", "expect_free_key", "update"), "records"
-    ),
-}
+_PUBLIC_MODULES = ("errors", "models", "reasons", "records")
+# The other public names are searched for in these modules, from the fastest import to the slowest.
+_SOURCE_MODULES = ("errors", "records", "client", "client.coordinator.snapshot_records", "client.sql.transactions")
 
 
-def _import_attribute(name: str) -> Any:
+def _import_attribute(name: str) -> object:
     """Import a name on first use: gRPC takes 200 ms to import, and the command and the workers start without it."""
     if name == "__version__":
         from importlib.metadata import version
 
         return version("quiesce")
+    if name in _PUBLIC_MODULES:
+        return _importlib.import_module(f"quiesce.{name}")
     if name in __all__:
-        return getattr(importlib.import_module(f"quiesce.{_MODULE_BY_NAME.get(name, 'client')}"), name)
+        for module_name in _SOURCE_MODULES:
+            module = _importlib.import_module(f"quiesce.{module_name}")
+            if hasattr(module, name):
+                return globals().setdefault(name, getattr(module, name))
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
+def __dir__() -> list[str]:
+    return list(__all__)
+
+
 # A type checker that sees `__getattr__` accepts the import of any name, even a misspelled one.
-if not TYPE_CHECKING:
+if not _typing.TYPE_CHECKING:
     __getattr__ = _import_attribute

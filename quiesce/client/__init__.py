@@ -6,9 +6,9 @@ form `X`. `calls.py` sends each call to a suitable node and retries it.
 The library never imports the daemons, and raises only the errors of `quiesce.errors`.
 """
 
-from quiesce.client.blocking import Client, Database
+from quiesce.client.blocking.cluster import Client, Database
+from quiesce.client.blocking.coordinator import Coordinator, JobHandle
 from quiesce.client.client import AsyncClient
-from quiesce.client.coordinator.blocking import Coordinator, JobHandle
 from quiesce.client.coordinator.client import AsyncCoordinator
 from quiesce.client.coordinator.jobs import AsyncJobHandle
 from quiesce.client.database import AsyncDatabase

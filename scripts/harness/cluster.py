@@ -20,7 +20,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from quiesce import Client, reasons
 from quiesce.addresses import INTERNAL_PORT_OFFSET
 from quiesce.client import Coordinator
-from quiesce.client.coordinator.blocking import Backups, Snapshots
+from quiesce.client.blocking.coordinator import Backups, Snapshots
 from quiesce.errors import ErrorKind, QuiesceError, suppress_errors
 from quiesce.rpc import tls
 from quiesce.rpc.credentials import Credentials

@@ -12,7 +12,7 @@ import pytest
 
 from quiesce import Client, reasons
 from quiesce.client import Coordinator
-from quiesce.client.coordinator.blocking import Policies
+from quiesce.client.blocking.coordinator import Policies
 from quiesce.errors import InvalidRequest
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition

@@ -17,7 +17,7 @@ import pytest
 
 from quiesce import RID, Client, create, reasons, update
 from quiesce.client import Coordinator
-from quiesce.client.coordinator.blocking import Recoveries
+from quiesce.client.blocking.coordinator import Recoveries
 from quiesce.errors import InvalidRequest, NotAllowed, StaleVersion, WrongCluster
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1.database_pb2 import PublishRecoveredRequest

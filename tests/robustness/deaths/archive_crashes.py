@@ -13,7 +13,7 @@ from pathlib import Path
 from quiesce import RID, Client
 from quiesce.client import Coordinator
 from quiesce.client.admin import to_status_protos
-from quiesce.client.coordinator.blocking import Policies
+from quiesce.client.blocking.coordinator import Policies
 from quiesce.errors import QuiesceError
 from quiesce.records import create, delete
 from quiesce.records.changes import ChangePosition

@@ -12,7 +12,7 @@ from typing import Any
 
 from quiesce import RID, Client, reasons
 from quiesce.client import Coordinator
-from quiesce.client.coordinator.blocking import Recoveries
+from quiesce.client.blocking.coordinator import Recoveries
 from quiesce.errors import CoordinatorNotLeader, QuiesceError, Scope
 from quiesce.limits import BATCH_OPERATIONS
 from quiesce.records import create, delete

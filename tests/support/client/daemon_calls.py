@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import inspect
+from collections.abc import Callable
+from typing import Any
+
 from quiesce.client import Client
-from quiesce.client.blocking import Blocking, make_blocking_iterator, make_blocking_method
+from quiesce.client.blocking.base import Blocking
 from quiesce.client.loop_thread import LoopThread
 from quiesce_core.server.daemon_client import DaemonAdmin, DaemonClient
 from tests.support.cleanup import call_after_test
 
 
 class DaemonCalls(Blocking[DaemonAdmin]):
-    checkpoint = make_blocking_method(DaemonAdmin.checkpoint)
-    delete_checkpoint = make_blocking_method(DaemonAdmin.delete_checkpoint)
-    compute_content_id = make_blocking_iterator(DaemonAdmin.compute_content_id)
-    get_client_latency = make_blocking_method(DaemonAdmin.get_client_latency)
-    set_change_log = make_blocking_method(DaemonAdmin.set_change_log)
-    watch_all = make_blocking_iterator(DaemonAdmin.watch_all)
-    publish_recovered = make_blocking_method(DaemonAdmin.publish_recovered)
+    """Has the blocking form of each method of DaemonAdmin."""
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        method = getattr(self._async_client, name)
+
+        def call_blocking(*arguments: object, **options: object) -> object:
+            result = method(*arguments, **options)
+            return self._thread.run(result) if inspect.iscoroutine(result) else self._thread.iterate(result)
+
+        return call_blocking
 
 
 def connect_daemon_calls(client: Client) -> DaemonCalls:

@@ -8,8 +8,8 @@ from contextlib import ExitStack
 import click
 
 from quiesce import reasons
+from quiesce.client.blocking.coordinator import Backups
 from quiesce.client.coordinator.backups import DrainMode
-from quiesce.client.coordinator.blocking import Backups
 from quiesce.client.coordinator.recoveries import RECOVERY_ID_PREFIX
 from quiesce.errors import Unavailable
 from quiesce.rpc.conversion import stream_protos, to_protos

@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 import click
 
 from quiesce import reasons
-from quiesce.client.coordinator.blocking import Backups, Policies
+from quiesce.client.blocking.coordinator import Backups, Policies
 from quiesce.client.coordinator.policies import build_policy_spec
 from quiesce.errors import QuiesceError, suppress_errors
 from quiesce.rpc.conversion import stream_protos, to_protos

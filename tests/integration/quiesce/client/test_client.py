@@ -18,7 +18,6 @@ from grpc.aio import AioRpcError, Metadata
 from quiesce import reasons
 from quiesce.client import AsyncClient, AsyncCoordinator, Client, writes
 from quiesce.client import calls as calls_module
-from quiesce.client.blocking import Blocking, make_blocking_iterator
 from quiesce.client.connections import ConnectionPool
 from quiesce.client.loop_thread import LoopThread, run_coroutine
 from quiesce.client.results import WriteResult
@@ -563,10 +562,6 @@ class Stream:
             self.closed = True
 
 
-class BlockingStream(Blocking[Stream]):
-    numbers = make_blocking_iterator(Stream.numbers)
-
-
 def test_ctrl_c_in_a_stream_closes_it(monkeypatch: pytest.MonkeyPatch) -> None:
     wait, pressed = Future.result, False
 
@@ -581,7 +576,7 @@ def test_ctrl_c_in_a_stream_closes_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Future, "result", interrupted)
     loop, stream = LoopThread(), Stream()
     with pytest.raises(KeyboardInterrupt):
-        list(BlockingStream(loop, stream).numbers())
+        list(loop.iterate(stream.numbers()))
     assert stream.closed
     loop.close()
 

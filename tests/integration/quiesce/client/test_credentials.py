@@ -14,8 +14,9 @@ import grpc.aio
 import pytest
 
 from quiesce import AsyncClient, Client, reasons
-from quiesce.client import Coordinator, blocking
-from quiesce.client.coordinator import blocking as coordinator_blocking
+from quiesce.client import Coordinator
+from quiesce.client.blocking import cluster as blocking
+from quiesce.client.blocking import coordinator as coordinator_blocking
 from quiesce.client.coordinator import snapshot_records
 from quiesce.contexts import ClusterContext, Contexts
 from quiesce.errors import InvalidRequest, NoAnswer

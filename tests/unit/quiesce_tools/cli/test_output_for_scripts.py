@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 import yaml
 
-from quiesce.client.coordinator import blocking
+from quiesce.client.blocking import coordinator as blocking
 from quiesce.rpc.conversion import to_model
 from quiesce.v1.job_pb2 import JobEvent, JobProgress
 from quiesce.v1.snapshot_pb2 import SnapshotDetails

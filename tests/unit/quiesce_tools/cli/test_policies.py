@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from quiesce.client.coordinator import blocking
+from quiesce.client.blocking import coordinator as blocking
 from quiesce.client.coordinator.policies import PolicySettings
 from quiesce.rpc.conversion import to_model
 from quiesce.v1.policy_pb2 import NextRun

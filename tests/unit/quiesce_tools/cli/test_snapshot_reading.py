@@ -151,7 +151,7 @@ def test_export_asks_coordinator_for_a_name_that_is_also_a_folder(
 ) -> None:
     monkeypatch.chdir(Path(repository).parent)
     monkeypatch.setattr(
-        "quiesce.client.coordinator.blocking.SnapshotRecords.open", Mock(side_effect=reasons.unknown_repository())
+        "quiesce.client.blocking.coordinator.SnapshotRecords.open", Mock(side_effect=reasons.unknown_repository())
     )
     arguments = ["export", "shop", str(tmp_path / "shop.json.gz"), "--snapshot=s1", "--repository=repository"]
     assert run(arguments) == reasons.unknown_repository.exit_code

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from quiesce.client.coordinator import blocking
+from quiesce.client.blocking import coordinator as blocking
 from quiesce.errors import Unavailable
 from quiesce.v1.job_pb2 import JOB_STATE_FAILED, Job
 from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ServingState

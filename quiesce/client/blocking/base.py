@@ -1,0 +1,183 @@
+"""The hand-written parts of the blocking clients.
+
+A method is here if it must run in the caller's thread, as SQL statements and the application's own functions do.
+The generated subclass gives it the complete docstring of its asynchronous form.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from datetime import datetime
+from typing import TYPE_CHECKING, Generic, Protocol, Self, TypeVar
+
+from quiesce.client.coordinator.jobs import AsyncJobHandle
+from quiesce.client.coordinator.snapshot_records import AsyncSnapshotRecords, ServedDatabase
+from quiesce.client.database import AsyncDatabase
+from quiesce.client.loop_thread import LoopThread
+from quiesce.client.raw import AsyncRawClient
+from quiesce.client.record_change import ChangeFunction, RecordChange
+from quiesce.client.sql.options import StatementOptions
+from quiesce.records import RID, CommandResult, Record, Row
+from quiesce.records.arguments import Duration, SqlParameters
+
+if TYPE_CHECKING:
+    from quiesce.client.sql.transactions import Transaction
+    from quiesce.sql.database_access import DatabaseView
+    from quiesce.sql.execution import WriteStatement
+    from quiesce.sql.scripts import ScriptSession
+    from quiesce.sql.syntax import Select
+    from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+
+
+class _AsyncClosable(Protocol):
+    async def close(self) -> None: ...
+
+
+AsyncClientT_co = TypeVar("AsyncClientT_co", covariant=True)
+ClosableT = TypeVar("ClosableT", bound=_AsyncClosable)
+Result = TypeVar("Result")
+
+
+class Blocking(Generic[AsyncClientT_co]):
+    """The base of all blocking clients: the asynchronous client, and the loop in which it runs."""
+
+    def __init__(self, loop: LoopThread, async_client: AsyncClientT_co) -> None:
+        self._thread = loop
+        self._async_client = async_client
+
+
+class BlockingClient(Blocking[ClosableT]):
+    """A blocking client that has its own event loop and stops it when it is closed. It is a context manager."""
+
+    def __init__(self, async_client: ClosableT) -> None:
+        super().__init__(LoopThread(), async_client)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Cancel running calls, close the connections and stop the loop."""
+        self._thread.start(self._async_client.close(), wait=True)
+        self._thread.close()
+
+
+class DatabaseBase(Blocking[AsyncDatabase]):
+    """The hand-written part of Database."""
+
+    def __repr__(self) -> str:
+        return f"Database({self.name!r})"
+
+    @property
+    def name(self) -> str:
+        """The name of the database."""
+        return self._async_client.name
+
+    @property
+    def _raw(self) -> AsyncRawClient:
+        return self._async_client._raw  # noqa: SLF001  one library
+
+    def change(self, rid: RID | str, function: ChangeFunction, *, timeout: Duration | None = None) -> Record:
+        """Change a record with a function, without losing the changes of other clients."""
+        change = RecordChange(self._async_client, rid, function, self._raw.resolve_timeout(timeout))
+        while change.record is None:
+            document = self._thread.run(change.read_document())
+            # The function runs in this thread. So it may use this client, and other threads need not wait for it.
+            self._thread.run(change.write_if_unchanged(change.function(document)))
+        return change.record
+
+    def query(
+        self,
+        statement: str | Select,
+        parameters: SqlParameters | None = None,
+        *,
+        timeout: Duration | None = None,
+        stale: bool = False,
+        min_index: int = 0,
+    ) -> Iterator[Row]:
+        """Run a SELECT or TRAVERSE in OrientDB's SQL, and iterate over its rows."""
+        # The SQL engine takes long to import.
+        from quiesce.client.sql.statements import execute_query, split_parameters
+        from quiesce.sql.public_results import convert_rows
+
+        values, named = split_parameters(parameters)
+        options = StatementOptions.start(timeout, stale=stale, min_index=min_index)
+        return convert_rows(execute_query(self._raw, self._thread, self.name, statement, values, named, options))
+
+    def command(
+        self,
+        statement: str | WriteStatement,
+        parameters: SqlParameters | None = None,
+        *,
+        timeout: Duration | None = None,
+    ) -> CommandResult:
+        """Run a statement that changes records or the schema: INSERT, UPDATE, DELETE, CREATE CLASS, ..."""
+        from quiesce.client.sql.statements import execute_command, split_parameters
+        from quiesce.sql.public_results import convert_result
+
+        values, named = split_parameters(parameters)
+        options = StatementOptions.start(timeout)
+        return convert_result(execute_command(self._raw, self._thread, self.name, statement, values, named, options))
+
+    def transaction(self) -> Transaction:
+        """Return a transaction for a `with` block. The end of the block commits, and an exception rolls back."""
+        from quiesce.client.sql.transactions import Transaction
+
+        return Transaction(self._raw, self._thread, self.name)
+
+    def run_transaction(self, function: Callable[[Transaction], Result], *, timeout: Duration | None = None) -> Result:
+        """Call a function in a transaction, commit, and start again if the transaction conflicts with another one."""
+        from quiesce.client.sql.transactions import run_transaction
+
+        return run_transaction(self.transaction, function, self._raw.resolve_timeout(timeout))
+
+
+class RawClientBase(Blocking[AsyncRawClient]):
+    """The hand-written part of RawClient."""
+
+    def open_script_session(self, database: str) -> ScriptSession:
+        """Return a session that runs parsed statements with variables and transactions, as the console does."""
+        from quiesce.client.sql.statements import ClientDatabase
+        from quiesce.sql.scripts import ScriptSession
+
+        return ScriptSession(ClientDatabase(self._async_client, self._thread, database))
+
+    def open_view(self, database: str) -> AbstractContextManager[DatabaseView]:
+        """Open the current state of a database, for Quiesce's own readers. All reads of the view see that state."""
+        from quiesce.client.sql.statements import ClientDatabase
+
+        return ClientDatabase(self._async_client, self._thread, database).open_view()
+
+
+class JobHandleBase(Blocking[AsyncJobHandle]):
+    """The hand-written part of JobHandle."""
+
+    @property
+    def id(self) -> str:
+        """The id of the job, as `quiesce jobs` shows it. It is empty for a dry run."""
+        return self._async_client.id
+
+    def __repr__(self) -> str:
+        return f"JobHandle(id={self.id!r})"
+
+
+class SnapshotRecordsBase(Blocking[AsyncSnapshotRecords]):
+    """The hand-written part of SnapshotRecords."""
+
+    def open(
+        self,
+        snapshot_id: str,
+        database: str,
+        *,
+        repository: str = "",
+        source_cluster: str = "",
+        at: datetime | str | RecoveryTarget | None = None,
+    ) -> ServedDatabase:
+        """Return a database as it was in a snapshot. AsyncSnapshotRecords.open describes the arguments and errors."""
+        opening = self._async_client.open(
+            snapshot_id, database, repository=repository, source_cluster=source_cluster, at=at
+        )
+        return ServedDatabase(self._thread.run(opening), self._thread)
