@@ -14,8 +14,9 @@ import grpc.aio
 import pytest
 
 from quiesce import AsyncClient, Client, reasons
-from quiesce.client import Coordinator, blocking
-from quiesce.client.coordinator import blocking as coordinator_blocking
+from quiesce.client import Coordinator
+from quiesce.client.blocking import cluster as blocking
+from quiesce.client.blocking import coordinator as coordinator_blocking
 from quiesce.client.coordinator import snapshot_records
 from quiesce.contexts import ClusterContext, Contexts
 from quiesce.errors import InvalidRequest, NoAnswer
@@ -32,6 +33,7 @@ CLASS_PAIRS = [
     for name, cls in NAMES.items()
     if name.startswith("Async") and inspect.isclass(cls) and cls.__module__.startswith("quiesce.")
 ]
+PUBLIC_PAIRS = [pair for pair in CLASS_PAIRS if pair[0] is not blocking.RawClient]
 CLIENT_CLASSES = [cls for pair in CLASS_PAIRS for cls in pair if "token" in inspect.signature(cls).parameters]
 
 
@@ -216,9 +218,7 @@ def test_daemons_and_commands_pass_their_credentials() -> None:
     assert not without_credentials, "add **get_daemon_credentials() or **find_credentials(addresses)"
 
 
-@pytest.mark.parametrize(
-    ("blocking_class", "async_class"), [pair for pair in CLASS_PAIRS if pair[0] is not blocking.RawClient]
-)
+@pytest.mark.parametrize(("blocking_class", "async_class"), PUBLIC_PAIRS)
 def test_blocking_form_has_the_methods_and_arguments_of_the_async_one(blocking_class: type, async_class: type) -> None:
     names = [name for name in dir(async_class) if not name.startswith("_") and callable(getattr(async_class, name))]
     for name in {*names, *(["__init__"] if async_class in CLIENT_CLASSES else [])} - {"aclose"}:
