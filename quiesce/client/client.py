@@ -116,7 +116,11 @@ class AsyncClient:
         await self.close()
 
     async def close(self) -> None:
-        """Cancel running calls and close the connections."""
+        """Cancel running calls and close the connections. Later calls raise ClientClosed.
+
+        Example:
+            >>> client.close()
+        """
         await self._calls.connections.close()
 
     @property

@@ -165,7 +165,13 @@ class AsyncScan(_ScanProgress, AsyncIterator[Record]):
         return Record.from_proto(record)
 
     async def aclose(self) -> None:
-        """End the scan early."""
+        """End the scan early.
+
+        Example:
+            >>> scan = shop.scan()
+            >>> first = next(scan)
+            >>> scan.close()
+        """
         await self.batches.aclose()
 
 
@@ -188,7 +194,13 @@ class Scan(_ScanProgress, Iterator[Record]):
         return Record.from_proto(record)
 
     def close(self) -> None:
-        """End the scan early."""
+        """End the scan early.
+
+        Example:
+            >>> scan = shop.scan()
+            >>> first = next(scan)
+            >>> scan.close()
+        """
         self._batches.close()
 
 

@@ -28,7 +28,7 @@ class RecordKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class RawRecord(Mapping[str, Any]):
-    """A record as it is stored (docs/formats/record.md). Its body is decoded only when a field is read.
+    """A record as it is stored. Its body is decoded only when a field is read.
 
     The servers and the SQL engine use it in their loops. Applications get a `Record`.
     """

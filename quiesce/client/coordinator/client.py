@@ -89,5 +89,9 @@ class AsyncCoordinator:
         await self.close()
 
     async def close(self) -> None:
-        """Cancel running calls and close the connections."""
+        """Cancel running calls and close the connections. Later calls raise ClientClosed.
+
+        Example:
+            >>> coordinator.close()
+        """
         await self._dispatcher.connections.close()

@@ -237,7 +237,23 @@ class ServedDatabase:
         self._pages: list[PageSummary] | None = None
 
     def query(self, statement: str | Select, parameters: SqlParameters | None = None) -> Generator[Row]:
-        """Run a SELECT, and yield its rows. AsyncServedDatabase.query describes the errors."""
+        """Run a SELECT, and yield its rows. A snapshot has no indexes, so a condition scans its class.
+
+        Args:
+            statement: the SELECT.
+            parameters: a list of values for `?`, or a dict for `:name`.
+
+        Yields:
+            The rows.
+
+        Raises:
+            SnapshotReadOnly, IndexNotInSnapshot: the statement changes something, or its target is an index.
+
+        Example:
+            >>> earlier = coordinator.snapshot_records.open("latest", "shop")
+            >>> [row["born"] for row in earlier.query("SELECT born FROM Person WHERE name = ?", ["Ada"])]
+            [1815]
+        """
         from quiesce.client.sql.statements import parse_argument, split_parameters
         from quiesce.sql.point_queries import query_point_database
         from quiesce.sql.public_results import convert_rows

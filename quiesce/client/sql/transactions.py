@@ -220,6 +220,9 @@ class Transaction:
         Returns:
             The id under which the record is stored. Other ids are returned as they are.
 
+        Raises:
+            InvalidRequest: the string is not a record id.
+
         Example:
             >>> with shop.transaction() as tx:
             ...     [alan] = tx.write([create({"name": "Alan"}, class_name="Person")])
@@ -400,6 +403,9 @@ class AsyncTransaction:
 
         Returns:
             The id under which the record is stored. Other ids are returned as they are.
+
+        Raises:
+            InvalidRequest: the string is not a record id.
 
         Example:
             >>> with shop.transaction() as tx:

@@ -22,16 +22,18 @@ BLOCKING_CLASSES = [
     if cls.__module__ == module.__name__ and cls is not cluster.RawClient
 ]
 CLASSES = [cls for cls in [*EXPORTED, *BLOCKING_CLASSES] if inspect.isclass(cls) and not issubclass(cls, Exception)]
+# Quiesce's own tools exchange protocol messages through these methods.
+INTERNAL_METHODS = {"to_proto", "list_pages", "read_pages", "get_records", "read_segments"}
 FUNCTIONS = {
     member.__qualname__: member
     for member in [*EXPORTED, *(member for cls in CLASSES for member in vars(cls).values())]
-    if inspect.isfunction(member) and not member.__name__.startswith("_")
+    if inspect.isfunction(member) and not member.__name__.startswith("_") and member.__name__ not in INTERNAL_METHODS
 }
 
 
 def find_omissions(function: Callable[..., Any]) -> Iterator[str]:
     docstring = inspect.getdoc(function) or ""
-    sections = dict(re.findall(r"^(\w+):\n((?: .*\n?)+)", docstring, re.MULTILINE))
+    sections = dict(re.findall(r"^(\w+):\n((?: .*|\n)+)", docstring, re.MULTILINE))
     signature = inspect.signature(function)
     parameters = signature.parameters.keys() - {"self"}
     described = set(re.findall(r"^    \**(\w+):", sections.get("Args", ""), re.MULTILINE))
