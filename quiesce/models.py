@@ -607,7 +607,7 @@ class Job(Model[job_pb2.Job], message=job_pb2.Job):
 
 
 class JobError(Model[job_pb2.JobError], message=job_pb2.JobError):
-    """An error, as in docs/errors.md.
+    """The error with which a job has failed.
 
     Attributes:
         reason: ``str``.
@@ -1297,9 +1297,9 @@ class RecoverySelection(Model[recovery_pb2.RecoverySelection], message=recovery_
 
 
 class RecoveryTarget(Model[recovery_target_pb2.RecoveryTarget], message=recovery_target_pb2.RecoveryTarget):
-    """A recovery point between snapshots, as a user names it. It needs archived changes: docs/guide/backups.md. A
-    request with a target also has a snapshot id. With `latest`, the coordinator chooses the snapshot. With an id, the
-    changes are laid over that snapshot.
+    """A recovery point between snapshots, as a user names it. It needs the archive of a continuous backup. A request
+    with a target also has a snapshot id. With `latest`, the coordinator chooses the snapshot. With an id, the changes
+    are laid over that snapshot.
 
     Attributes:
         time: ``datetime | None``. The state after the last change up to this time.

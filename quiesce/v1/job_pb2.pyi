@@ -168,7 +168,7 @@ Global___Job: _TypeAlias = Job  # noqa: Y015
 
 @_typing.final
 class JobError(_message.Message):
-    """An error, as in docs/errors.md."""
+    """The error with which a job has failed."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

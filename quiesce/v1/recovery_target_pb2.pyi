@@ -21,7 +21,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class RecoveryTarget(_message.Message):
-    """A recovery point between snapshots, as a user names it. It needs archived changes: docs/guide/backups.md.
+    """A recovery point between snapshots, as a user names it. It needs the archive of a continuous backup.
 
     A request with a target also has a snapshot id. With `latest`, the coordinator chooses the snapshot. With an id, the
     changes are laid over that snapshot.

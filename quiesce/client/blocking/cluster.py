@@ -113,7 +113,11 @@ class Client(base.BlockingClient[AsyncClient]):
         self.audit = AuditLog(self._thread, self._async_client.audit)
 
     def close(self) -> None:
-        """Cancel running calls and close the connections."""
+        """Cancel running calls and close the connections. Later calls raise ClientClosed.
+
+        Example:
+            >>> client.close()
+        """
         super().close()
 
     @property

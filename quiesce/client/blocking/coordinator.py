@@ -99,7 +99,11 @@ class Coordinator(base.BlockingClient[AsyncCoordinator]):
         self.orientdb_files = OrientDbFiles(self._thread, self._async_client.orientdb_files)
 
     def close(self) -> None:
-        """Cancel running calls and close the connections."""
+        """Cancel running calls and close the connections. Later calls raise ClientClosed.
+
+        Example:
+            >>> coordinator.close()
+        """
         super().close()
 
 
@@ -1340,7 +1344,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
         target_database: str = "",
         replace: bool = False,
         classes: Sequence[str] | None = None,
-        records: Iterable[RID] | None = None,
+        records: Iterable[RID | str] | None = None,
         where: str | None = None,
         with_links: int = 0,
         on_conflict: ConflictRule | None = None,
