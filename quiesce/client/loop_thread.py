@@ -57,6 +57,7 @@ class _RunningLoop:
     def __init__(self, owner: LoopThread) -> None:
         self.is_stopping = False
         self.calls: set[Future[Any]] = set()
+        self._tasks: dict[Future[Any], asyncio.Task[None]] = {}
         self._iterators = owner.open_iterators
         self._loop = ClientLoop()
         self._stop_requested = asyncio.Event()
@@ -77,14 +78,41 @@ class _RunningLoop:
 
     def submit(self, coroutine: Coroutine[Any, Any, Result]) -> Future[Result] | None:
         """Schedule a coroutine. Return None if the loop accepts no more work."""
-        if self.is_stopping or process.is_grpc_inherited():
-            return None
+        future: Future[Result] = Future()
         with self._lock:
-            return None if self.is_stopping else asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+            if self.is_stopping:
+                return None
+            self._loop.call_soon_threadsafe(self._start_task, coroutine, future)
+        return future
+
+    def cancel(self, future: Future[Any]) -> None:
+        """Cancel the coroutine that belongs to a future of `submit`, unless it has ended."""
+
+        def cancel_task() -> None:
+            if (task := self._tasks.get(future)) is not None:
+                # The task must take its first step before, or it would never complete its future.
+                self._loop.call_soon(task.cancel)
+
+        if not future.done():
+            self._loop.call_soon_threadsafe(cancel_task)
+
+    def _start_task(self, coroutine: Coroutine[Any, Any, Result], future: Future[Result]) -> None:
+        self._tasks[future] = self._loop.create_task(self._deliver_result(coroutine, future))
+
+    async def _deliver_result(self, coroutine: Coroutine[Any, Any, Result], future: Future[Result]) -> None:
+        """Complete the future from within the task. `run_coroutine_threadsafe` needs one more iteration of the loop."""
+        try:
+            future.set_result(await coroutine)
+        except asyncio.CancelledError:
+            future.set_exception(concurrent.futures.CancelledError())
+        except BaseException as error:  # noqa: BLE001  the waiting thread raises it
+            future.set_exception(error)
+        finally:
+            del self._tasks[future]
 
     def run_cleanup(self, coroutine: Coroutine[Any, Any, object], *, wait: bool) -> None:
         """Run a coroutine that is unnecessary if the loop has ended."""
-        future = self.submit(coroutine)
+        future = None if self.is_stopping or process.is_grpc_inherited() else self.submit(coroutine)
         if future is None:
             coroutine.close()
         elif wait:
@@ -147,7 +175,7 @@ class LoopThread:
                 coroutine.close()
                 raise
             # Ctrl-C in the waiting thread must not leave the call running.
-            future.cancel()
+            running.cancel(future)
             if running.is_stopping and isinstance(error, concurrent.futures.CancelledError):
                 _raise_closed()
             raise
