@@ -8,6 +8,7 @@ from typing import Any, TypeVar, cast
 
 from quiesce.errors import InvalidRequest, UnfitValue
 from quiesce.records import RID, Document
+from quiesce.sql.expressions.conversion import is_collection, list_items
 from quiesce.sql.formatting import format_expression, get_column_name
 from quiesce.sql.rows import ITEM_BYTES, RecordRow, SizeMeter, SqlRow
 from quiesce.sql.syntax import (
@@ -233,7 +234,7 @@ def _build_expression(name: str, variable: Variable, *, is_operand: bool) -> Exp
 
 def _build_target(name: str, variable: Variable) -> Target:
     if variable.rows is None:
-        items = list(variable.value) if isinstance(variable.value, list | set) else [variable.value]
+        items = list_items(variable.value) if is_collection(variable.value) else [variable.value]
         if not all(isinstance(item, RID | None) for item in items):
             raise UnfitValue(detail=f"{name} cannot be a target, because it holds neither rows nor record ids")
         return RecordTarget(tuple(item for item in items if item is not None))

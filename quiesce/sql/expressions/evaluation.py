@@ -341,7 +341,7 @@ def any_item_matches(value: Any, predicate: Callable[[SqlRow], bool], context: E
     """Return whether any item of a collection matches a condition."""
     if not is_collection(value):
         return False
-    return any(item_matches(item, predicate, context) for item in context.links.prefetch(value))
+    return any(item_matches(item, predicate, context) for item in context.links.prefetch(list_items(value)))
 
 
 def _compile_comparison(expression: syntax.Comparison, context: EvaluationContext) -> Evaluator:

@@ -28,7 +28,7 @@ from quiesce.records.changes import generate_statement_id
 from quiesce.records.schema import Schema
 from quiesce.records.temporary_ids import allocate_temporary_id
 from quiesce.sql.database_access import DatabaseAccess, DatabaseView
-from quiesce.sql.expressions.conversion import is_collection, to_rid
+from quiesce.sql.expressions.conversion import is_collection, list_items, to_rid
 from quiesce.sql.expressions.evaluation import EvaluationContext, compile_condition, compile_expression, read_clock_ms
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS, GraphChange, list_edge_links
 from quiesce.sql.expressions.stored_values import RowDecoder
@@ -508,7 +508,7 @@ def _plan_vertex_deletion(vertices: list[RecordRow], reader: _StatementReader, m
 
 def _evaluate_edge_endpoints(expression: Expression, context: EvaluationContext, queries: QueryExecutor) -> list[RID]:
     value = queries.links.compute_with_links(lambda: compile_expression(expression, context)(ComputedRow({})))
-    items = value if is_collection(value) else [value]
+    items = list_items(value) if is_collection(value) else [value]
     rids = [to_rid(item) for item in items]
     if any(rid is None for rid in rids):
         raise UnfitValue(

@@ -16,7 +16,7 @@ from quiesce.errors import InvalidDocument
 from quiesce.records import RID, Document, RawRecord, RecordKind
 from quiesce.records.schema import Schema
 from quiesce.sql.database_access import fetch_records
-from quiesce.sql.expressions.conversion import is_collection
+from quiesce.sql.expressions.conversion import is_collection, list_items
 from quiesce.text import format_amount
 from quiesce.v1.database_pb2 import IndexDefinition
 from quiesce_core.orientdb.record_ids import RidSet
@@ -167,7 +167,7 @@ def _iter_links(value: Any, path: str) -> Iterator[tuple[str, RID]]:
         for name, element in value.items():
             yield from _iter_links(element, f"{path}.{name}" if path else str(name))
     elif is_collection(value):
-        for element in value:
+        for element in list_items(value):
             yield from _iter_links(element, path)
 
 

@@ -327,7 +327,7 @@ class Undo:
     def _resolve_later_edge(self, model: Model, plan: Plan) -> bool:
         """Handle one edge that would outlive a created vertex, if there is one."""
         for key, fields in plan.target.items():
-            for end in list_ends(key, fields):
+            for end in sorted(list_ends(key, fields)):
                 if model.records[end] and not plan.target[end]:
                     if self.on_conflict == "overwrite":
                         plan.target[key] = {}

@@ -23,7 +23,9 @@ from quiesce.errors import (
 )
 from quiesce.records import RID, Document, LinkBag, LinkSet, Long, update
 from quiesce.sql.execution import run_command
-from quiesce.sql.parsing.parser import parse_statement
+from quiesce.sql.parsing.parameters import Parameters
+from quiesce.sql.parsing.parser import parse_script, parse_statement
+from quiesce.sql.scripts import run_script
 from quiesce.sql.writes import changes
 from quiesce.v1.peer_pb2 import Command
 from tests.support.cluster.database import SqlDatabase, run_before_next_write
@@ -126,6 +128,14 @@ def test_deleting_a_vertex_deletes_its_edges(memory: SqlDatabase) -> None:
     assert memory.run(f"delete vertex {bob}") == 1
     assert memory.read_all() == {}
     assert memory.run(f"delete vertex {ada}") == 0
+
+
+def test_set_of_links_is_used_in_the_order_of_its_ids(memory: SqlDatabase) -> None:
+    people = [create_person(memory, f"person {number}") for number in range(12)]
+    script = f"let people = :people; create edge Knows from {people[0]} to :people; select from $people"
+    result = run_script(memory, parse_script(script, Parameters((), {"people": LinkSet(people)})))
+    assert [edge["in"] for edge in result.records] == people
+    assert [row.rid for row in result.rows] == people
 
 
 def test_legacy_edge_sets_are_supported(memory: SqlDatabase) -> None:
