@@ -28,6 +28,8 @@ autodoc_member_order = "bysource"
 autodoc_default_options = {"members": True}
 # The arguments of a client are in the docstring of its constructor.
 autoclass_content = "both"
+# Attributes are listed as fields. As link targets, those named `bytes` would be mistaken for the type.
+napoleon_use_ivar = True
 
 _DOCS = Path(__file__).resolve().parent
 _PAGE_LINK = re.compile(r"\]\((?!\.\./)([\w/-]+)\.(?:md|rst)\)")
