@@ -1,4 +1,4 @@
-"""Schedule a nightly backup, take one backup now, and verify its snapshot. The user needs the role `operator`."""
+"""Schedule a daily backup, take one backup now, and verify its snapshot. The user needs the role `operator`."""
 
 import os
 from datetime import timedelta
@@ -6,9 +6,9 @@ from datetime import timedelta
 import quiesce
 
 with quiesce.Coordinator(os.environ["COORDINATOR_URL"]) as coordinator:
-    if "nightly" not in [policy.name for policy in coordinator.policies.list()]:
-        coordinator.policies.create("nightly", cron="30 2 * * *", keep_daily=7, keep_within=timedelta(days=2))
-    print(f"The next scheduled backup starts at {coordinator.policies.get('nightly').next_run:%H:%M %Z}.")
+    if "daily" not in [policy.name for policy in coordinator.policies.list()]:
+        coordinator.policies.create("daily", cron="30 2 * * *", keep_daily=7, keep_within=timedelta(days=2))
+    print(f"The next scheduled backup starts at {coordinator.policies.get('daily').next_run:%H:%M %Z}.")
 
     # `wait` raises the error of a backup that fails.
     job = coordinator.backups.create().wait(timeout=timedelta(minutes=10))

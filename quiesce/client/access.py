@@ -92,8 +92,10 @@ class AsyncUsers:
             NotAuthenticated: the token is unknown, revoked or expired, or its user is locked.
 
         Example:
-            >>> "admin" in client.users.who_am_i().roles
-            True
+            >>> user = client.users.create("web", roles=["writer"])
+            >>> with Client(address, token=client.users.create_token("web").token) as web:
+            ...     web.users.who_am_i().roles
+            ['writer']
         """
         if token:
             require_tls(self._calls.connections.credentials, "token")

@@ -25,6 +25,8 @@ from quiesce.records.arguments import Duration
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials, TokenSource, resolve_credentials
 
+_DEFAULT_TIMEOUT_S = 10.0
+
 
 class AsyncClient:
     """The client of one cluster. It finds the nodes and the leader, avoids nodes that do not serve, and retries safely.
@@ -92,7 +94,7 @@ class AsyncClient:
             token=parsed.token if token is None else token,
             insecure=parsed.insecure if insecure is None else insecure,
         )
-        timeout = parsed.timeout if timeout is None else timeout
+        timeout = (parsed.timeout or _DEFAULT_TIMEOUT_S) if timeout is None else timeout
         attempt_timeout = parsed.attempt_timeout if attempt_timeout is None else attempt_timeout
         name = name or parsed.name
         self._calls = CallDispatcher(

@@ -19,6 +19,7 @@ from quiesce.errors import InvalidRequest
 from quiesce.records import arguments
 
 DEFAULT_PORT = 7101
+DEFAULT_COORDINATOR_PORT = 7100
 _SCHEME = "quiesce://"
 _ADDRESS = re.compile(r"(?P<host>\[[\w:.%-]+\]|(?!\d+$)[\w.-]+)(:(?P<port>\d+))?")
 # Tokens are longer than this.
@@ -34,13 +35,14 @@ class ConnectionUrl:
     ca: str | None = None
     token: str | None = field(default=None, repr=False)
     insecure: bool = False
-    timeout: float = 10.0
+    # None: the default, which differs between the clients.
+    timeout: float | None = None
     attempt_timeout: float = ATTEMPT_TIMEOUT_S
     name: str = ""
     follow_primary: bool = True
 
 
-def parse_url(url: str | Sequence[str]) -> ConnectionUrl:
+def parse_url(url: str | Sequence[str], default_port: int = DEFAULT_PORT) -> ConnectionUrl:
     """Parse a connection URL, or a list of addresses.
 
     Raises:
@@ -49,7 +51,9 @@ def parse_url(url: str | Sequence[str]) -> ConnectionUrl:
     if isinstance(url, bytes):  # type: ignore[unreachable]
         raise _build_url_error("it must be a string, not bytes")
     if not isinstance(url, str):
-        return ConnectionUrl(_parse_addresses(arguments.check_list("url", url, "addresses, or a connection URL")))
+        return ConnectionUrl(
+            _parse_addresses(arguments.check_list("url", url, "addresses, or a connection URL"), default_port)
+        )
     location, _, query = url.strip().removeprefix(_SCHEME).partition("?")
     if "://" in location:
         raise _build_url_error(f"its scheme must be `{_SCHEME}`")
@@ -59,11 +63,11 @@ def parse_url(url: str | Sequence[str]) -> ConnectionUrl:
     database = path.removesuffix("/")
     if re.search("[/&=#]", database):
         raise _build_url_error("its path must be the name of one database, and its options must follow a `?`")
-    addresses = _parse_addresses([unquote(host) for host in hosts.split(",")])
+    addresses = _parse_addresses([unquote(host) for host in hosts.split(",")], default_port)
     return ConnectionUrl(addresses, unquote(database), **_parse_options(query))
 
 
-def _parse_addresses(texts: Sequence[str]) -> list[str]:
+def _parse_addresses(texts: Sequence[str], default_port: int) -> list[str]:
     addresses = []
     for text in filter(None, (str(text).strip() for text in texts)):
         match = _ADDRESS.fullmatch(text)
@@ -71,7 +75,7 @@ def _parse_addresses(texts: Sequence[str]) -> list[str]:
             raise _build_url_error(
                 f"the address {_quote(text)} must be a host with an optional port, such as db1:7101 or [::1]:7101"
             )
-        addresses.append(f"{match['host']}:{match['port'] or DEFAULT_PORT}")
+        addresses.append(f"{match['host']}:{match['port'] or default_port}")
     return split_addresses(addresses)
 
 

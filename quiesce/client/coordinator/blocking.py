@@ -44,11 +44,11 @@ class Coordinator(BlockingClient[AsyncCoordinator]):
 
     def __init__(
         self,
-        addresses: str | Sequence[str],
+        url: str | Sequence[str],
         *,
         ca: str | Path | None = None,
         token: TokenSource | None = None,
-        insecure: bool = False,
+        insecure: bool | None = None,
         timeout: Duration | None = None,
         idle_timeout: Duration | None = None,
         repository_wait: Duration = 0,
@@ -56,7 +56,7 @@ class Coordinator(BlockingClient[AsyncCoordinator]):
         """Create a client. AsyncCoordinator describes the arguments."""
         super().__init__(
             lambda: AsyncCoordinator(
-                addresses,
+                url,
                 ca=ca,
                 token=token,
                 insecure=insecure,

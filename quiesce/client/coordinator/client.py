@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Self
 
-from quiesce.client.connections import split_addresses
 from quiesce.client.coordinator.backups import AsyncBackups, AsyncDrills
 from quiesce.client.coordinator.calls import CoordinatorDispatcher
 from quiesce.client.coordinator.orientdb_files import AsyncOrientDbFiles
@@ -15,6 +14,7 @@ from quiesce.client.coordinator.recoveries import AsyncRecoveries
 from quiesce.client.coordinator.snapshot_records import AsyncSnapshotRecords
 from quiesce.client.coordinator.snapshots import AsyncSnapshots
 from quiesce.client.coordinator.standby import AsyncStandby
+from quiesce.client.url import DEFAULT_COORDINATOR_PORT, parse_url
 from quiesce.records.arguments import Duration, to_seconds
 from quiesce.rpc.credentials import TokenSource, resolve_credentials
 
@@ -44,11 +44,11 @@ class AsyncCoordinator:
 
     def __init__(
         self,
-        addresses: str | Sequence[str],
+        url: str | Sequence[str],
         *,
         ca: str | Path | None = None,
         token: TokenSource | None = None,
-        insecure: bool = False,
+        insecure: bool | None = None,
         timeout: Duration | None = None,
         idle_timeout: Duration | None = None,
         repository_wait: Duration = 0,
@@ -56,7 +56,8 @@ class AsyncCoordinator:
         """Create a client.
 
         Args:
-            addresses: `host:port` of each coordinator, as a list or separated by commas.
+            url: a connection URL of the coordinators, such as `quiesce://db1:7100,db2:7100?ca=ca.crt`, or only their
+                addresses. The default port is 7100. The options `ca`, `token`, `insecure` and `timeout` apply.
             ca: the file with the certificate of the cluster's authority, for TLS. AsyncClient describes the defaults.
             token: the token of a user, or a function that returns the current one.
             insecure: without `ca`, use plain text, also to other machines, and take no defaults.
@@ -68,8 +69,15 @@ class AsyncCoordinator:
         Raises:
             SecretWithoutTls, PlainTextRefused, FileUnusable: as for AsyncClient.
         """
-        addresses = split_addresses(addresses)
-        credentials = resolve_credentials(",".join(addresses), ca=ca, token=token, insecure=insecure)
+        parsed = parse_url(url, DEFAULT_COORDINATOR_PORT)
+        addresses = parsed.addresses
+        timeout = parsed.timeout if timeout is None else timeout
+        credentials = resolve_credentials(
+            ",".join(addresses),
+            ca=parsed.ca if ca is None else ca,
+            token=parsed.token if token is None else token,
+            insecure=parsed.insecure if insecure is None else insecure,
+        )
         repository_wait_s = to_seconds("repository_wait", repository_wait) if repository_wait else 0.0
         self._dispatcher = CoordinatorDispatcher(addresses, credentials, repository_wait_s)
         self.backups = AsyncBackups(self._dispatcher, timeout, idle_timeout)

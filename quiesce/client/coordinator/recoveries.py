@@ -223,7 +223,7 @@ class AsyncRecoveries(AsyncJobClient):
             >>> answers = coordinator.recoveries.upload("missing.snapshot")
             >>> upload_id = next(answer.upload_id for answer in answers if answer.upload_id)
             Traceback (most recent call last):
-            quiesce.errors.XuploadX: ...
+            quiesce.errors.FileUnusable: missing.snapshot cannot be used: ...
         """
         header = arguments.build_message(UploadRequest.Header, file_name=str(path), passphrase=passphrase)
         return stream_models(self._upload(path, rpc.Recoveries.Upload(header=header)), models.UploadResponse)

@@ -201,8 +201,20 @@ class AsyncServedDatabase:
     ) -> AsyncGenerator[Row, None]:
         """Run a SELECT as `AsyncDatabase.query` does. A snapshot has no indexes, so a condition scans its class.
 
+        Args:
+            statement: the SELECT.
+            parameters: a list of values for `?`, or a dict for `:name`.
+
+        Yields:
+            The rows.
+
         Raises:
             SnapshotReadOnly, IndexNotInSnapshot: the statement changes something, or its target is an index.
+
+        Example:
+            >>> earlier = coordinator.snapshot_records.open("latest", "shop")
+            >>> [row["born"] for row in earlier.query("SELECT born FROM Person WHERE name = ?", ["Ada"])]
+            [1815]
         """
         # The SQL engine takes long to import.
         from quiesce.client.sql.statements import StatementThread

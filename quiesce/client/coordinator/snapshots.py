@@ -158,7 +158,7 @@ class AsyncSnapshots(ServiceClient):
 
             >>> coordinator.snapshots.restore("latest", {1: client.admin.status(1).address})
             Traceback (most recent call last):
-            quiesce.errors.XrestoreX: ...
+            quiesce.errors.QuiesceError: Node 1 at ... already holds data. ...
         """
         exclusions = arguments.build_message(
             RestoreExclusions, databases=exclude_databases, indexes=exclude_indexes, users=exclude_users
@@ -208,7 +208,7 @@ class AsyncSnapshots(ServiceClient):
 
             >>> coordinator.snapshots.plan_restore("latest", {1: client.admin.status(1).address})
             Traceback (most recent call last):
-            quiesce.errors.Xplan_restoreX: ...
+            quiesce.errors.QuiesceError: Node 1 at ... already holds data. ...
         """
         exclusions = arguments.build_message(
             RestoreExclusions, databases=exclude_databases, indexes=exclude_indexes, users=exclude_users
@@ -260,7 +260,7 @@ class AsyncSnapshots(ServiceClient):
 
             >>> coordinator.snapshots.hand_over("old-production", dry_run=True)
             Traceback (most recent call last):
-            quiesce.errors.Xhand_overX: ...
+            quiesce.errors.UnknownSnapshot: There is no snapshot of another cluster ...
         """
         call = rpc.Snapshots.HandOver(repository=repository, source_cluster=source_cluster, dry_run=dry_run)
         return models.OtherSnapshots.from_proto(await self._call(call))

@@ -12,7 +12,10 @@ In the expected output, `...` matches any text. Each example runs in an empty di
 import contextlib
 import doctest
 import importlib
+import os
 import pkgutil
+import subprocess
+import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -22,7 +25,8 @@ import pytest
 import quiesce
 from quiesce import Client, Coordinator, create
 from scripts.harness.cluster import Cluster
-from tests.support.e2e.production import DAILY
+from scripts.harness.paths import ROOT
+from scripts.harness.waiting import until
 from tests.support.e2e.users import run_json
 
 
@@ -72,10 +76,18 @@ class ExampleSite:
         return self.shop.describe(), [(record.rid, record.version) for record in self.shop.scan()]
 
     def reset_coordinator(self) -> None:
-        for policy in self.coordinator.policies.list():
-            self.coordinator.policies.delete(policy.name)
+        policies = self.coordinator.policies
+        names = {policy.name for policy in policies.list()}
+        for name in names - {"nightly"}:
+            policies.delete(name)
+        # Recreating the policy would leave a gap in the archive, and start a backup beside that of the example.
+        if "nightly" in names:
+            policies.update("nightly", every=timedelta(days=1), keep_daily=None)
+            policies.resume("nightly")
+        else:
+            policies.create("nightly", every=timedelta(days=1), keep_last=5, continuous=timedelta(days=1))
+            until(lambda: policies.get("nightly").last_success, 120, "the first snapshot of the policy")
         target = f"--coordinator={self.cluster.coordinator_address}"
-        run_json("policies", "create", "nightly", *DAILY, "--keep-last=5", "--continuous=1d", target)
         if not self._snapshot_id or all(kept.id != self._snapshot_id for kept in self.coordinator.snapshots.list()):
             self._snapshot_id = run_json("policies", "run", "nightly", "--wait", target)["snapshot"]["id"]
 
@@ -107,3 +119,16 @@ def test_example(site: ExampleSite, test: doctest.DocTest, tmp_path: Path) -> No
         flags = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE | doctest.FAIL_FAST
         if doctest.DocTestRunner(verbose=False, optionflags=flags).run(test, out=report.append).failed:
             pytest.fail("".join(report), pytrace=False)
+
+
+def test_example_program_schedules_and_takes_a_backup(site: ExampleSite) -> None:
+    site.reset_cluster()
+    site.client.users.create("cron", roles=["operator"])
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("QUIESCE_")}
+    options = f"ca={os.environ['QUIESCE_CA']}&timeout=60"
+    environment["COORDINATOR_URL"] = f"quiesce://{site.cluster.coordinator_address}?{options}"
+    environment["QUIESCE_TOKEN"] = site.client.users.create_token("cron").token
+    command = [sys.executable, str(ROOT / "examples" / "python" / "scheduled_backup.py")]
+    output = subprocess.check_output(command, env=environment, text=True, timeout=120)
+    assert "starts at 02:30 UTC" in output
+    assert "contains 2 records" in output

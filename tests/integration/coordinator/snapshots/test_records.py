@@ -149,7 +149,7 @@ async def test_latest_is_resolved_once(site: Site) -> None:
         world = await client.snapshot_records.open("latest", "world")
         site.store.put(1, 3, 0, b'{"n":-1}')
         take_snapshot(site.store, site.repository, "s2")
-        assert [row["n"] async for row in world.query("SELECT n FROM #3:0 WHERE n < ?", 1)] == [0]
+        assert [row["n"] async for row in world.query("SELECT n FROM #3:0 WHERE n < ?", [1])] == [0]
         newer = await client.snapshot_records.open("latest", "world")
         assert [row["n"] async for row in newer.query("SELECT n FROM #3:0")] == [-1]
     with pytest.raises(InvalidRequest, match="latest"):
