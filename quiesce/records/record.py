@@ -28,7 +28,7 @@ class RecordKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class RawRecord(Mapping[str, Any]):
-    """A record as it is stored (docs/formats/record.md). Its body is decoded only when a field is read.
+    """A record as it is stored. Its body is decoded only when a field is read.
 
     The servers and the SQL engine use it in their loops. Applications get a `Record`.
     """
@@ -115,7 +115,8 @@ class Record(Row):
     Example:
         >>> ada["name"], ada.class_name, ada.version
         ('Ada', 'Person', 1)
-        >>> ada["@rid"] == ada.rid
+        >>> [selected] = shop.query("SELECT FROM Person WHERE name = 'Ada'")
+        >>> selected == shop.get([ada["@rid"]])[ada.rid]
         True
     """
 
