@@ -809,7 +809,7 @@ class Admin(base.Blocking[AsyncAdmin]):
 
             >>> client.admin.replace_node(client.admin.members().leader_id)
             Traceback (most recent call last):
-            quiesce.errors.Xreplace_nodeX: ...
+            quiesce.errors.QuiesceError: The members were not changed: ...
         """
         return self._thread.run(self._async_client.replace_node(node_id, address))
 
@@ -1062,8 +1062,10 @@ class Users(base.Blocking[AsyncUsers]):
             NotAuthenticated: the token is unknown, revoked or expired, or its user is locked.
 
         Example:
-            >>> "admin" in client.users.who_am_i().roles
-            True
+            >>> user = client.users.create("web", roles=["writer"])
+            >>> with Client(address, token=client.users.create_token("web").token) as web:
+            ...     web.users.who_am_i().roles
+            ['writer']
         """
         return self._thread.run(self._async_client.who_am_i(token, confirmed=confirmed))
 

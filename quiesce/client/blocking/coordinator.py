@@ -53,11 +53,11 @@ class Coordinator(base.BlockingClient[AsyncCoordinator]):
 
     def __init__(
         self,
-        addresses: str | Sequence[str],
+        url: str | Sequence[str],
         *,
         ca: str | Path | None = None,
         token: TokenSource | None = None,
-        insecure: bool = False,
+        insecure: bool | None = None,
         timeout: Duration | None = None,
         idle_timeout: Duration | None = None,
         repository_wait: Duration = 0,
@@ -65,7 +65,8 @@ class Coordinator(base.BlockingClient[AsyncCoordinator]):
         """Create a client.
 
         Args:
-            addresses: `host:port` of each coordinator, as a list or separated by commas.
+            url: a connection URL of the coordinators, such as `quiesce://db1:7100,db2:7100?ca=ca.crt`, or only their
+                addresses. The default port is 7100. The options `ca`, `token`, `insecure` and `timeout` apply.
             ca: the file with the certificate of the cluster's authority, for TLS. AsyncClient describes the defaults.
             token: the token of a user, or a function that returns the current one.
             insecure: without `ca`, use plain text, also to other machines, and take no defaults.
@@ -79,7 +80,7 @@ class Coordinator(base.BlockingClient[AsyncCoordinator]):
         """
         super().__init__(
             AsyncCoordinator(
-                addresses,
+                url,
                 ca=ca,
                 token=token,
                 insecure=insecure,
@@ -457,7 +458,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
 
             >>> coordinator.snapshots.restore("latest", {1: client.admin.status(1).address})
             Traceback (most recent call last):
-            quiesce.errors.XrestoreX: ...
+            quiesce.errors.QuiesceError: Node 1 at ... already holds data. ...
         """
         return self._thread.run(
             self._async_client.restore(
@@ -511,7 +512,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
 
             >>> coordinator.snapshots.plan_restore("latest", {1: client.admin.status(1).address})
             Traceback (most recent call last):
-            quiesce.errors.Xplan_restoreX: ...
+            quiesce.errors.QuiesceError: Node 1 at ... already holds data. ...
         """
         return self._thread.run(
             self._async_client.plan_restore(
@@ -566,7 +567,7 @@ class Snapshots(base.Blocking[AsyncSnapshots]):
 
             >>> coordinator.snapshots.hand_over("old-production", dry_run=True)
             Traceback (most recent call last):
-            quiesce.errors.Xhand_overX: ...
+            quiesce.errors.UnknownSnapshot: There is no snapshot of another cluster ...
         """
         return self._thread.run(self._async_client.hand_over(source_cluster, repository=repository, dry_run=dry_run))
 
@@ -1140,7 +1141,7 @@ class Standby(base.Blocking[AsyncStandby]):
 
             >>> coordinator.standby.promote(force=True)
             Traceback (most recent call last):
-            quiesce.errors.XpromoteX: ...
+            quiesce.errors.NotApplied: The role of the cluster was not changed: this cluster is no standby. ...
         """
         return self._thread.run(
             self._async_client.promote(
@@ -1504,7 +1505,7 @@ class Recoveries(base.Blocking[AsyncRecoveries]):
             >>> answers = coordinator.recoveries.upload("missing.snapshot")
             >>> upload_id = next(answer.upload_id for answer in answers if answer.upload_id)
             Traceback (most recent call last):
-            quiesce.errors.XuploadX: ...
+            quiesce.errors.FileUnusable: missing.snapshot cannot be used: ...
         """
         return self._thread.iterate(self._async_client.upload(path, passphrase=passphrase))
 

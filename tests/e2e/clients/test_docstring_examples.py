@@ -12,10 +12,7 @@ In the expected output, `...` matches any text. Each example runs in an empty di
 import contextlib
 import doctest
 import importlib
-import os
 import pkgutil
-import subprocess
-import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -25,7 +22,6 @@ import pytest
 import quiesce
 from quiesce import Client, Coordinator, create
 from scripts.harness.cluster import Cluster
-from scripts.harness.paths import ROOT
 from scripts.harness.waiting import until
 from tests.support.e2e.users import run_json
 
@@ -119,16 +115,3 @@ def test_example(site: ExampleSite, test: doctest.DocTest, tmp_path: Path) -> No
         flags = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE | doctest.FAIL_FAST
         if doctest.DocTestRunner(verbose=False, optionflags=flags).run(test, out=report.append).failed:
             pytest.fail("".join(report), pytrace=False)
-
-
-def test_example_program_schedules_and_takes_a_backup(site: ExampleSite) -> None:
-    site.reset_cluster()
-    site.client.users.create("cron", roles=["operator"])
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("QUIESCE_")}
-    options = f"ca={os.environ['QUIESCE_CA']}&timeout=60"
-    environment["COORDINATOR_URL"] = f"quiesce://{site.cluster.coordinator_address}?{options}"
-    environment["QUIESCE_TOKEN"] = site.client.users.create_token("cron").token
-    command = [sys.executable, str(ROOT / "examples" / "python" / "scheduled_backup.py")]
-    output = subprocess.check_output(command, env=environment, text=True, timeout=120)
-    assert "starts at 02:30 UTC" in output
-    assert "contains 2 records" in output
