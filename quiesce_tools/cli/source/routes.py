@@ -65,8 +65,8 @@ def open_point(source: Source, database: str) -> Iterator[OpenedPoint]:
             source_cluster=source.source_cluster,
             at=source.target,
         )
-        point = served.point.proto if served.point else None
-        yield OpenedPoint(source, served, served.snapshot.proto, served.from_encrypted_repository, point)
+        resolved = served.point.proto if served.point else None
+        yield OpenedPoint(source, served, served.snapshot.proto, served.from_encrypted_repository, resolved)
 
 
 def open_route(source: Source) -> DirectRoute | CoordinatorRoute:

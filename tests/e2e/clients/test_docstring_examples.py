@@ -22,7 +22,7 @@ import pytest
 import quiesce
 from quiesce import Client, Coordinator, create
 from scripts.harness.cluster import Cluster
-from tests.support.e2e.production import DAILY
+from scripts.harness.waiting import until
 from tests.support.e2e.users import run_json
 
 
@@ -72,10 +72,18 @@ class ExampleSite:
         return self.shop.describe(), [(record.rid, record.version) for record in self.shop.scan()]
 
     def reset_coordinator(self) -> None:
-        for policy in self.coordinator.policies.list():
-            self.coordinator.policies.delete(policy.name)
+        policies = self.coordinator.policies
+        names = {policy.name for policy in policies.list()}
+        for name in names - {"nightly"}:
+            policies.delete(name)
+        # Recreating the policy would leave a gap in the archive, and start a backup beside that of the example.
+        if "nightly" in names:
+            policies.update("nightly", every=timedelta(days=1), keep_daily=None)
+            policies.resume("nightly")
+        else:
+            policies.create("nightly", every=timedelta(days=1), keep_last=5, continuous=timedelta(days=1))
+            until(lambda: policies.get("nightly").last_success, 120, "the first snapshot of the policy")
         target = f"--coordinator={self.cluster.coordinator_address}"
-        run_json("policies", "create", "nightly", *DAILY, "--keep-last=5", "--continuous=1d", target)
         if not self._snapshot_id or all(kept.id != self._snapshot_id for kept in self.coordinator.snapshots.list()):
             self._snapshot_id = run_json("policies", "run", "nightly", "--wait", target)["snapshot"]["id"]
 
