@@ -127,7 +127,7 @@ class InProcess:
             self._site.write(operations, statement_id)
 
     def read_all(self) -> list[Record]:
-        return list(self._site.read_all().values())
+        return [record.decode() for record in self._site.read_all().values()]
 
     def has_class(self, name: str) -> bool:
         return any(definition.name == name for definition in self._site.schema.definition.classes)

@@ -54,12 +54,12 @@ class ArchivedSite(Site):
         return self.replica.state.store.state.position
 
     def write_records(
-        self, writes: Sequence[RecordWrite], statement_id: int, *, continues: bool = False
+        self, writes: Sequence[RecordWrite], statement_id: int, **options: Any
     ) -> Sequence[tuple[RID, int]]:
         if statement_id and statement_id == self._last_statement_id:
             self.between_writes()
         self._last_statement_id = statement_id
-        return super().write_records(writes, statement_id, continues=continues)
+        return super().write_records(writes, statement_id, **options)
 
     def _set_time_and_user(self, command: Command) -> None:
         if command.HasField("write"):
