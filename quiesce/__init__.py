@@ -5,7 +5,7 @@
 * `Row` and `Record` are dicts, and `to_json` serializes them. `quiesce.records` has the types that Python lacks.
 * `Coordinator` takes, schedules and restores backups. `quiesce.models` describes its results.
 * Every error is a `QuiesceError`. The usual ones are exported here, and `quiesce.errors` has all classes.
-  Rarer errors share a class, and are told apart by the attribute `reason`, such as "UNKNOWN_USER" for UnknownUser.
+  Each error that a docstring lists under "Raises" is a class there. The attribute `reason` identifies the exact error.
 
 For asyncio, use `AsyncClient` and `AsyncCoordinator`, which have the same methods.
 

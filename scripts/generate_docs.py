@@ -21,7 +21,7 @@ from scripts.references import render_references  # noqa: E402
 DOCS = ROOT / "docs"
 
 ERRORS_PAGE = """\
-<!-- Written by `make generate` from quiesce/errors.py and quiesce/reasons/. Change it there. -->
+<!-- Written by `make generate` from quiesce/errors/ and quiesce/reasons/. Change it there. -->
 # Errors
 
 All errors that Quiesce reports, by name. The `quiesce` command prints `quiesce: NAME: MESSAGE`. With `--output json` it

@@ -129,7 +129,7 @@ class AsyncAdmin:
 
             >>> client.admin.replace_node(client.admin.members().leader_id)
             Traceback (most recent call last):
-            quiesce.errors.QuiesceError: The members were not changed: ...
+            quiesce.errors.MembershipChangeRefused: The members were not changed: ...
         """
         return await self._change_membership(rpc.Node.ReplaceNode(node_id=node_id, address=address))
 

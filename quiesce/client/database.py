@@ -37,7 +37,8 @@ class AsyncDatabase:
     use `async for` with `query`, `scan` and `watch`, `async with` with `transaction`, and `await` with the others.
 
     Every method can raise UnknownDatabase, InvalidRequest for a wrong argument, and NoAnswer or NoLeader if too few
-    nodes answer. All errors that mean that nothing was changed are a NotApplied.
+    nodes answer. All errors that mean that nothing was changed are a NotApplied. After a write has raised
+    OutcomeUnknown, each read without `stale` first waits for its outcome, and raises EarlierWriteOpen on a timeout.
 
     Example:
         >>> shop = client.database("shop")
@@ -76,6 +77,7 @@ class AsyncDatabase:
 
         Raises:
             ReadTooLarge: the records do not fit into one answer. Read fewer at a time.
+            EarlierWriteOpen: the outcome of an earlier write of this client was still unknown at the timeout.
 
         Example:
             >>> [person["name"] for person in shop.get([ada.rid, grace.rid]).values()]
@@ -101,6 +103,7 @@ class AsyncDatabase:
 
         Raises:
             InvalidRequest: `rid` is not a record id.
+            EarlierWriteOpen: the outcome of an earlier write of this client was still unknown at the timeout.
 
         Example:
             >>> shop.get_one(ada.rid)["born"]
@@ -134,7 +137,9 @@ class AsyncDatabase:
             The records found for each key, in the order of the keys.
 
         Raises:
-            NotApplied: the index does not exist (reason UNKNOWN_INDEX), or a key does not fit its fields.
+            UnknownIndex: the index does not exist.
+            NotApplied: a key does not fit its fields.
+            EarlierWriteOpen: the outcome of an earlier write of this client was still unknown at the timeout.
 
         Example:
             >>> [matches] = shop.lookup("Person.name", [["Ada"]])
@@ -194,6 +199,7 @@ class AsyncDatabase:
 
         Raises:
             UnknownClass: there is no such class. The iteration raises this error.
+            EarlierWriteOpen: the outcome of an earlier write of this client was still unknown at the timeout.
 
         Example:
             >>> [person["name"] for person in shop.scan(class_name="Person")]
@@ -336,6 +342,7 @@ class AsyncDatabase:
             InvalidStatement: the text is not valid SQL.
             UnknownClass: the query names a class that does not exist.
             DeadlineExceeded: `timeout` has expired. It is a NoAnswer if no node has answered, or a StatementTimeout.
+            EarlierWriteOpen: the outcome of an earlier write of this client was still unknown at the timeout.
             NotApplied: the parameters do not fit, or the node failed after the first row. If a node fails earlier,
                 the client repeats the query on another node.
 

@@ -1,11 +1,22 @@
 """Errors about users, tokens and rights."""
 
-from quiesce.errors import NotApplied, QuiesceError, Status
+from quiesce.errors import (
+    AuditLogChanged,
+    LogInFailed,
+    NotApplied,
+    PlainTextRefused,
+    SecretWithoutTls,
+    Status,
+    TooManyLogIns,
+    UnknownToken,
+    UnknownUser,
+    UserExists,
+)
 from quiesce.reasons.declaration import row
 
 
 @row(
-    NotApplied,
+    SecretWithoutTls,
     Status.INVALID_ARGUMENT,
     message="A {secret} is never sent without TLS.",
     remedy="Give the certificate of the cluster's authority: `ca=` in a program, or QUIESCE_CA. A cluster without TLS "
@@ -15,7 +26,7 @@ def secret_without_tls(*, secret: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    PlainTextRefused,
     Status.INVALID_ARGUMENT,
     message="{address} may be another machine, and the connection would not be encrypted.",
     remedy="Give the certificate of the cluster's authority: `ca=` in a program, QUIESCE_CA for a command, "
@@ -26,7 +37,7 @@ def plain_text_refused(*, address: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    LogInFailed,
     Status.UNAUTHENTICATED,
     message="User `{user}` does not exist, is locked, or has another password.",
     remedy="Check the name and the password, or ask an administrator.",
@@ -35,7 +46,7 @@ def log_in_failed(*, user: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    TooManyLogIns,
     Status.RESOURCE_EXHAUSTED,
     retryable=True,
     message="Too many attempts to log in, for this user or at the same time.",
@@ -44,12 +55,12 @@ def log_in_failed(*, user: object) -> None: ...
 def too_many_log_ins(*, retry_ms: object) -> None: ...
 
 
-@row(NotApplied, Status.NOT_FOUND, message="There is no user `{user}`.", remedy="`quiesce users` lists them.")
+@row(UnknownUser, Status.NOT_FOUND, message="There is no user `{user}`.", remedy="`quiesce users` lists them.")
 def unknown_user(*, user: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    UnknownToken,
     Status.NOT_FOUND,
     message="User `{user}` has no token `{token}`, or several that begin so.",
     remedy="`quiesce users tokens` lists them.",
@@ -67,7 +78,7 @@ def unknown_token_id(*, count: object, token: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    UserExists,
     Status.ALREADY_EXISTS,
     message="User `{user}` already exists.",
     remedy="To change it, see `quiesce users update --help`.",
@@ -76,7 +87,7 @@ def user_exists(*, user: object) -> None: ...
 
 
 @row(
-    QuiesceError,
+    AuditLogChanged,
     Status.DATA_LOSS,
     message="The audit log was changed: {detail}.",
     remedy="Compare it with an earlier export, and with the logs of the daemons.",

@@ -1,11 +1,24 @@
 """Errors about the archive of changes and its recovery points."""
 
-from quiesce.errors import DamagedObject, ExitCode, QuiesceError, Status, UnknownDatabase
+from quiesce.errors import (
+    AmbiguousStatement,
+    ArchiveBehind,
+    ArchiveGap,
+    DamagedObject,
+    ExitCode,
+    HistoryTimeout,
+    NoArchive,
+    OutsideRecoveryWindow,
+    QuiesceError,
+    Status,
+    UnknownDatabase,
+    UnknownStatement,
+)
 from quiesce.reasons.declaration import row
 
 
 @row(
-    QuiesceError,
+    OutsideRecoveryWindow,
     Status.NOT_FOUND,
     message="Repository {repository} cannot restore {target}: {detail}.",
     remedy="To find the recovery window, see `quiesce repository window --help`.",
@@ -101,7 +114,7 @@ def archiver_failed(*, detail: object) -> None: ...
 
 
 @row(
-    QuiesceError,
+    ArchiveGap,
     Status.FAILED_PRECONDITION,
     message="The archive in repository {repository} has a gap from {start} to {end}: {cause}.",
     remedy="Choose a time before the gap, or after the first snapshot that follows it.",
@@ -110,7 +123,7 @@ def archive_gap(*, repository: object, start: object, end: object, cause: object
 
 
 @row(
-    QuiesceError,
+    NoArchive,
     Status.FAILED_PRECONDITION,
     message="Repository {repository} has no archived changes of this cluster.",
     remedy="Turn continuous backup on: see the option --continuous in `quiesce policies update --help`. Or name the "
@@ -120,7 +133,7 @@ def no_archive(*, repository: object) -> None: ...
 
 
 @row(
-    QuiesceError,
+    ArchiveBehind,
     Status.FAILED_PRECONDITION,
     exit_code=ExitCode.UNAVAILABLE,
     message="The archive in repository {repository} ends at {time}, and has not got the later changes within "
@@ -131,7 +144,7 @@ def archive_behind(*, repository: object, time: object, seconds: object) -> None
 
 
 @row(
-    QuiesceError,
+    UnknownStatement,
     Status.NOT_FOUND,
     message="The archive of this cluster in repository {repository} has no statement {statement}.",
     remedy="`quiesce history --help` shows how to find one.",
@@ -140,7 +153,7 @@ def unknown_statement(*, repository: object, statement: object) -> None: ...
 
 
 @row(
-    QuiesceError,
+    AmbiguousStatement,
     Status.FAILED_PRECONDITION,
     message="Several statements have the id {statement}, because clients can choose it: {choices}.",
     remedy="For `undo`, add the database and the user. In place of `--before`, use `--at` with the position.",
@@ -157,7 +170,7 @@ def database_not_in_history(*, repository: object, database: object) -> None: ..
 
 
 @row(
-    QuiesceError,
+    HistoryTimeout,
     Status.FAILED_PRECONDITION,
     exit_code=ExitCode.UNAVAILABLE,
     message="The search in the archive has not ended within {seconds:duration}.",

@@ -1,6 +1,16 @@
 """Errors about backup jobs, the verification of replicas, and restore drills."""
 
-from quiesce.errors import CoordinatorNotLeader, ExitCode, QuiesceError, Status
+from quiesce.errors import (
+    CoordinatorNotLeader,
+    DrillFailed,
+    DrillRunning,
+    ExitCode,
+    JobStillRunning,
+    NoSpaceForDrill,
+    QuiesceError,
+    Status,
+    UnknownJob,
+)
 from quiesce.reasons.declaration import row
 
 
@@ -15,7 +25,7 @@ def request_id_reused(*, request_id: object, job_id: object) -> None: ...
 
 
 @row(
-    QuiesceError,
+    UnknownJob,
     Status.NOT_FOUND,
     message="There is no job `{job_id}`.",
     remedy="`quiesce jobs` lists the latest jobs.",
@@ -34,7 +44,7 @@ def leading_coordinator_unreachable(*, leader_address: object, detail: object) -
 
 
 @row(
-    QuiesceError,
+    JobStillRunning,
     Status.DEADLINE_EXCEEDED,
     message="Job `{job_id}` has not ended within {seconds:duration}, and continues.",
     remedy="Wait for it again, or cancel it.",
@@ -120,7 +130,7 @@ def nodes_diverged(*, snapshot_id: object, nodes: object) -> None: ...
 
 
 @row(
-    QuiesceError,
+    DrillFailed,
     Status.DATA_LOSS,
     message="Restore drill {drill_id} of snapshot {snapshot_id} in {repository} failed at the step {step}: {detail}.",
     remedy="Correct the cause, and run the drill again. If the snapshot is damaged, take a new one with `quiesce "
@@ -132,7 +142,7 @@ def drill_failed(
 
 
 @row(
-    QuiesceError,
+    NoSpaceForDrill,
     Status.RESOURCE_EXHAUSTED,
     message="Not enough free space for a restore drill of snapshot {snapshot_id}: it needs {needed} in {path}, and "
     "{free} are free. Nothing was restored.",
@@ -142,7 +152,7 @@ def no_space_for_drill(*, snapshot_id: object, needed: object, path: object, fre
 
 
 @row(
-    QuiesceError,
+    DrillRunning,
     Status.FAILED_PRECONDITION,
     message="Restore drill {drill_id} of snapshot {snapshot_id} is running. Only one restore drill can run at a time.",
     remedy="`quiesce drills list` shows it.",

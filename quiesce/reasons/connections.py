@@ -1,6 +1,6 @@
 """Errors about overloaded nodes and the sessions of clients."""
 
-from quiesce.errors import ExitCode, NotApplied, QuiesceError, Scope, ServerOverloaded, Status
+from quiesce.errors import EarlierWriteOpen, ExitCode, NotApplied, QuiesceError, Scope, ServerOverloaded, Status
 from quiesce.reasons.declaration import row
 
 
@@ -36,7 +36,7 @@ def sequence_reused(*, sequence: object, session_id: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    EarlierWriteOpen,
     Status.UNAVAILABLE,
     scope=Scope.CLUSTER,
     retryable=True,

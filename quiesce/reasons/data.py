@@ -1,6 +1,19 @@
 """Errors about databases, schemas and records."""
 
-from quiesce.errors import BatchTooLarge, ExitCode, NotApplied, QuiesceError, ReadTooLarge, Status
+from quiesce.errors import (
+    AtomicWriteContended,
+    BatchTooLarge,
+    ChangeLogOff,
+    DatabaseReplaced,
+    ExitCode,
+    NotApplied,
+    QuiesceError,
+    ReadTooLarge,
+    RecordTooLarge,
+    Status,
+    UnknownIndex,
+    UnknownRecordCluster,
+)
 from quiesce.reasons.declaration import row
 
 
@@ -15,7 +28,7 @@ def unexpected_fault(*, detail: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    DatabaseReplaced,
     Status.ABORTED,
     message="Database `{database}` was replaced by another one of this name after it was read.",
     remedy="Run the statement, script or transaction again. In the console, first select the database again with USE.",
@@ -33,7 +46,7 @@ def database_importing(*, database: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    UnknownRecordCluster,
     Status.NOT_FOUND,
     message="There is no record cluster {cluster} in database `{database}`.",
     remedy="In the console, LIST CLUSTERS shows them.",
@@ -42,7 +55,7 @@ def unknown_record_cluster(*, cluster: object, database: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    UnknownIndex,
     Status.NOT_FOUND,
     message="There is no index `{index}` in database `{database}`.",
     remedy="In the console, LIST INDEXES shows them.",
@@ -69,7 +82,7 @@ def index_not_maintained(*, index: object, type: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    AtomicWriteContended,
     Status.ABORTED,
     message="Other clients keep changing the records, so one atomic write cannot succeed: {detail}. Nothing was "
     "changed.",
@@ -80,7 +93,7 @@ def atomic_write_contended(*, detail: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    RecordTooLarge,
     Status.INVALID_ARGUMENT,
     exit_code=ExitCode.LIMIT,
     message="The record has {size} bytes, and the limit is {limit} bytes.",
@@ -156,7 +169,7 @@ def view_closed(*, view: object, database: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    ChangeLogOff,
     Status.FAILED_PRECONDITION,
     message="The change log is off.",
     remedy="A policy with continuous backup turns it on: see the option --continuous in `quiesce policies create "

@@ -1,6 +1,6 @@
 """Errors about importing, exporting and comparing OrientDB's files."""
 
-from quiesce.errors import DuplicateKey, ExitCode, InvalidDocument, NotApplied, QuiesceError, Status
+from quiesce.errors import DuplicateKey, ExitCode, InvalidDocument, NotApplied, QuiesceError, SpoolFull, Status
 from quiesce.reasons.declaration import row
 
 
@@ -142,7 +142,7 @@ def merge_conflict(*, file: object, database: object, detail: object) -> None: .
 
 
 @row(
-    QuiesceError,
+    SpoolFull,
     Status.RESOURCE_EXHAUSTED,
     exit_code=ExitCode.UNAVAILABLE,
     message="The coordinator cannot accept another file now: {detail}.",

@@ -1,11 +1,22 @@
 """Errors about a node's disk, its start, and its membership in the cluster."""
 
-from quiesce.errors import DiskFailed, ExitCode, NotApplied, OutOfService, QuiesceError, Scope, Status
+from quiesce.errors import (
+    DiskFailed,
+    ExitCode,
+    MembershipChangeRefused,
+    NodeIdTaken,
+    NotApplied,
+    OutOfService,
+    QuiesceError,
+    Scope,
+    Status,
+    UnknownNode,
+)
 from quiesce.reasons.declaration import row
 
 
 @row(
-    QuiesceError,
+    UnknownNode,
     Status.NOT_FOUND,
     message="There is no node {node_id} in this cluster. Its nodes are {known}.",
     remedy="Choose one of them.",
@@ -39,7 +50,7 @@ def awaiting_replacement(*, address: object, cause: object) -> None: ...
 
 
 @row(
-    QuiesceError,
+    NodeIdTaken,
     Status.ALREADY_EXISTS,
     message="Node id {node_id} cannot be used: {detail}. Node ids are never reused.",
     remedy="Give the new node another id.",
@@ -48,7 +59,7 @@ def node_id_taken(*, node_id: object, detail: object) -> None: ...
 
 
 @row(
-    QuiesceError,
+    MembershipChangeRefused,
     Status.FAILED_PRECONDITION,
     message="The members were not changed: {detail}.",
     remedy="`quiesce nodes` shows the state of each member. Correct the cause, and then try again.",

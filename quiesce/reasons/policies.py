@@ -1,11 +1,19 @@
 """Errors about backup policies and retention."""
 
-from quiesce.errors import QuiesceError, Status
+from quiesce.errors import (
+    LastSnapshot,
+    PolicyExists,
+    QuiesceError,
+    SnapshotBeingRemoved,
+    SnapshotPinned,
+    Status,
+    UnknownPolicy,
+)
 from quiesce.reasons.declaration import row
 
 
 @row(
-    QuiesceError,
+    UnknownPolicy,
     Status.NOT_FOUND,
     message="There is no policy `{policy}`.",
     remedy="`quiesce policies` lists all policies.",
@@ -14,7 +22,7 @@ def unknown_policy(*, policy: object) -> None: ...
 
 
 @row(
-    QuiesceError,
+    PolicyExists,
     Status.ALREADY_EXISTS,
     message="Policy `{policy}` already exists.",
     remedy="To change it, see `quiesce policies update --help`.",
@@ -33,7 +41,7 @@ def continuous_policy_exists(*, policy: object) -> None: ...
 
 
 @row(
-    QuiesceError,
+    SnapshotPinned,
     Status.FAILED_PRECONDITION,
     message="Snapshot `{snapshot_id}` in repository {repository} is pinned: {reason}.",
     remedy="If it is no longer needed, run `quiesce snapshots unpin {snapshot_id} --repository {repository:shell}`, "
@@ -43,7 +51,7 @@ def snapshot_pinned(*, snapshot_id: object, repository: object, reason: object) 
 
 
 @row(
-    QuiesceError,
+    LastSnapshot,
     Status.FAILED_PRECONDITION,
     message="Snapshot `{snapshot_id}` cannot be deleted: {owner} would have {left} complete snapshots of the same "
     "databases in this repository, and must keep {wanted}.",
@@ -53,7 +61,7 @@ def last_snapshot(*, snapshot_id: object, owner: object, left: object, wanted: o
 
 
 @row(
-    QuiesceError,
+    SnapshotBeingRemoved,
     Status.FAILED_PRECONDITION,
     retryable=True,
     message="Snapshot `{snapshot_id}` in repository {repository} is being deleted by {by}.",

@@ -1,11 +1,30 @@
 """Errors about reading snapshots, recovering records from them, and undoing statements."""
 
-from quiesce.errors import DatabaseExists, ExitCode, NotApplied, QuiesceError, Status, UnknownDatabase
+from quiesce.errors import (
+    DatabaseNotInSnapshot,
+    ExitCode,
+    IndexNotInSnapshot,
+    NotApplied,
+    NotInSnapshot,
+    PartOfOtherDatabase,
+    QuiesceError,
+    RecordsConflict,
+    RecoveryCancelled,
+    RecoveryInterrupted,
+    RecoveryRefused,
+    RecoveryTargetExists,
+    RecoveryUnfinished,
+    SchemaChangeNotUndone,
+    SnapshotReadOnly,
+    Status,
+    UndoConflict,
+    UnknownDatabase,
+)
 from quiesce.reasons.declaration import row
 
 
 @row(
-    UnknownDatabase,
+    DatabaseNotInSnapshot,
     message="There is no database `{database}` in snapshot {snapshot_id}.",
     remedy="`quiesce snapshots list --readable` lists the databases of each snapshot. If the database was dropped, "
     "choose an older one.",
@@ -22,7 +41,7 @@ def database_not_at_point(*, database: object, position: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    NotInSnapshot,
     Status.NOT_FOUND,
     message="Database `{database}` has no {item} in the snapshot. Nothing was changed.",
     remedy="Choose another snapshot, or look into this one: the console has the option `--snapshot`.",
@@ -31,7 +50,7 @@ def not_in_snapshot(*, database: object, item: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    PartOfOtherDatabase,
     Status.FAILED_PRECONDITION,
     message="A part of database `{database}` cannot be recovered, because its old record ids could name other "
     "records: {detail}. Nothing was changed.",
@@ -42,7 +61,7 @@ def part_of_other_database(*, database: object, detail: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    RecordsConflict,
     Status.ABORTED,
     message="The recovery has conflicts in {records}, such as {rid}: {detail}. Nothing was changed.",
     remedy="`--dry-run` lists them. `--on-conflict skip` recovers the rest, and `--on-conflict overwrite` also "
@@ -52,7 +71,7 @@ def records_conflict(*, records: object, rid: object, detail: object) -> None: .
 
 
 @row(
-    NotApplied,
+    UndoConflict,
     Status.ABORTED,
     message="The undo has conflicts in {records}, such as {rid}: {detail}. Nothing was changed.",
     remedy="`--dry-run` lists them. Undo the later statements, too. Or `--on-conflict skip` reverts the rest, and "
@@ -62,7 +81,7 @@ def undo_conflict(*, records: object, rid: object, detail: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    SchemaChangeNotUndone,
     Status.FAILED_PRECONDITION,
     message="Statement {statement} has changed the schema of database `{database}`, and an undo changes only records. "
     "Nothing was changed.",
@@ -120,7 +139,7 @@ def recovery_contended(*, detail: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    IndexNotInSnapshot,
     Status.FAILED_PRECONDITION,
     message="Index `{index}` cannot be queried in a snapshot, which has only the definitions of indexes.",
     remedy="Query its class with WHERE.",
@@ -129,7 +148,7 @@ def index_not_in_snapshot(*, index: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    SnapshotReadOnly,
     Status.FAILED_PRECONDITION,
     message="Database `{database}` is open in a snapshot, and a snapshot cannot be changed.",
     remedy="Run the statement on the cluster.",
@@ -138,7 +157,7 @@ def snapshot_read_only(*, database: object) -> None: ...
 
 
 @row(
-    DatabaseExists,
+    RecoveryTargetExists,
     message="Database `{database}` already exists. Nothing was changed.",
     remedy="Add `--as NAME` to recover the database beside it, or `--replace`, which keeps the present one under "
     "another name.",
@@ -175,7 +194,7 @@ def recovered_database_differs(*, detail: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    RecoveryRefused,
     Status.FAILED_PRECONDITION,
     message="The recovery cannot run now: {detail}. Nothing was changed.",
     remedy="Try again later.",
@@ -184,7 +203,7 @@ def recovery_refused(*, detail: object) -> None: ...
 
 
 @row(
-    QuiesceError,
+    RecoveryCancelled,
     Status.CANCELLED,
     message="Recovery {job_id} was cancelled. Nothing was changed.",
     remedy="To start again, repeat the command.",
@@ -193,7 +212,7 @@ def recovery_cancelled(*, job_id: object) -> None: ...
 
 
 @row(
-    QuiesceError,
+    RecoveryInterrupted,
     Status.ABORTED,
     message="The recovery was interrupted: {detail}. Nothing was changed.",
     remedy="Run it again.",
@@ -202,7 +221,7 @@ def recovery_interrupted(*, detail: object) -> None: ...
 
 
 @row(
-    QuiesceError,
+    RecoveryUnfinished,
     Status.ABORTED,
     exit_code=ExitCode.UNKNOWN_OUTCOME,
     message="Recovery {job_id} did not finish: {detail}. It may have written some or all of its records.",

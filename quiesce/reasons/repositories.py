@@ -1,6 +1,14 @@
 """Errors about repositories, their copies and their protection."""
 
-from quiesce.errors import ExitCode, QuiesceError, RepositoryUnusable, Status, UnknownSnapshot
+from quiesce.errors import (
+    ExitCode,
+    QuiesceError,
+    RepositoryChanged,
+    RepositoryUnusable,
+    SeveralClusters,
+    Status,
+    UnknownSnapshot,
+)
 from quiesce.reasons.declaration import row
 
 
@@ -58,7 +66,7 @@ def repository_not_encrypted(*, repository: object, address: object) -> None: ..
 
 
 @row(
-    RepositoryUnusable,
+    RepositoryChanged,
     message="Repository {repository} has changed: it was {expected}, and is now {actual}.",
     remedy="Find out who changed it. If the change is intended, an administrator runs `quiesce repository accept "
     "{address}`.",
@@ -144,7 +152,7 @@ def snapshot_unreadable(*, object: object, detail: object) -> None: ...
 
 
 @row(
-    QuiesceError,
+    SeveralClusters,
     Status.FAILED_PRECONDITION,
     message="Repository {repository} holds snapshots of several lineages.",
     remedy="Choose {clusters}.",

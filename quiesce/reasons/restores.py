@@ -1,6 +1,17 @@
 """Errors about restoring a cluster."""
 
-from quiesce.errors import DamagedStore, ExitCode, NotApplied, OutOfService, QuiesceError, Scope, Status
+from quiesce.errors import (
+    DamagedStore,
+    ExitCode,
+    NotApplied,
+    OutOfService,
+    QuiesceError,
+    RestoreDiffers,
+    RestoreIncomplete,
+    RestoreNodeUnreachable,
+    Scope,
+    Status,
+)
 from quiesce.reasons.declaration import row
 
 
@@ -25,7 +36,7 @@ def restore_running(*, node_id: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    RestoreNodeUnreachable,
     Status.FAILED_PRECONDITION,
     exit_code=ExitCode.UNAVAILABLE,
     message="The coordinator cannot reach the node at {address}: {detail}.",
@@ -35,7 +46,7 @@ def restore_node_unreachable(*, address: object, detail: object) -> None: ...
 
 
 @row(
-    QuiesceError,
+    RestoreIncomplete,
     Status.ABORTED,
     exit_code=ExitCode.UNAVAILABLE,
     message="The restore is incomplete. {state}. {detail}.",
@@ -46,7 +57,7 @@ def restore_incomplete(*, state: object, detail: object, command: object) -> Non
 
 
 @row(
-    NotApplied,
+    RestoreDiffers,
     Status.FAILED_PRECONDITION,
     message="An earlier restore is incomplete, and had another recovery point or other options. {state}.",
     remedy="All nodes of a cluster must start with the same data. Finish the earlier restore with `{command}`.",

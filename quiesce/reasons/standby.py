@@ -1,6 +1,17 @@
 """Errors about standby clusters and failover."""
 
-from quiesce.errors import ExitCode, NotApplied, QuiesceError, Scope, Status
+from quiesce.errors import (
+    ExitCode,
+    NotApplied,
+    QuiesceError,
+    RoleChangeRefused,
+    Scope,
+    StandbyNotReady,
+    StandbyObsolete,
+    StandbyWasPromoted,
+    Status,
+    SwitchoverNotReady,
+)
 from quiesce.reasons.declaration import row
 
 
@@ -43,7 +54,7 @@ def follower_failed(*, detail: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    SwitchoverNotReady,
     Status.FAILED_PRECONDITION,
     message="The cluster still accepts writes, because a standby may not be able to take over. {detail}.",
     remedy="Correct the cause, and repeat the command, perhaps with a longer `--wait`. To stop the writes anyway, use "
@@ -63,7 +74,7 @@ def promotion_unfinished() -> None: ...
 
 
 @row(
-    NotApplied,
+    StandbyObsolete,
     Status.FAILED_PRECONDITION,
     message="This standby is obsolete: {detail}. Promoting it could leave two clusters that accept writes.",
     remedy="Use the other cluster, or restore its backup if it is lost too. If it is only a trial, or to give up its "
@@ -73,7 +84,7 @@ def standby_obsolete(*, detail: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    StandbyNotReady,
     Status.FAILED_PRECONDITION,
     message="The standby was not promoted, because it has not caught up: {detail}.",
     remedy="Repeat the command. To give up what the standby may lack, use `--force --without-catch-up`. In a planned "
@@ -83,7 +94,7 @@ def standby_not_ready(*, detail: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    RoleChangeRefused,
     Status.FAILED_PRECONDITION,
     message="The role of the cluster was not changed: {detail}.",
     remedy="Check the role of each site with `quiesce status`, and see `quiesce standby --help`.",
@@ -92,7 +103,7 @@ def role_change_refused(*, detail: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    StandbyWasPromoted,
     Status.FAILED_PRECONDITION,
     message="Cluster {cluster_id} has taken over from the primary, so this cluster must not accept writes.",
     remedy="Use that cluster, and repeat its promotion if that was interrupted. If it is stopped for good, use "

@@ -1,6 +1,6 @@
 """Errors about SQL statements and transactions."""
 
-from quiesce.errors import NotApplied, QuiesceError, Status
+from quiesce.errors import NotApplied, PositionTaken, QuiesceError, Status
 from quiesce.reasons.declaration import row
 
 
@@ -59,7 +59,7 @@ def check_failed(*, database: object, problems: object) -> None: ...
 
 
 @row(
-    NotApplied,
+    PositionTaken,
     Status.ABORTED,
     message="The next record in record cluster {cluster} gets position {actual}, not {expected}, because other "
     "clients write to it too.",

@@ -42,7 +42,7 @@ SPACE_METHODS = {"strip", "lstrip", "rstrip", "split", "rsplit"}
 # Modules that apply, restore and check import, and why they may use the tables of the interpreter.
 EXEMPT = {
     "quiesce/unicode.py": "only for ASCII",
-    "quiesce/errors.py": "only for the names and docstrings of its classes",
+    "quiesce/errors/base.py": "only for the names and docstrings of its classes",
     "quiesce/reasons/declaration.py": "only for the names of rows",
     "quiesce/text.py": "apply only formats numbers and times with it",
     "quiesce/audit.py": "apply only hashes entries with it",

@@ -208,7 +208,8 @@ class Database(base.DatabaseBase):
     use `async for` with `query`, `scan` and `watch`, `async with` with `transaction`, and `await` with the others.
 
     Every method can raise UnknownDatabase, InvalidRequest for a wrong argument, and NoAnswer or NoLeader if too few
-    nodes answer. All errors that mean that nothing was changed are a NotApplied.
+    nodes answer. All errors that mean that nothing was changed are a NotApplied. After a write has raised
+    OutcomeUnknown, each read without `stale` first waits for its outcome, and raises EarlierWriteOpen on a timeout.
 
     Example:
         >>> shop = client.database("shop")
@@ -233,6 +234,7 @@ class Database(base.DatabaseBase):
 
         Raises:
             ReadTooLarge: the records do not fit into one answer. Read fewer at a time.
+            EarlierWriteOpen: the outcome of an earlier write of this client was still unknown at the timeout.
 
         Example:
             >>> [person["name"] for person in shop.get([ada.rid, grace.rid]).values()]
@@ -256,6 +258,7 @@ class Database(base.DatabaseBase):
 
         Raises:
             InvalidRequest: `rid` is not a record id.
+            EarlierWriteOpen: the outcome of an earlier write of this client was still unknown at the timeout.
 
         Example:
             >>> shop.get_one(ada.rid)["born"]
@@ -287,7 +290,9 @@ class Database(base.DatabaseBase):
             The records found for each key, in the order of the keys.
 
         Raises:
-            NotApplied: the index does not exist (reason UNKNOWN_INDEX), or a key does not fit its fields.
+            UnknownIndex: the index does not exist.
+            NotApplied: a key does not fit its fields.
+            EarlierWriteOpen: the outcome of an earlier write of this client was still unknown at the timeout.
 
         Example:
             >>> [matches] = shop.lookup("Person.name", [["Ada"]])
@@ -330,6 +335,7 @@ class Database(base.DatabaseBase):
 
         Raises:
             UnknownClass: there is no such class. The iteration raises this error.
+            EarlierWriteOpen: the outcome of an earlier write of this client was still unknown at the timeout.
 
         Example:
             >>> [person["name"] for person in shop.scan(class_name="Person")]
@@ -462,6 +468,7 @@ class Database(base.DatabaseBase):
             InvalidStatement: the text is not valid SQL.
             UnknownClass: the query names a class that does not exist.
             DeadlineExceeded: `timeout` has expired. It is a NoAnswer if no node has answered, or a StatementTimeout.
+            EarlierWriteOpen: the outcome of an earlier write of this client was still unknown at the timeout.
             NotApplied: the parameters do not fit, or the node failed after the first row. If a node fails earlier,
                 the client repeats the query on another node.
 
@@ -809,7 +816,7 @@ class Admin(base.Blocking[AsyncAdmin]):
 
             >>> client.admin.replace_node(client.admin.members().leader_id)
             Traceback (most recent call last):
-            quiesce.errors.QuiesceError: The members were not changed: ...
+            quiesce.errors.MembershipChangeRefused: The members were not changed: ...
         """
         return self._thread.run(self._async_client.replace_node(node_id, address))
 

@@ -1141,7 +1141,7 @@ class Standby(base.Blocking[AsyncStandby]):
 
             >>> coordinator.standby.promote(force=True)
             Traceback (most recent call last):
-            quiesce.errors.NotApplied: The role of the cluster was not changed: this cluster is no standby. ...
+            quiesce.errors.RoleChangeRefused: The role of the cluster was not changed: this cluster is no standby. ...
         """
         return self._thread.run(
             self._async_client.promote(

@@ -117,7 +117,7 @@ class AsyncStandby(ServiceClient):
 
             >>> coordinator.standby.promote(force=True)
             Traceback (most recent call last):
-            quiesce.errors.NotApplied: The role of the cluster was not changed: this cluster is no standby. ...
+            quiesce.errors.RoleChangeRefused: The role of the cluster was not changed: this cluster is no standby. ...
         """
         if after and force:
             raise arguments.build_argument_error("after", "empty with `force`", after)

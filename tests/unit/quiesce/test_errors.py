@@ -1,12 +1,15 @@
 """quiesce.errors: what every class must keep."""
 
+import builtins
 import copy
 import pickle
 import re
 import string
+from pathlib import Path
 
 import pytest
 
+import quiesce
 from quiesce import errors, reasons
 from quiesce.errors import (
     ErrorKind,
@@ -27,9 +30,24 @@ def field_names(error: ErrorKind) -> list[str]:
     return [name for _, name, _, _ in string.Formatter().parse(error.template) if name]
 
 
-def test_names_are_unique() -> None:
-    rows = {kind.name for kind in list_error_kinds() if isinstance(kind, errors.Reason)}
-    assert not rows & vars(errors).keys()
+def test_each_class_catches_the_error_of_its_name() -> None:
+    for name, value in vars(errors).items():
+        if isinstance(value, type) and issubclass(value, QuiesceError):
+            received = reasons.build_error_from_reason(value.reason, {})
+            assert type(received) is value, name
+            assert str(value()) == str(received)
+
+
+def test_documented_errors_can_be_caught_by_name() -> None:
+    package = Path(quiesce.__file__).parent
+    sources = [path.read_text() for folder in ("client", "records") for path in (package / folder).rglob("*.py")]
+    sections = "\n".join(re.findall(r'Raises:\n(.*?)(?:\n\n|""")', "".join(sources), re.DOTALL))
+    listed = re.findall(r"^ +((?:[A-Z]\w+,\s+)*[A-Z]\w+):", sections, re.MULTILINE)
+    names = set(re.findall(r"\w+", " ".join(listed)))
+    names |= set(re.findall(r"\w+", sections)) & {kind.name for kind in list_error_kinds()}
+    assert "SnapshotPinned" in names
+    # ViewNeeded never leaves the client.
+    assert names - vars(errors).keys() - vars(builtins).keys() == {"ViewNeeded"}
 
 
 def test_the_exit_code_follows_from_the_status_unless_stated() -> None:
