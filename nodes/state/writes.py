@@ -459,7 +459,10 @@ class _WriteApplier:
             return UnknownClass(class_name=class_name, database=self.schema.name)
         owner = "no class" if plan is None else f"class `{plan.name}`"
         class_text = "it has no @class" if class_name is None else f"its @class is {class_name}"
-        return InvalidDocument(where=location, detail=f"{class_text}, but record cluster {cluster} belongs to {owner}")
+        detail = f"{class_text}, but record cluster {cluster} belongs to {owner}"
+        if class_name is None and plan is not None:
+            detail += f'. Add `"@class": "{plan.name}"`, and include all fields: the document is the whole record'
+        return InvalidDocument(where=location, detail=detail)
 
     def _read_existing_record(
         self,

@@ -13,7 +13,7 @@ import grpc.aio
 
 from quiesce.addresses import split_address
 from quiesce.client.batching import BatchedMethod, Batcher
-from quiesce.client.lifecycle import process
+from quiesce.client.lifecycle import ProcessLocal, process
 from quiesce.client.loop_thread import ClientLoop
 from quiesce.errors import ClientClosed, DeadlineExceeded, InvalidRequest, QuiesceError, Unavailable
 from quiesce.records import arguments
@@ -79,7 +79,7 @@ def build_selector(call: RpcCall[Any]) -> Callable[[Connection], Any]:
     return lambda connection: call.method.bind(connection.channel)
 
 
-class ConnectionPool:
+class ConnectionPool(ProcessLocal):
     """The connections by address. Each is opened on first use.
 
     A call raises the error of the daemon, or Unavailable or DeadlineExceeded.

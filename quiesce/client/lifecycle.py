@@ -18,7 +18,7 @@ import threading
 import time
 import weakref
 from pathlib import Path
-from typing import Protocol
+from typing import NoReturn, Protocol
 
 from quiesce.errors import UnsafeFork
 
@@ -28,6 +28,16 @@ _CALL_WAIT_S = 1.0
 _SHUTDOWN_WAIT_S = 1.0
 _POLL_INTERVAL_S = 0.002
 _CORE_THREAD_NAMES = frozenset((b"grpc_global_tim", b"event_engine", b"lifeguard"))
+
+
+class ProcessLocal:
+    """A part of a client that cannot be sent to another process."""
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "A Quiesce client and its handles cannot be pickled or deep-copied, because they own connections. Pass the "
+            "connection URL instead, and create a client in each process, for example in the `initializer` of the pool."
+        )
 
 
 class GrpcUser(Protocol):

@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from contextvars import Context
 from typing import Any, NoReturn, TypeVar
 
-from quiesce.client.lifecycle import process
+from quiesce.client.lifecycle import ProcessLocal, process
 from quiesce.errors import ClientClosed
 
 Result = TypeVar("Result")
@@ -147,7 +147,7 @@ class _RunningLoop:
             self._loop.call_soon_threadsafe(self._stop_requested.set)
 
 
-class LoopThread:
+class LoopThread(ProcessLocal):
     """Runs coroutines for other threads, in an event loop that it starts on demand."""
 
     def __init__(self) -> None:

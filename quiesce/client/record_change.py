@@ -94,6 +94,7 @@ class RecordChange:
                 detail=f"`function` must return a dict with all fields, or None, "
                 f"not {arguments.describe_value(new_fields)}"
             )
+        arguments.refuse_update_operators(new_fields)
         if "@class" in self._base_record:
             new_fields = {"@class": self._base_record["@class"], **new_fields}
         body = encode_document(remove_assigned_keys(new_fields), where=str(self._rid))

@@ -148,6 +148,23 @@ def check_record_content(name: str, value: Mapping[str, Any] | bytes) -> Mapping
     return value
 
 
+_UPDATE_OPERATORS = frozenset(
+    ("$set", "$unset", "$setOnInsert", "$inc", "$mul", "$min", "$max", "$rename", "$currentDate", "$bit")
+) | {"$push", "$pop", "$pull", "$pullAll", "$addToSet"}
+
+
+def refuse_update_operators(document: Mapping[str, Any]) -> None:
+    """Refuse a MongoDB update such as `{"$set": ...}`, which would replace all fields of the record."""
+    if _UPDATE_OPERATORS.isdisjoint(document):
+        return
+    names = document.keys() - {"@class", "@rid", "@version"}
+    if names <= _UPDATE_OPERATORS:
+        raise InvalidRequest(
+            detail=f"update operators such as `{min(names)}` are not supported, because the document replaces the "
+            'whole record. Pass all fields, as in `{**record, "born": 1815}`, or use the SQL statement UPDATE'
+        )
+
+
 def check_keywords(given: Iterable[str], known: Iterable[str]) -> None:
     """Check the names of the arguments that a function has collected with `**`."""
     if unknown := set(given).difference(known):

@@ -30,6 +30,7 @@ def create(
     Args:
         document: its fields, or its encoded body. An encoded body contains `@class` if the document has a class.
             The keys `@rid` and `@version` are ignored, so a record that was read can be copied.
+            A datetime is truncated to milliseconds.
         class_name: its class. Without `cluster`, the record is stored in the default record cluster of the class.
         cluster: the id of the record cluster to store it in.
         position: the position that the record must get, so that the batch can link to it. If the position is not free,
@@ -98,7 +99,7 @@ def update(rid: RID | str, document: Mapping[str, Any] | bytes, *, expected_vers
     Args:
         rid: the id of the record.
         document: all its fields, with `@class` if it has a class. Bytes are a blob's content, or a document's encoded
-            body. The keys `@rid` and `@version` are ignored.
+            body. The keys `@rid` and `@version` are ignored. A datetime is truncated to milliseconds.
         expected_version: refuse with StaleVersion unless the record has this version.
 
     Returns:
@@ -106,6 +107,7 @@ def update(rid: RID | str, document: Mapping[str, Any] | bytes, *, expected_vers
 
     Raises:
         InvalidDocument: a field's name or value cannot be written.
+        InvalidRequest: the document consists of MongoDB's update operators, such as `$set`.
 
     Example:
         >>> [written] = shop.write([update(ada.rid, {**ada, "born": 1816}, expected_version=ada.version)])
@@ -113,6 +115,8 @@ def update(rid: RID | str, document: Mapping[str, Any] | bytes, *, expected_vers
         2
     """
     rid, document = arguments.check_record_id("rid", rid), arguments.check_record_content("document", document)
+    if not isinstance(document, bytes):
+        arguments.refuse_update_operators(document)
     body = document if isinstance(document, bytes) else encode_document(remove_assigned_keys(document), where=rid)
     return arguments.build_operation(
         "update", cluster=rid.cluster, position=rid.position, body=body, expected_version=expected_version

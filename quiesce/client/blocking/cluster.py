@@ -545,7 +545,8 @@ class Database(base.DatabaseBase):
 
         Returns:
             The result of the function. Temporary ids of new records are replaced by their final ids, also inside
-            plain lists, tuples and dicts.
+            lists, tuples, sets, and the keys and values of dicts. Ids in strings, named tuples, dataclasses and other
+            objects stay temporary, so build such objects after this call.
 
         Raises:
             StaleVersion, UnknownRecord, TransactionAborted: the conflicts lasted until the timeout.

@@ -58,6 +58,7 @@ class AsyncCoordinator:
         Args:
             url: a connection URL of the coordinators, such as `quiesce://db1:7100,db2:7100?ca=ca.crt`, or only their
                 addresses. The default port is 7100. The options `ca`, `token`, `insecure` and `timeout` apply.
+                A database and the other options of a client's URL are accepted, and ignored.
             ca: the file with the certificate of the cluster's authority, for TLS. AsyncClient describes the defaults.
             token: the token of a user, or a function that returns the current one.
             insecure: without `ca`, use plain text, also to other machines, and take no defaults.

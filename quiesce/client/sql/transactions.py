@@ -500,11 +500,16 @@ def _insert_final_ids(value: Any, transaction: Transaction | AsyncTransaction, v
         return transaction.get_final_id(value)
     if isinstance(value, WrittenRecord):
         return replace(value, rid=transaction.get_final_id(value.rid))
-    if type(value) is tuple:
-        return tuple(_insert_final_ids(item, transaction, visited) for item in value)
+    if type(value) in (tuple, set, frozenset):
+        return type(value)(_insert_final_ids(item, transaction, visited) for item in value)
     if isinstance(value, list | dict) and id(value) not in visited:
         visited.add(id(value))
         for key, item in list(value.items() if isinstance(value, dict) else enumerate(value)):
             if (final := _insert_final_ids(item, transaction, visited)) is not item:
                 value[key] = final
+        if isinstance(value, dict):
+            entries = {_insert_final_ids(key, transaction, visited): item for key, item in value.items()}
+            if entries.keys() != value.keys():
+                value.clear()
+                value.update(entries)
     return value

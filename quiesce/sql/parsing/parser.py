@@ -95,6 +95,8 @@ _TOKEN_DESCRIPTIONS = {
 _PUNCTUATION = {"LPAR": "(", "RPAR": ")", "LSQB": "[", "RSQB": "]", "LBRACE": "{", "RBRACE": "}", "COMMA": ",",
     "DOT": ".",
           "EQUAL": "=", "COLON": ":"}  # fmt: skip
+# The placeholders of psycopg and other DB-API drivers.
+_FORMAT_PLACEHOLDER = re.compile(r"%(\([A-Za-z0-9_]+\))?s")
 _WORD = re.compile(r"\w+|\S")
 _COMMENT = re.compile(r"\s+|/\*.*?\*/|--[^\n]*", re.DOTALL)
 
@@ -190,10 +192,14 @@ def _translate_syntax_error(error: UnexpectedInput, text: str, first_line: int, 
         line, column = _find_end_position(text)
     if unexpected.upper() in _UNSUPPORTED_CLAUSES:
         return StatementNotSupported(what=unexpected.upper(), instead="")
+    expected = _format_expected_tokens(allowed)
+    if placeholder := _FORMAT_PLACEHOLDER.match(text, error.pos_in_stream or 0):
+        unexpected = placeholder[0]
+        expected = "`?` or `:name` as the placeholder of a parameter"
     if line == 1:
         column += first_column - 1
     line += first_line - 1
-    return InvalidStatement(line=line, column=column, found=unexpected, expected=_format_expected_tokens(allowed))
+    return InvalidStatement(line=line, column=column, found=unexpected, expected=expected)
 
 
 def _detect_unsupported_statement(text: str) -> StatementNotSupported | None:

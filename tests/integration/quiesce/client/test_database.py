@@ -2,13 +2,14 @@
 
 import asyncio
 import inspect
+import pickle
 from collections.abc import Iterator
 from datetime import timedelta
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from quiesce import RID, Record, create, delete, errors, expect, expect_free_key, update
+from quiesce import RID, AsyncCoordinator, Coordinator, Record, create, delete, errors, expect, expect_free_key, update
 from quiesce.client import AsyncClient, AsyncDatabase, Client, Database
 from quiesce.client.raw import AsyncRawClient
 from quiesce.client.sql.transactions import AsyncTransaction, Transaction
@@ -51,6 +52,42 @@ def test_single_value_is_refused_as_parameters(shop, ada) -> None:
     for parameters in ("A", ada.rid, 5, {"A"}):
         with pytest.raises(errors.InvalidRequest, match="`parameters` must be a list"):
             shop.query(BY_NAME, parameters)
+
+
+def test_placeholders_of_other_drivers_get_a_hint(shop) -> None:
+    for placeholder in ("%s", "%(name)s"):
+        with pytest.raises(errors.InvalidStatement, match=r"`\?` or `:name`"):
+            list(shop.query(BY_NAME.replace("?", placeholder), ["Ada"]))
+
+
+def test_partial_updates_are_refused_with_a_remedy(shop, ada) -> None:
+    with pytest.raises(errors.InvalidRequest, match="Pass all fields"):
+        shop.change(ada.rid, lambda _: {"$set": {"visits": 1}})
+    with pytest.raises(errors.InvalidRequest, match="Pass all fields"):
+        update(ada.rid, {"@class": "Person", "$inc": {"visits": 1}})
+    without_class = [update(ada.rid, {"visits": 1})]
+    with pytest.raises(errors.InvalidDocument, match='Add `"@class": "Person"`'):
+        shop.write(without_class)
+    with pytest.raises(errors.InvalidDocument, match='Add `"@class": "Person"`'):
+        shop.run_transaction(lambda tx: tx.write(without_class))
+    assert shop.get_one(ada.rid) == ada
+
+
+def test_pickling_a_client_names_the_remedy(shop) -> None:
+    clients = [kind("127.0.0.1") for kind in (Client, AsyncClient, Coordinator, AsyncCoordinator)]
+    for value in (shop, *clients):
+        with pytest.raises(TypeError, match="Pass the connection URL"):
+            pickle.dumps(value)
+
+
+def test_sets_and_keys_in_a_result_have_final_ids(shop) -> None:
+    def add_alan(tx: Transaction) -> dict[RID, set[RID]]:
+        [alan] = tx.write([NEW_ALAN])
+        return {alan.rid: {alan.rid}}
+
+    result = shop.run_transaction(add_alan)
+    [alan] = shop.scan()
+    assert result == {alan.rid: {alan.rid}}
 
 
 def test_expired_command_changes_nothing(shop, ada) -> None:
