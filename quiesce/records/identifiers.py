@@ -31,7 +31,7 @@ class StructuredId(str, Generic[Parts]):
         return self.parts >= other.parts if type(other) is type(self) else NotImplemented
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({str(self)!r})"
+        return f"{type(self).__name__}('{self}')"
 
     def __reduce__(self) -> tuple[type[Self], Parts]:
         return type(self), self.parts

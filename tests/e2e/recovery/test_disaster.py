@@ -175,7 +175,7 @@ def test_rolled_back_directory_is_detected_and_excluded(tmp_path: Path) -> None:
 
         def is_acknowledged() -> bool:
             members = client.admin.status(leader).members
-            return any(member.node_id == follower and member.match_index >= committed for member in members)
+            return any(member.node_id == follower and (member.match_index or 0) >= committed for member in members)
 
         until(is_acknowledged, 30, "the leader knows that the follower has it")
         put_back.kill()
