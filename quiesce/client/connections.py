@@ -272,11 +272,19 @@ class ConnectionPool(ProcessLocal):
 
         Raises:
             ClientClosed, UnsafeFork: no call can be made.
+            InvalidRequest: the connections belong to the event loop of another thread.
         """
         self.check_usable()
+        loop = asyncio.get_running_loop()
         if self._loop is not None:
+            # gRPC would send the request in the other loop, and then fail to deliver the answer in this one.
+            if self._loop is not loop and self._loop.is_running():
+                raise InvalidRequest(
+                    detail="this asynchronous client is in use by the event loop of another thread. Create one client "
+                    "for each loop, or share a blocking client between the threads"
+                )
             return
-        self._loop = asyncio.get_running_loop()
+        self._loop = loop
         process.add_user(self)
         # asyncio has no callback for the end of a loop, but it closes all asynchronous generators that have started.
         self._loop_watcher = self._wait_for_loop_end()

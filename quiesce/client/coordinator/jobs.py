@@ -39,6 +39,7 @@ class AsyncJobHandle:
         self._first = first
         # The rest of the call that has started the job. The first watcher reads it, and so misses no step.
         self._stream: AsyncGenerator[models.JobProgress, None] | None = stream
+        self._stream_loop = asyncio.get_running_loop()
 
     def __repr__(self) -> str:
         return f"AsyncJobHandle(id={self.id!r})"
@@ -89,7 +90,8 @@ class AsyncJobHandle:
         """
         stream = self._stream
         self._stream = None
-        if stream is None:
+        # A loop closes its generators when it ends. Such a stream is empty, as if the job had succeeded.
+        if stream is None or self._stream_loop is not asyncio.get_running_loop():
             async with contextlib.aclosing(self._watch_again()) as updates:
                 async for update in updates:
                     yield update

@@ -1,0 +1,36 @@
+"""Asynchronous clients and their handles in more than one event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+
+import pytest
+
+from quiesce import AsyncCoordinator
+from quiesce.client.connections import ConnectionPool
+from quiesce.errors import InvalidRequest
+from quiesce.rpc import methods_pb2 as rpc
+from quiesce.rpc.credentials import resolve_credentials
+from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job, JobProgress
+
+_ADDRESS = "127.0.0.1:1"
+
+
+def test_job_can_be_awaited_in_a_later_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def report_progress(_call: object) -> AsyncGenerator[JobProgress, None]:
+        for state in (JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED):
+            yield JobProgress(job_id="1", job=Job(id="1", state=state))
+
+    backups = AsyncCoordinator(_ADDRESS).backups
+    monkeypatch.setattr(backups, "_stream", report_progress)
+    handle = asyncio.run(backups.create())
+    assert asyncio.run(handle.wait()).state == "succeeded"
+
+
+async def test_call_from_a_second_running_loop_is_refused() -> None:
+    async with ConnectionPool(resolve_credentials(_ADDRESS)) as connections:
+        connections.get_connection(_ADDRESS)
+        call = connections.call(_ADDRESS, rpc.Node.ListMembers(), 10)
+        with pytest.raises(InvalidRequest, match="event loop of another thread"):
+            await asyncio.to_thread(lambda: asyncio.run(call))
