@@ -272,16 +272,16 @@ class ConnectionPool(ProcessLocal):
 
         Raises:
             ClientClosed, UnsafeFork: no call can be made.
-            InvalidRequest: the connections belong to the event loop of another thread.
+            InvalidRequest: the connections belong to another event loop.
         """
         self.check_usable()
         loop = asyncio.get_running_loop()
         if self._loop is not None:
             # gRPC would send the request in the other loop, and then fail to deliver the answer in this one.
-            if self._loop is not loop and self._loop.is_running():
+            if self._loop is not loop:
                 raise InvalidRequest(
-                    detail="this asynchronous client is in use by the event loop of another thread. Create one client "
-                    "for each loop, or share a blocking client between the threads"
+                    detail="this asynchronous client is connected in another event loop. Create one client for each "
+                    "loop, or use a blocking client, which all threads can share"
                 )
             return
         self._loop = loop

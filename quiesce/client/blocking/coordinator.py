@@ -897,7 +897,8 @@ class Policies(base.Blocking[AsyncPolicies]):
 
         Args:
             name: the name of the policy.
-            **settings: keyword arguments of `create`. None resets a setting to its default.
+            **settings: keyword arguments of `create`. None resets a setting to its default. None for either
+                `drill_cron` or `drill_every` turns the drills off, unless you also set the other one.
 
         Returns:
             The changed policy.
@@ -1586,8 +1587,9 @@ class Retention(base.Blocking[AsyncRetention]):
             RepositoryUnreachable: the repository does not answer.
 
         Example:
-            >>> coordinator.retention.collect(dry_run=True).removed_bytes
-            0
+            >>> garbage = coordinator.retention.collect(dry_run=True)
+            >>> f"{garbage.removed_bytes} bytes can be freed"
+            '... bytes can be freed'
         """
         return self._thread.run(self._async_client.collect(repository=repository, dry_run=dry_run, grace=grace))
 

@@ -121,7 +121,8 @@ class AsyncPolicies(ServiceClient):
 
         Args:
             name: the name of the policy.
-            **settings: keyword arguments of `create`. None resets a setting to its default.
+            **settings: keyword arguments of `create`. None resets a setting to its default. None for either
+                `drill_cron` or `drill_every` turns the drills off, unless you also set the other one.
 
         Returns:
             The changed policy.
@@ -337,8 +338,9 @@ class AsyncRetention(ServiceClient):
             RepositoryUnreachable: the repository does not answer.
 
         Example:
-            >>> coordinator.retention.collect(dry_run=True).removed_bytes
-            0
+            >>> garbage = coordinator.retention.collect(dry_run=True)
+            >>> f"{garbage.removed_bytes} bytes can be freed"
+            '... bytes can be freed'
         """
         # A grace period of zero is valid, and differs from the default.
         grace_ms = None if grace is None else to_duration_ms("grace", grace or None)

@@ -54,7 +54,7 @@ async def test_replica_with_a_backlog(tmp_path: Path, makes_progress: bool) -> N
             del status.checkpoints[:]
             status.applied_index = elapsed_s if makes_progress else 1
 
-    cluster.hooks["status_answer"] = report_backlog
+    cluster.hooks["status_answer"] = lambda status: report_backlog(status.proto)
     check_outcome(await run_backup(cluster, tmp_path), "checkpoint", makes_progress=makes_progress)
 
 

@@ -32,5 +32,5 @@ async def test_call_from_a_second_running_loop_is_refused() -> None:
     async with ConnectionPool(resolve_credentials(_ADDRESS)) as connections:
         connections.get_connection(_ADDRESS)
         call = connections.call(_ADDRESS, rpc.Node.ListMembers(), 10)
-        with pytest.raises(InvalidRequest, match="event loop of another thread"):
+        with pytest.raises(InvalidRequest, match="another event loop"):
             await asyncio.to_thread(lambda: asyncio.run(call))

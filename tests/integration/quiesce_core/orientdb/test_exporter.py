@@ -54,7 +54,7 @@ def cluster() -> InProcessCluster:
 
 
 def limit_scan_messages(monkeypatch: pytest.MonkeyPatch, size_bytes: int) -> None:
-    monkeypatch.setattr("quiesce.client.client.MESSAGE_BYTES", size_bytes)
+    monkeypatch.setattr("quiesce.client.raw.MESSAGE_BYTES", size_bytes)
 
 
 def add_small_database(cluster: InProcessCluster, count: int = 5) -> None:

@@ -258,7 +258,7 @@ def test_keep_within_refuses_the_unit_m(subcommand: click.Command) -> None:
     for text in ("7m", "7 m", "1h30m", "2m10s"):
         with pytest.raises(click.BadParameter, match="months in restic"):
             option.type.convert(text, None, None)
-    assert [option.type.convert(text, None, None) for text in ("7min", "7 min", "500ms")] == [420_000, 420_000, 500]
+    assert [option.type.convert(text, None, None) for text in ("7min", "7 min", "500ms")] == [420, 420, 0.5]
 
 
 def test_a_password_comes_from_the_terminal_although_standard_input_is_a_file() -> None:

@@ -14,7 +14,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from nodes.offline.cluster_layout import ClusterLayout, build_layout, lock_cluster_directory, read_layout, write_layout
-from quiesce import reasons
+from quiesce import models, reasons
 from quiesce.addresses import INTERNAL_PORT_OFFSET
 from quiesce.errors import FileUnusable, InvalidConfiguration
 from quiesce.v1.access_pb2 import ROLE_ADMIN, User
@@ -279,7 +279,7 @@ def test_new_administrator_gets_a_free_name_and_a_password_that_bundles_redact(
 ) -> None:
     client = AsyncMock()
     client.admin.members.return_value.cluster_id = "c1"
-    client.users.list.return_value = users
+    client.users.list.return_value = [models.User.from_proto(user) for user in users]
     client.users.create_token.return_value = Mock(token="")
     monkeypatch.setattr(up, "AsyncClient", lambda *_, **__: nullcontext(client))
     monkeypatch.setattr(up, "Supervisor", lambda *_: Mock(run=lambda: async_until(lambda: client.users.create.called)))

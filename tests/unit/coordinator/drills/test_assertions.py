@@ -25,7 +25,8 @@ from tests.support.errors import raises_error
 def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     site: Any = Site(tmp_path_factory.mktemp("assertions"))
     site.sql("CREATE CLASS Order", "INSERT INTO Order (total, name) VALUES (5, 'secret'), (-1, 'secret')")
-    yield SimpleNamespace(query=lambda _, query: run_query(site, parse_statement(query)))
+    database = SimpleNamespace(query=lambda query: run_query(site, parse_statement(query)))
+    yield SimpleNamespace(database=lambda _: database)
     site.close()
 
 

@@ -263,11 +263,12 @@ def test_commands_print_through_output_only() -> None:
     """Whatever else writes to a terminal has to clean it by itself; these do."""
     root = Path(quiesce.__file__).parent.parent
     direct = re.compile(r"\bprint\(|click\.(echo|secho|confirm|prompt)\(|std(out|err)\.write\(")
+    docstring_example = re.compile(r"^ *(>>>|\.\.\.) .*", re.MULTILINE)
     found = {
         str(path.relative_to(root))
         for package in ("quiesce", "quiesce_core", "nodes", "coordinator", "quiesce_tools")
         for path in (root / package).rglob("*.py")
-        if direct.search(path.read_text())
+        if direct.search(docstring_example.sub("", path.read_text()))
     }
     assert found == {
         "quiesce_tools/cli/output.py",
