@@ -24,8 +24,10 @@ from quiesce.errors import UnsafeFork
 
 # How long a fork waits for the calls of other threads.
 _CALL_WAIT_S = 1.0
-# How long it then waits for the threads of gRPC's core. They never end if another library has a channel.
-_SHUTDOWN_WAIT_S = 1.0
+# How long it then waits for the threads of gRPC's core. They need milliseconds, but much longer on an overloaded host.
+_SHUTDOWN_WAIT_S = 5.0
+# They never end if another library has a channel. After one timeout, later forks therefore wait only briefly.
+_REPEATED_SHUTDOWN_WAIT_S = 0.2
 _POLL_INTERVAL_S = 0.002
 _CORE_THREAD_NAMES = frozenset((b"grpc_global_tim", b"event_engine", b"lifeguard"))
 
@@ -62,6 +64,7 @@ class ProcessState:
         self.is_exiting = False
         # The process in which gRPC runs. Some servers fork without Python's hooks, so only this id is reliable.
         self._owner_pid: int | None = None
+        self._shutdown_wait_s = _SHUTDOWN_WAIT_S
         # Not a WeakSet, which cannot be copied while another thread adds to it.
         self._users: set[weakref.ref[GrpcUser]] = set()
 
@@ -92,8 +95,12 @@ class ProcessState:
             if not self._wait_until_idle():
                 return
             self._stop_grpc()
-            if self._users or _is_poller_running() or not _wait_for_core_shutdown():
+            if self._users or _is_poller_running():
                 return
+            if not _wait_for_core_shutdown(self._shutdown_wait_s):
+                self._shutdown_wait_s = _REPEATED_SHUTDOWN_WAIT_S
+                return
+            self._shutdown_wait_s = _SHUTDOWN_WAIT_S
         # Cleared before the check, so that the id stays set if another thread adds a user at this moment.
         self._owner_pid = None
         if self._users or _is_poller_running():
@@ -158,9 +165,9 @@ def _is_poller_running() -> bool:
     return any(thread.name.endswith("(_poll_wrapper)") for thread in threading.enumerate())
 
 
-def _wait_for_core_shutdown() -> bool:
+def _wait_for_core_shutdown(timeout_s: float) -> bool:
     """Return whether the native threads of gRPC have ended. Only Linux shows them; elsewhere, assume that they have."""
-    deadline_s = time.monotonic() + _SHUTDOWN_WAIT_S
+    deadline_s = time.monotonic() + timeout_s
     while time.monotonic() < deadline_s:
         # A thread may end while its name is read.
         with contextlib.suppress(OSError):
