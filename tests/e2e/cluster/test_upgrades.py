@@ -106,7 +106,7 @@ def test_older_data_directory_is_refused_unchanged_and_moves_by_snapshot(tmp_pat
     assert read_tree(old) == before
 
     # The older version has run `quiesce backup` when the directory was recorded.
-    backup, restore = re.findall(r"`quiesce ([^`]+)`", answer.error)
+    backup, restore, _help = re.findall(r"`quiesce ([^`]+)`", answer.error)
     assert backup == "backup"
     places = {"restored": str(new)}
     address = cluster.members[1]
