@@ -72,7 +72,7 @@ def create_database(output: Output, name: str, cluster: str) -> None:
 
     $ quiesce databases create shop
     """
-    database = connect_cluster(cluster).create_database(name)
+    database = connect_cluster(cluster).raw.create_database(name)
     output.print_result(database, f"Database `{name}` created.")
 
 
