@@ -78,7 +78,7 @@ def test_a_revocation_ends_one_token_and_a_restore_undoes_it(
         later = client.users.create_token("web").token
 
         def is_audited() -> bool:
-            return any(entry.subject["id"] == hash_token(leaked)[:16] for entry in client.audit.verify()[0])
+            return any(entry.subject.get("id") == hash_token(leaked)[:16] for entry in client.audit.verify()[0])
 
         until(is_audited, 10, "the audit log has the revocation")
 
