@@ -93,7 +93,7 @@ def test_revoked_token_is_refused_everywhere(cluster: Cluster) -> None:
 
 def test_a_user_keeps_its_limits_through_a_restart(cluster: Cluster) -> None:
     def has_creation(entries: Iterable[AuditEntry]) -> bool:
-        return any(entry.call == "Databases/Create" and entry.subject["name"] == "shop" for entry in entries)
+        return any(entry.call == "Databases/Create" and entry.subject.get("name") == "shop" for entry in entries)
 
     with cluster.client() as client:
         client.create_database("shop")
@@ -137,7 +137,7 @@ def test_password_guessing_is_throttled(cluster: Cluster) -> None:
 
         def recorded() -> bool:
             return any(
-                entry.call == "Users/LogIn" and entry.subject["name"] == "mallory"
+                entry.call == "Users/LogIn" and entry.subject.get("name") == "mallory"
                 for entry in client.audit.list_entries()
             )
 

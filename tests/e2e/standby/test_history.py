@@ -94,7 +94,7 @@ def test_history_and_undo_continue_across_two_promotions(primary: Cluster, stand
         Shop(back).run("policies", "update", CONTINUOUS_POLICY, "--resume")
         assert undo(back, wrong_city) is None
         later_undos = [undo(back, statement_id) for statement_id in reversed([wrong_name, *early_ids])]
-        assert dict(read_person(back)) == dict(original)
+        assert read_person(back).document() == original.document()
 
         expected = [wrong_name, wrong_city, first_undo, *early_ids, *later_undos]
         assert list_ids(read_history(back)) == list_ids(read_history(back, *direct)) == expected
