@@ -108,6 +108,8 @@ class QuiesceError(Exception):
         DATABASE_EXISTS shop
     """
 
+    # Tracebacks show the name under which a program imports the class.
+    __module__ = "quiesce.errors"
     # What the command prints, and what travels in google.rpc.ErrorInfo.
     name: str = "QuiesceError"
     reason: str = "QUIESCE_ERROR"
@@ -137,8 +139,7 @@ class QuiesceError(Exception):
         cls.reason = "".join("_" + c if c.isupper() and i else c for i, c in enumerate(cls.name)).upper()
         # A subclass in an application is no part of the protocol, and must not replace the error of the same name.
         if cls.__module__.startswith("quiesce.errors."):
-            # Tracebacks show the name under which a program imports the class.
-            cls.__module__ = "quiesce.errors"
+            cls.__module__ = QuiesceError.__module__
             if "template" in vars(cls):
                 ERROR_KINDS[cls.reason] = cls
 
