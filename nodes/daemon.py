@@ -795,7 +795,7 @@ async def warn_while_leaderless(
         had_leader = had_leader or current_leader != 0
         if not current_leader and now - warned_at >= _WARNING_INTERVAL_S:
             warned_at = now
-            _log.warning("no leader: no majority of the nodes can reach each other", members=describe_members())
+            _log.warning("no leader: too many nodes are unreachable or under repair", members=describe_members())
         if not had_leader and require_within_s and now - started_at >= require_within_s:
             raise reasons.peers_unreachable(members=describe_members(), seconds=f"{require_within_s:g}")
         await asyncio.sleep(_POLL_INTERVAL_S)

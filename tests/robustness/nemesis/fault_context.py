@@ -82,15 +82,30 @@ class FaultContext:
         except TimeoutError as error:
             raise FaultIneffective(str(error)) from None
 
-    async def until_deposed(self, node: int, since_s: float, *, asked: bool = True) -> None:
+    def get_repairing_nodes(self) -> set[int]:
+        """Return the nodes that have not answered a read since their store was damaged."""
+        damaged = self.damaged
+        if damaged is None or self.watch.read_at.get(damaged.node, 0) >= damaged.since_s:
+            return set()
+        return {damaged.node}
+
+    async def until_deposed(
+        self, node: int, since_s: float, *, asked: bool = True, cut_off: Iterable[int] = ()
+    ) -> None:
         """Wait until another node is the leader.
 
-        If `asked` is True, also wait until this node reports that it is not the leader.
+        If `asked` is True, also wait until this node reports that it is not the leader. `cut_off` lists further
+        nodes that the majority cannot reach.
+
+        An election is promised only if the healthy nodes are a majority. A node under repair cannot lead, and it
+        refuses its vote if its own log is the longest (decision 0190).
 
         Raises:
             FaultIneffective: the wait took too long.
         """
-        await self.until(lambda: self.watch.leader() not in (0, node), 30, f"a leader other than node {node}")
+        healthy_nodes = set(self.nodes.ids) - {node, *cut_off} - self.get_repairing_nodes()
+        if len(healthy_nodes) > len(self.nodes.ids) // 2:
+            await self.until(lambda: self.watch.leader() not in (0, node), 30, f"a leader other than node {node}")
         if asked:
             await self.until(lambda: self._gave_up(node, since_s), 30, f"node {node} steps down")
 

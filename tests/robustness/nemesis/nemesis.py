@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import bisect
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 
 from tests.robustness.nemesis.fault_context import FaultContext, FaultIneffective
@@ -15,7 +15,8 @@ from tests.robustness.nemesis.faults.schedule import FAULTS, FaultStep
 # Maximum time from healing until every node answers reads and a write is acknowledged. This is a limit with a margin,
 # not a measurement: reconnecting takes seconds, and an election takes one or two.
 RECOVERED_WITHIN_S = 60.0
-SECOND_CHANCES_S = 90.0
+# How often a fault that could not be confirmed is repeated at the end of a run.
+_EXTRA_ATTEMPTS = 2
 
 
 @dataclass(slots=True)
@@ -46,19 +47,18 @@ class Nemesis:
     async def run(self, steps: Iterator[FaultStep], until_s: float, names: list[str]) -> None:
         """Continue until `until_s` has passed and each fault in `names` was used at least once.
 
-        On a busy machine, some faults may not be confirmed at first. They get more attempts for SECOND_CHANCES_S.
+        A fault can miss its target, for example if the leader changes at that moment. So the run ends with further
+        attempts of each fault that was never confirmed.
         """
-        dealt: set[str] = set()
+        used: set[str] = set()
         recorder = self._field.recorder
-        for step in steps:
-            over_s = recorder.seconds() - until_s
-            shown = over_s > SECOND_CHANCES_S or set(self.proven) >= set(names)
-            if recorder.violated.is_set() or (over_s > 0 and dealt >= set(names) and shown):
-                return
-            dealt.update(step.faults)
+        while not recorder.violated.is_set() and (recorder.seconds() < until_s or not used.issuperset(names)):
+            step = next(steps)
+            used.update(step.faults)
             await self._step(step)
-            for text in self._field.nodes.surprises():
-                recorder.violate(text)
+        for name in names * _EXTRA_ATTEMPTS:
+            if name not in self.proven and not recorder.violated.is_set():
+                await self._step(replace(next(steps), faults=(name,), patient=True))
 
     async def _step(self, step: FaultStep) -> None:
         field, recorder = self._field, self._field.recorder
@@ -95,6 +95,8 @@ class Nemesis:
             await self.recover(measured)
         await self._pause(step.rest_s)
         measured.ended_s = recorder.seconds()
+        for surprise in field.nodes.surprises():
+            recorder.violate(surprise)
 
     async def recover(self, measured: StepMeasurement) -> None:
         """Wait until clients are served normally again. If that takes too long, it is a violation."""
@@ -105,8 +107,7 @@ class Nemesis:
             now = recorder.seconds()
             behind = [node for node, at in field.watch.read_at.items() if at < measured.healed_s]
             # The next faults should meet a repair in progress, so only `wait_for_repair` waits for it.
-            if field.damaged and field.watch.read_at.get(field.damaged.node, 0) < field.damaged.since_s:
-                behind = [node for node in behind if node != field.damaged.node]
+            behind = [node for node in behind if node not in field.get_repairing_nodes()]
             if measured.read_s < 0 and not behind:
                 measured.read_s = now - measured.healed_s
             if measured.written_s < 0 and (later := _since(recorder.acknowledged, measured.healed_s)):

@@ -18,6 +18,7 @@ class Partition(Fault):
         self._pairs: Pairs = []
         # The leader that must lose its leadership because of this fault, or 0.
         self._deposed = 0
+        self._minority: list[int] = []
         self._began = 0.0
 
     async def _block(self, field: FaultContext, pairs: Pairs) -> None:
@@ -29,7 +30,7 @@ class Partition(Fault):
         await field.check_lost(self._pairs, rng)
         if alone and self._deposed:
             asked = (CLIENTS, field.place(self._deposed)) not in self._pairs
-            await field.until_deposed(self._deposed, self._began, asked=asked)
+            await field.until_deposed(self._deposed, self._began, asked=asked, cut_off=self._minority)
 
     async def heal(self, field: FaultContext) -> None:
         pairs, self._pairs = self._pairs, []
@@ -45,6 +46,7 @@ class MajorityPartition(Partition):
         few = rng.sample([node for node in ids if node != leader], (len(ids) - 1) // 2)
         if rng.random() < 0.6:
             few[0] = self._deposed = leader
+        self._minority = few
         many = [node for node in ids if node not in few]
         await self._block(field, both_ways(field.between(few, many)))
         return f"partition {sorted(few)} | {many}, leader {leader}"
