@@ -57,6 +57,22 @@ class PositionTaken(NotApplied):
     """The position that was requested for a new record is not free."""
 
 
+class InvalidEdge(NotApplied):
+    """An end of an edge is missing, is not a vertex, or cannot list the edge."""
+
+
+class UnknownVertexKey(NotApplied):
+    """An end of a new edge was given by a unique key that no record has."""
+
+
+class EdgeFieldChanged(NotApplied):
+    """A write would change the list of edges in a vertex without changing the edges themselves."""
+
+
+class VertexHasEdges(NotApplied):
+    """A vertex cannot be deleted while it has edges."""
+
+
 class UnknownIndex(NotApplied):
     """The database has no index with this name."""
 

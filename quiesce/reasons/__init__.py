@@ -19,6 +19,7 @@ from quiesce.reasons.commands import *
 from quiesce.reasons.connections import *
 from quiesce.reasons.data import *
 from quiesce.reasons.exports import *
+from quiesce.reasons.graphs import *
 from quiesce.reasons.nodes import *
 from quiesce.reasons.policies import *
 from quiesce.reasons.recoveries import *

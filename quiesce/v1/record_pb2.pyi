@@ -403,6 +403,22 @@ Global___OpenSessionResponse: _TypeAlias = OpenSessionResponse  # noqa: Y015
 
 @_typing.final
 class Create(_message.Message):
+    """Creates a record.
+
+    A document of class E, or of a subclass, is an edge. Its fields `out` and `in` must link to vertices, which are
+    documents of class V or of a subclass: `{"@class":"Knows","out":"#9:0","in":"#9:1","@fieldTypes":"out=x,in=x"}`.
+    Otherwise the batch is refused with INVALID_EDGE or UNKNOWN_RECORD. The vertices may be created anywhere in the same
+    batch. The cluster adds the id of the edge to the field `out_Knows` of the first vertex, and to `in_Knows` of the
+    second. For class E itself, the fields are `out_` and `in_`.
+
+    These are *edge fields*: fields of a vertex whose names begin with `out_` or `in_`, and that hold only links. A new
+    vertex with links in such a field is refused with EDGE_FIELD_CHANGED.
+
+    Adding and removing links raises the version of a vertex by one for the whole batch, unless the batch also creates or
+    updates the vertex. It needs no expected version, so concurrent edges at one vertex do not conflict. Expected
+    versions in the same batch do not count these changes.
+    """
+
     DESCRIPTOR: _descriptor.Descriptor
 
     CLUSTER_FIELD_NUMBER: _builtins.int
@@ -411,6 +427,9 @@ class Create(_message.Message):
     BODY_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
     TEMPORARY_ID_FIELD_NUMBER: _builtins.int
+    OUT_KEY_FIELD_NUMBER: _builtins.int
+    IN_KEY_FIELD_NUMBER: _builtins.int
+    UNSAFE_FIELD_NUMBER: _builtins.int
     cluster: _builtins.int
     """Create the record in this record cluster."""
     class_name: _builtins.str
@@ -426,6 +445,18 @@ class Create(_message.Message):
     cluster replaces each JSON string in them that is exactly this text by the id that the record gets. Unlike
     `position`, it never conflicts with other writers.
     """
+    unsafe: _builtins.bool
+    """Store a vertex or an edge exactly as given, and change no other record. This can leave an edge with one end."""
+    @_builtins.property
+    def out_key(self) -> Global___VertexKey:
+        """Only for an edge: find the vertex where it starts by a unique key. The cluster sets the field `out`, which the body
+        must not contain.
+        """
+
+    @_builtins.property
+    def in_key(self) -> Global___VertexKey:
+        """The same for the vertex where the edge ends, and the field `in`."""
+
     def __init__(
         self,
         *,
@@ -435,10 +466,13 @@ class Create(_message.Message):
         body: _builtins.bytes = ...,
         position: _builtins.int | None = ...,
         temporary_id: _builtins.str = ...,
+        out_key: Global___VertexKey | None = ...,
+        in_key: Global___VertexKey | None = ...,
+        unsafe: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_position", b"_position", "class_name", b"class_name", "cluster", b"cluster", "place", b"place", "position", b"position"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_position", b"_position", "class_name", b"class_name", "cluster", b"cluster", "in_key", b"in_key", "out_key", b"out_key", "place", b"place", "position", b"position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_position", b"_position", "body", b"body", "class_name", b"class_name", "cluster", b"cluster", "kind", b"kind", "place", b"place", "position", b"position", "temporary_id", b"temporary_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_position", b"_position", "body", b"body", "class_name", b"class_name", "cluster", b"cluster", "in_key", b"in_key", "kind", b"kind", "out_key", b"out_key", "place", b"place", "position", b"position", "temporary_id", b"temporary_id", "unsafe", b"unsafe"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__position: _TypeAlias = _typing.Literal["position"]  # noqa: Y015
     _WhichOneofArgType__position: _TypeAlias = _typing.Literal["_position", b"_position"]  # noqa: Y015
@@ -452,18 +486,56 @@ class Create(_message.Message):
 Global___Create: _TypeAlias = Create  # noqa: Y015
 
 @_typing.final
+class VertexKey(_message.Message):
+    """Identifies a vertex by its key in a unique index. The lookup sees the earlier operations of the batch. If no record
+    has the key, the batch is refused with UNKNOWN_VERTEX_KEY.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_NAME_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    index_name: _builtins.str
+    key: _builtins.bytes
+    """A JSON array with one value for each field of the index."""
+    def __init__(
+        self,
+        *,
+        index_name: _builtins.str = ...,
+        key: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index_name", b"index_name", "key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VertexKey: _TypeAlias = VertexKey  # noqa: Y015
+
+@_typing.final
 class Update(_message.Message):
+    """Replaces the content of a record.
+
+    A vertex keeps its edge fields (see Create), so the body can omit them. If the body has an edge field with other links
+    than the stored field had before the batch, the batch is refused with EDGE_FIELD_CHANGED.
+
+    An edge keeps `out` and `in` if the body omits them. If one of them names another vertex, the edge is moved there.
+    """
+
     DESCRIPTOR: _descriptor.Descriptor
 
     CLUSTER_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
     EXPECTED_VERSION_FIELD_NUMBER: _builtins.int
     BODY_FIELD_NUMBER: _builtins.int
+    UNSAFE_FIELD_NUMBER: _builtins.int
     cluster: _builtins.int
     position: _builtins.int
     expected_version: _builtins.int
     """Not set: any version."""
     body: _builtins.bytes
+    unsafe: _builtins.bool
+    """Store a vertex or an edge exactly as given, and change no other record. This can leave an edge with one end."""
     def __init__(
         self,
         *,
@@ -471,10 +543,11 @@ class Update(_message.Message):
         position: _builtins.int = ...,
         expected_version: _builtins.int | None = ...,
         body: _builtins.bytes = ...,
+        unsafe: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version", "expected_version", b"expected_version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version", "body", b"body", "cluster", b"cluster", "expected_version", b"expected_version", "position", b"position"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version", "body", b"body", "cluster", b"cluster", "expected_version", b"expected_version", "position", b"position", "unsafe", b"unsafe"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_version: _TypeAlias = _typing.Literal["expected_version"]  # noqa: Y015
     _WhichOneofArgType__expected_version: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version"]  # noqa: Y015
@@ -484,30 +557,75 @@ Global___Update: _TypeAlias = Update  # noqa: Y015
 
 @_typing.final
 class Delete(_message.Message):
+    """Deletes a record.
+
+    An edge is also removed from the edge fields of its vertices, if they exist. A vertex can only be deleted if it has no
+    edges, or if the same batch removes all of them. Otherwise the batch is refused with VERTEX_HAS_EDGES.
+    """
+
     DESCRIPTOR: _descriptor.Descriptor
 
     CLUSTER_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
     EXPECTED_VERSION_FIELD_NUMBER: _builtins.int
+    UNSAFE_FIELD_NUMBER: _builtins.int
     cluster: _builtins.int
     position: _builtins.int
     expected_version: _builtins.int
+    unsafe: _builtins.bool
+    """Delete a vertex or an edge without checking or changing any other record. This can leave an edge with one end."""
     def __init__(
         self,
         *,
         cluster: _builtins.int = ...,
         position: _builtins.int = ...,
         expected_version: _builtins.int | None = ...,
+        unsafe: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version", "expected_version", b"expected_version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version", "cluster", b"cluster", "expected_version", b"expected_version", "position", b"position"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version", "cluster", b"cluster", "expected_version", b"expected_version", "position", b"position", "unsafe", b"unsafe"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_version: _TypeAlias = _typing.Literal["expected_version"]  # noqa: Y015
     _WhichOneofArgType__expected_version: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__expected_version) -> _WhichOneofReturnType__expected_version | None: ...
 
 Global___Delete: _TypeAlias = Delete  # noqa: Y015
+
+@_typing.final
+class Unlink(_message.Message):
+    """Removes links that have no edge record from all edge fields of a vertex, so that the vertex can be deleted.
+
+    A link to another vertex is a lightweight edge, and the links back from that vertex are removed too. A link to an edge
+    that still starts or ends at this vertex after the batch is refused with INVALID_REQUEST: delete the edge instead.
+    Links that the vertex does not contain are ignored.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    LINKS_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.int
+    """The record cluster of the vertex."""
+    position: _builtins.int
+    """The position of the vertex."""
+    @_builtins.property
+    def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecordId]: ...
+    def __init__(
+        self,
+        *,
+        cluster: _builtins.int = ...,
+        position: _builtins.int = ...,
+        links: _abc.Iterable[Global___RecordId] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "links", b"links", "position", b"position"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Unlink: _TypeAlias = Unlink  # noqa: Y015
 
 @_typing.final
 class Expect(_message.Message):
@@ -635,6 +753,7 @@ Global___Fill: _TypeAlias = Fill  # noqa: Y015
 class Put(_message.Message):
     """Puts a record back under an id that it had before. Only a recovery needs this operation. The caller needs
     RIGHT_RESTORE in addition to RIGHT_WRITE, and the write gets an entry in the audit log.
+    Vertices and edges are stored exactly as given, as with `Update.unsafe`.
     Today's constraints and unique keys apply. Set `WriteRequest.database_id`, too.
     """
 
@@ -684,6 +803,7 @@ class Operation(_message.Message):
     DELETE_FIELD_NUMBER: _builtins.int
     EXPECT_FIELD_NUMBER: _builtins.int
     FILL_FIELD_NUMBER: _builtins.int
+    UNLINK_FIELD_NUMBER: _builtins.int
     PUT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def create(self) -> Global___Create: ...
@@ -696,6 +816,8 @@ class Operation(_message.Message):
     @_builtins.property
     def fill(self) -> Global___Fill: ...
     @_builtins.property
+    def unlink(self) -> Global___Unlink: ...
+    @_builtins.property
     def put(self) -> Global___Put: ...
     def __init__(
         self,
@@ -705,13 +827,14 @@ class Operation(_message.Message):
         delete: Global___Delete | None = ...,
         expect: Global___Expect | None = ...,
         fill: Global___Fill | None = ...,
+        unlink: Global___Unlink | None = ...,
         put: Global___Put | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["create", b"create", "delete", b"delete", "expect", b"expect", "fill", b"fill", "operation", b"operation", "put", b"put", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create", b"create", "delete", b"delete", "expect", b"expect", "fill", b"fill", "operation", b"operation", "put", b"put", "unlink", b"unlink", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create", b"create", "delete", b"delete", "expect", b"expect", "fill", b"fill", "operation", b"operation", "put", b"put", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create", b"create", "delete", b"delete", "expect", b"expect", "fill", b"fill", "operation", b"operation", "put", b"put", "unlink", b"unlink", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["create", "update", "delete", "expect", "fill", "put"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["create", "update", "delete", "expect", "fill", "unlink", "put"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 
@@ -817,7 +940,7 @@ class WriteResponse(_message.Message):
     @_builtins.property
     def written(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]:
         """One record for each operation, in order, without its `body`. For ExpectFreeKey, the record is empty. For Fill, it
-        is the last record.
+        is the last record. For Unlink, it is the vertex.
         """
 
     def __init__(
