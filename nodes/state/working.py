@@ -209,13 +209,16 @@ class WriteSet:
     value.
     """
 
-    __slots__ = ("counters", "indexes", "meta", "pages", "pending", "previous", "records")
+    __slots__ = ("counters", "indexes", "link_changes", "meta", "pages", "pending", "previous", "records")
 
     def __init__(self, pending: PendingChanges) -> None:
         self.pending = pending
         # The records that this command has read, as they were before it.
         self.previous: Changes = {}
         self.records: Changes = {}
+        # By record key: an encoded `LinkChange` that describes the whole difference between the body in `previous` and
+        # the body in `records`. The change log stores it instead of the new body.
+        self.link_changes: dict[bytes, bytes] = {}
         self.indexes: Changes = {}
         self.pages: Changes = {}
         self.meta: Changes = {}

@@ -1,4 +1,4 @@
-"""The values that name a place in the change log: positions, tokens and statement ids, with their text forms."""
+"""What all readers of the change log share: positions, tokens, statement ids, and the effect of a link change."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ from quiesce.v1 import change_pb2
 
 # The number of the position after all commands of a log entry.
 END_OF_ENTRY = (1 << 32) - 1
+# In `ClusterChange.kinds`: the row has a `LinkChange` instead of a body.
+LINK_CHANGE_KIND = 256
 _MAX_INDEX = (1 << 64) - 1
 # 2**64 divided by the golden ratio, and the highest prime below 2**64.
 _ID_FACTOR, _ID_PRIME = 0x9E3779B97F4A7C15, (1 << 64) - 59
@@ -173,6 +175,32 @@ def describe_schema_change(schema: change_pb2.DefinitionChange) -> str:
     # Older archives have no edits.
     drops = (f"drop records of {name}" for name in schema.dropped_from_classes[:HISTORY_NAMES])
     return "; ".join(schema.edits or drops) or "alter schema"
+
+
+def apply_link_change(body: bytearray, change: change_pb2.LinkChange) -> None:
+    """Turn the previous body of a vertex into its new body.
+
+    The body is edited in place, so that a long series of changes does not copy a large vertex for each link.
+
+    Raises:
+        ValueError: the change is malformed, or belongs to another body. The body is then unchanged.
+    """
+    if not body or len(body) != change.previous_size:
+        raise ValueError(f"a link change expects a vertex of {change.previous_size} bytes, but found {len(body)} bytes")
+    end = 0
+    for splice in change.splices:
+        if splice.offset < end or splice.offset + splice.removed_size > len(body):
+            raise ValueError(f"a link change has an invalid splice at offset {splice.offset}")
+        end = splice.offset + splice.removed_size
+    # One assignment for all splices, because each assignment moves the rest of the body.
+    start = change.splices[0].offset if change.splices else 0
+    end = start
+    replacement = bytearray()
+    for splice in change.splices:
+        replacement += body[end : splice.offset]
+        replacement += splice.inserted
+        end = splice.offset + splice.removed_size
+    body[start:end] = replacement
 
 
 def check_known_fields(changes: change_pb2.WatchResponse) -> None:

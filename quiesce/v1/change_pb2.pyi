@@ -318,6 +318,7 @@ class ClusterChange(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     CHECKSUM_FIELD_NUMBER: _builtins.int
     HIDDEN_FIELD_NUMBER: _builtins.int
+    LINK_CHANGES_FIELD_NUMBER: _builtins.int
     cluster: _builtins.int
     class_name: _builtins.str
     """Empty: the record cluster belongs to no class."""
@@ -338,7 +339,9 @@ class ClusterChange(_message.Message):
 
     @_builtins.property
     def kinds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """A RecordKind. 0: the record was deleted."""
+        """A RecordKind. 0: the record was deleted. 256: the record is a vertex of which only links have changed; see
+        `link_changes`. No RecordKind has that number, so an older reader cannot mistake the row for an empty record.
+        """
 
     @_builtins.property
     def created(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
@@ -346,7 +349,11 @@ class ClusterChange(_message.Message):
 
     @_builtins.property
     def bodies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Empty for a deleted record."""
+        """Empty for the kinds 0 and 256."""
+
+    @_builtins.property
+    def link_changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___LinkChange]:
+        """This column is omitted if no row has the kind 256. Otherwise, the rows of other kinds have an empty item."""
 
     def __init__(
         self,
@@ -362,14 +369,111 @@ class ClusterChange(_message.Message):
         records: _builtins.int = ...,
         checksum: _builtins.bytes = ...,
         hidden: _builtins.bool = ...,
+        link_changes: _abc.Iterable[Global___LinkChange] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bodies", b"bodies", "checksum", b"checksum", "class_name", b"class_name", "cluster", b"cluster", "created", b"created", "hidden", b"hidden", "kinds", b"kinds", "next_position", b"next_position", "positions", b"positions", "records", b"records", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bodies", b"bodies", "checksum", b"checksum", "class_name", b"class_name", "cluster", b"cluster", "created", b"created", "hidden", b"hidden", "kinds", b"kinds", "link_changes", b"link_changes", "next_position", b"next_position", "positions", b"positions", "records", b"records", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterChange: _TypeAlias = ClusterChange  # noqa: Y015
+
+@_typing.final
+class LinkChange(_message.Message):
+    """The links that one write has added to a vertex, or removed from it. It is stored instead of the new body, whose size
+    grows with the number of edges. The checksum of the record cluster covers the resulting record.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FIELDS_FIELD_NUMBER: _builtins.int
+    SPLICES_FIELD_NUMBER: _builtins.int
+    PREVIOUS_SIZE_FIELD_NUMBER: _builtins.int
+    previous_size: _builtins.int
+    """The length of the previous body in bytes."""
+    @_builtins.property
+    def fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___FieldLinks]:
+        """What the change means, with one item for each edge field."""
+
+    @_builtins.property
+    def splices(self) -> _containers.RepeatedCompositeFieldContainer[Global___Splice]:
+        """The edits that turn the previous body into the new one. They are sorted by offset, and do not overlap."""
+
+    def __init__(
+        self,
+        *,
+        fields: _abc.Iterable[Global___FieldLinks] | None = ...,
+        splices: _abc.Iterable[Global___Splice] | None = ...,
+        previous_size: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fields", b"fields", "previous_size", b"previous_size", "splices", b"splices"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LinkChange: _TypeAlias = LinkChange  # noqa: Y015
+
+@_typing.final
+class FieldLinks(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ADDED_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """An edge field, such as "out_Knows"."""
+    @_builtins.property
+    def added(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Record ids, such as "#12:0". They are appended to the field in this order, after the removals."""
+
+    @_builtins.property
+    def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Record ids that the field contained before the write. Each item removes one occurrence."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        added: _abc.Iterable[_builtins.str] | None = ...,
+        removed: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added", b"added", "name", b"name", "removed", b"removed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FieldLinks: _TypeAlias = FieldLinks  # noqa: Y015
+
+@_typing.final
+class Splice(_message.Message):
+    """Replaces a range of bytes in the body of a record."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OFFSET_FIELD_NUMBER: _builtins.int
+    REMOVED_SIZE_FIELD_NUMBER: _builtins.int
+    INSERTED_FIELD_NUMBER: _builtins.int
+    offset: _builtins.int
+    """The start of the range in the previous body. Earlier splices do not shift it."""
+    removed_size: _builtins.int
+    inserted: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        offset: _builtins.int = ...,
+        removed_size: _builtins.int = ...,
+        inserted: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["inserted", b"inserted", "offset", b"offset", "removed_size", b"removed_size"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Splice: _TypeAlias = Splice  # noqa: Y015
 
 @_typing.final
 class DefinitionChange(_message.Message):
