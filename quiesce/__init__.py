@@ -1,7 +1,7 @@
 """The client library of Quiesce, a replicated record store that backs itself up while it serves.
 
 * `Client` connects to a cluster, and its `Database` handles run SQL, transactions and record operations.
-  `create`, `update` and `delete` build the operations of a write.
+  `create`, `create_edge`, `update` and `delete` build the operations of a write.
 * `Row` and `Record` are dicts, and `to_json` serializes them. `quiesce.records` has the types that Python lacks.
 * `Coordinator` takes, schedules and restores backups. `quiesce.models` describes its results.
 * Every error is a `QuiesceError`. The usual ones are exported here, and `quiesce.errors` has all classes.
@@ -57,7 +57,9 @@ if _typing.TYPE_CHECKING:
         DatabaseExists,
         DeadlineExceeded,
         DuplicateKey,
+        EdgeFieldChanged,
         InvalidDocument,
+        InvalidEdge,
         InvalidRequest,
         InvalidSchemaChange,
         InvalidStatement,
@@ -77,16 +79,20 @@ if _typing.TYPE_CHECKING:
         UnknownDatabase,
         UnknownRecord,
         UnknownSnapshot,
+        UnknownVertexKey,
         UnsafeFork,
+        VertexHasEdges,
     )
     from quiesce.records import (
         RID,
         CommandResult,
         Document,
+        Key,
         Record,
         Row,
         create,
         create_blob,
+        create_edge,
         delete,
         expect,
         expect_free_key,
@@ -119,13 +125,16 @@ __all__ = [
     "DeadlineExceeded",
     "Document",
     "DuplicateKey",
+    "EdgeFieldChanged",
     "GetResult",
     "IndexInfo",
     "InvalidDocument",
+    "InvalidEdge",
     "InvalidRequest",
     "InvalidSchemaChange",
     "InvalidStatement",
     "JobHandle",
+    "Key",
     "LookupResult",
     "Matches",
     "NoAnswer",
@@ -149,7 +158,9 @@ __all__ = [
     "UnknownDatabase",
     "UnknownRecord",
     "UnknownSnapshot",
+    "UnknownVertexKey",
     "UnsafeFork",
+    "VertexHasEdges",
     "WatchEvent",
     "WatchedRecord",
     "WriteResult",
@@ -157,6 +168,7 @@ __all__ = [
     "__version__",
     "create",
     "create_blob",
+    "create_edge",
     "delete",
     "errors",
     "expect",

@@ -8,7 +8,7 @@ or writes a database.
 from quiesce.records.decoding import decode_document
 from quiesce.records.encoding import encode_columns, encode_document, encode_key
 from quiesce.records.json_text import to_json
-from quiesce.records.operations import create, create_blob, delete, expect, expect_free_key, update
+from quiesce.records.operations import Key, create, create_blob, create_edge, delete, expect, expect_free_key, update
 from quiesce.records.record import CommandResult, RawRecord, Record, RecordKind, Row
 from quiesce.records.types import (
     RID,
@@ -35,6 +35,7 @@ __all__ = [
     "EmbeddedSet",
     "Float",
     "Instant",
+    "Key",
     "LinkBag",
     "LinkList",
     "LinkMap",
@@ -47,6 +48,7 @@ __all__ = [
     "Short",
     "create",
     "create_blob",
+    "create_edge",
     "decode_document",
     "delete",
     "encode_columns",

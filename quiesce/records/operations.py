@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, Protocol
 
 from quiesce.errors import InvalidRequest
 from quiesce.records import arguments
@@ -15,6 +16,35 @@ from quiesce.v1 import record_pb2
 from quiesce.v1.record_pb2 import Operation
 
 _DOCUMENT = record_pb2.RECORD_KIND_DOCUMENT
+_END_HINT = 'a record id, a record, or a key such as `Key("Person.name", "Ada")`'
+
+
+class _HasId(Protocol):
+    """A record, a row, or an item of the result of a write."""
+
+    @property
+    def rid(self) -> RID | None: ...
+
+
+@dataclass(frozen=True, slots=True, init=False)
+class Key:
+    """Identifies a vertex by its key in a unique index, as an end of `create_edge`.
+
+    Args:
+        index_name: the name of a unique index.
+        values: one value for each field of the index.
+
+    Example:
+        >>> quiesce.Key("Person.name", "Ada")
+        Key(index_name='Person.name', values=('Ada',))
+    """
+
+    index_name: str
+    values: tuple[Any, ...]
+
+    def __init__(self, index_name: str, *values: Any) -> None:
+        object.__setattr__(self, "index_name", arguments.check_text("index_name", index_name, "the name of an index"))
+        object.__setattr__(self, "values", values)
 
 
 def create(
@@ -24,8 +54,11 @@ def create(
     cluster: int | None = None,
     position: int | None = None,
     temporary_id: RID | str | None = None,
+    unsafe: bool = False,
 ) -> Operation:
     """Return an operation that creates a document.
+
+    A document of an edge class needs the links `out` and `in`, and is added to both vertices: see `create_edge`.
 
     Args:
         document: its fields, or its encoded body. An encoded body contains `@class` if the document has a class.
@@ -37,6 +70,7 @@ def create(
             the batch is refused with PositionTaken.
         temporary_id: an id with a position below -1, such as `RID(-1, -2)`. The documents of the batch use it to link
             to the record, and the cluster replaces it by the record's id.
+        unsafe: store a vertex or an edge exactly as given, and change no other record. This can break the graph.
 
     Returns:
         The operation. It has no effect until it is passed to `write`.
@@ -56,10 +90,8 @@ def create(
     if isinstance(document, bytes):
         body = document
     else:
-        document_class = document.get("@class")
-        if class_name is not None and document_class is not None and document_class != class_name:
-            raise InvalidRequest(detail=f"a document of class {document_class} cannot be created in class {class_name}")
-        class_name = class_name or document_class
+        _check_same_class(document, class_name)
+        class_name = class_name or document.get("@class")
         body = encode_document(remove_assigned_keys(document) | {"@class": class_name})
     if cluster is None and class_name is None:
         raise InvalidRequest(detail="a new record needs a class or a record cluster: pass `class_name`")
@@ -69,7 +101,74 @@ def create(
             expected = "a RID with a position below -1, such as `RID(-1, -2)`"
             raise arguments.build_argument_error("temporary_id", expected, temporary_id)
         destination["temporary_id"] = str(temporary_id)
-    return arguments.build_operation("create", kind=_DOCUMENT, body=body, position=position, **destination)
+    return arguments.build_operation(
+        "create", kind=_DOCUMENT, body=body, position=position, unsafe=unsafe, **destination
+    )
+
+
+def create_edge(
+    source: RID | str | _HasId | Key,
+    target: RID | str | _HasId | Key,
+    fields: Mapping[str, Any] | None = None,
+    *,
+    class_name: str,
+) -> Operation:
+    """Return an operation that creates an edge, and adds it to both of its vertices.
+
+    The cluster changes the vertices itself, so you need not read them, and concurrent edges do not conflict. If an end
+    is not an existing vertex, the write is refused with UnknownRecord, UnknownVertexKey or InvalidEdge.
+
+    Args:
+        source: the vertex where the edge starts: its id, the record, or a `Key`. The vertex may be created earlier in
+            the same write.
+        target: the vertex where the edge ends, in one of the same forms.
+        fields: the fields of the edge, without `out` and `in`.
+        class_name: the class of the edge, which is "E" or one of its subclasses.
+
+    Returns:
+        The operation. It has no effect until it is passed to `write`.
+
+    Raises:
+        InvalidDocument: a field's name or value cannot be written.
+        InvalidRequest: an end has none of these forms, or `fields` contains `out` or `in`.
+
+    Example:
+        >>> shop.create_class("Admires", extends="E")
+        >>> edge = quiesce.create_edge(grace, quiesce.Key("Person.name", "Ada"), {"since": 1944}, class_name="Admires")
+        >>> [written] = shop.write([edge])
+        >>> shop.get_one(ada.rid)["in_Admires"] == [written.rid]
+        True
+    """
+    document: dict[str, Any] = {"@class": arguments.check_text("class_name", class_name, "the name of an edge class")}
+    keys = {}
+    for direction, argument, end in (("out", "source", source), ("in", "target", target)):
+        if isinstance(end, Key):
+            keys[f"{direction}_key"] = {"index_name": end.index_name, "key": encode_key(end.values)}
+        else:
+            document[direction] = _get_vertex_id(argument, end)
+    if fields is not None:
+        if not isinstance(fields, Mapping) or "out" in fields or "in" in fields:
+            raise arguments.build_argument_error("fields", "a dict without the keys `out` and `in`", fields)
+        _check_same_class(fields, class_name)
+        document |= remove_assigned_keys(fields) | {"@class": class_name}
+    body = encode_document(document)
+    return arguments.build_operation("create", kind=_DOCUMENT, body=body, class_name=class_name, **keys)
+
+
+def _get_vertex_id(argument: str, end: Any) -> RID:
+    if isinstance(end, RID):
+        return end
+    rid: Any = getattr(end, "rid", end)
+    try:
+        return rid if isinstance(rid, RID) else RID(rid)
+    except InvalidRequest:
+        raise arguments.build_argument_error(argument, _END_HINT, end) from None
+
+
+def _check_same_class(document: Mapping[str, Any], class_name: str | None) -> None:
+    document_class = document.get("@class")
+    if class_name is not None and document_class not in (None, class_name):
+        raise InvalidRequest(detail=f"a document of class {document_class} cannot be created in class {class_name}")
 
 
 def create_blob(content: bytes, *, cluster: int, position: int | None = None) -> Operation:
@@ -93,14 +192,21 @@ def create_blob(content: bytes, *, cluster: int, position: int | None = None) ->
     return arguments.build_operation("create", cluster=cluster, kind=kind, body=content, position=position)
 
 
-def update(rid: RID | str, document: Mapping[str, Any] | bytes, *, expected_version: int | None = None) -> Operation:
+def update(
+    rid: RID | str, document: Mapping[str, Any] | bytes, *, expected_version: int | None = None, unsafe: bool = False
+) -> Operation:
     """Return an operation that replaces a record's whole content.
+
+    A vertex keeps its edges. You can omit its edge fields, such as `out_Knows`; if they differ from the stored ones,
+    the write is refused with EdgeFieldChanged. An edge keeps `out` and `in` if you omit them, and moves to another
+    vertex if you change them.
 
     Args:
         rid: the id of the record.
         document: all its fields, with `@class` if it has a class. Bytes are a blob's content, or a document's encoded
             body. The keys `@rid` and `@version` are ignored. A datetime is truncated to milliseconds.
         expected_version: refuse with StaleVersion unless the record has this version.
+        unsafe: treat a vertex or an edge like any other record. This can leave an edge with one end.
 
     Returns:
         The operation. It has no effect until it is passed to `write`.
@@ -119,16 +225,25 @@ def update(rid: RID | str, document: Mapping[str, Any] | bytes, *, expected_vers
         arguments.refuse_update_operators(document)
     body = document if isinstance(document, bytes) else encode_document(remove_assigned_keys(document), where=rid)
     return arguments.build_operation(
-        "update", cluster=rid.cluster, position=rid.position, body=body, expected_version=expected_version
+        "update",
+        cluster=rid.cluster,
+        position=rid.position,
+        body=body,
+        expected_version=expected_version,
+        unsafe=unsafe,
     )
 
 
-def delete(rid: RID | str, *, expected_version: int | None = None) -> Operation:
+def delete(rid: RID | str, *, expected_version: int | None = None, unsafe: bool = False) -> Operation:
     """Return an operation that deletes a record.
+
+    An edge is also removed from both of its vertices. If a vertex still has edges, the write is refused with
+    VertexHasEdges: use the statement `DELETE VERTEX`, which deletes them too.
 
     Args:
         rid: the id of the record.
         expected_version: refuse with StaleVersion unless the record has this version.
+        unsafe: treat a vertex or an edge like any other record. This can leave an edge with one end.
 
     Returns:
         The operation. It has no effect until it is passed to `write`.
@@ -143,7 +258,7 @@ def delete(rid: RID | str, *, expected_version: int | None = None) -> Operation:
     """
     rid = arguments.check_record_id("rid", rid)
     return arguments.build_operation(
-        "delete", cluster=rid.cluster, position=rid.position, expected_version=expected_version
+        "delete", cluster=rid.cluster, position=rid.position, expected_version=expected_version, unsafe=unsafe
     )
 
 
