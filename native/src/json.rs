@@ -3,6 +3,8 @@
 //! Each function expects a token at `at`. It returns the position after the token, or None if the
 //! token is incomplete or invalid.
 
+use std::borrow::Cow;
+
 /// The limit on nesting, because the functions are recursive. The caller handles deeper values.
 pub const MAX_DEPTH: usize = 200;
 
@@ -74,6 +76,45 @@ pub fn code_unit(data: &[u8], at: usize) -> Option<u32> {
     data.get(at..at + 4)?.iter().try_fold(0, |code, byte| {
         Some(code * 16 + char::from(*byte).to_digit(16)?)
     })
+}
+
+/// Returns the text of a checked string with its quotes, or None for any other value.
+pub fn decode_string(json: &[u8]) -> Option<Cow<'_, str>> {
+    let mut rest = std::str::from_utf8(json.strip_prefix(b"\"")?.strip_suffix(b"\"")?).ok()?;
+    if !json.contains(&b'\\') {
+        return Some(Cow::Borrowed(rest));
+    }
+    // An escape may be half of a surrogate pair.
+    let mut units = Vec::with_capacity(rest.len());
+    while let Some((plain, escape)) = rest.split_once('\\') {
+        units.extend(plain.encode_utf16());
+        let letter = *escape.as_bytes().first()?;
+        units.push(match letter {
+            b'u' => u16::try_from(code_unit(escape.as_bytes(), 1)?).ok()?,
+            b'b' => 0x08,
+            b't' => 0x09,
+            b'n' => 0x0a,
+            b'f' => 0x0c,
+            b'r' => 0x0d,
+            _ => letter.into(),
+        });
+        rest = escape.get(if letter == b'u' { 5 } else { 1 }..)?;
+    }
+    units.extend(rest.encode_utf16());
+    String::from_utf16(&units).ok().map(Cow::Owned)
+}
+
+/// Appends a text as a JSON string.
+pub fn push_string(text: &str, json: &mut Vec<u8>) {
+    json.push(b'"');
+    for byte in text.bytes() {
+        match byte {
+            b'"' | b'\\' => json.extend([b'\\', byte]),
+            0..=0x1f => json.extend(format!("\\u{byte:04x}").bytes()),
+            _ => json.push(byte),
+        }
+    }
+    json.push(b'"');
 }
 
 /// Checks a number. Returns None if it ends at the end of `data`, because more digits may follow.

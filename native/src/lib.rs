@@ -8,6 +8,7 @@
 //!   `checksum` hashes them, and `change` encodes them for the change log. `columns` turns them into
 //!   the columns of a Parquet export. `delta` finds those that have changed since a snapshot.
 //!   `index_sort` sorts their index entries.
+//! * `graph` edits the links in the bodies of vertices and edges.
 //! * `memory_limit` counts what Python allocates for one SQL statement.
 
 mod admission;
@@ -21,6 +22,7 @@ mod delta;
 mod elections;
 mod elements;
 mod export;
+mod graph;
 mod index_keys;
 mod index_sort;
 mod java_syntax;
@@ -68,6 +70,11 @@ mod _native {
     use super::elements::MessageShape;
     #[pymodule_export]
     use super::export::{cut_records, maybe_dated, maybe_untyped_links, KnownRecords, RecordTexts};
+    #[pymodule_export]
+    use super::graph::{
+        change_links, complete_edge, find_used_edge_field, keep_edge_fields, read_edge_ends,
+        EdgeFieldConflict,
+    };
     #[pymodule_export]
     use super::index_keys::index_keys;
     #[pymodule_export]

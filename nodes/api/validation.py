@@ -221,24 +221,17 @@ def _validate_operation(operation_index: int, operation: record_pb2.Operation) -
     """Check an operation, and return the sizes of its contents in bytes."""
     match operation.WhichOneof("operation"):
         case "create":
-            create = operation.create
-            if create.kind not in _KINDS:
-                raise InvalidRequest(detail=f"operation {operation_index}: the kind of record is missing")
-            target = create.WhichOneof("place")
-            if target is None or (target == "class_name" and not create.class_name):
-                raise InvalidRequest(detail=f"operation {operation_index}: the record cluster or the class is missing")
-            validate_rid(f"operation {operation_index}", create.cluster, create.position)
-            if create.temporary_id and not is_valid_temporary_id(create.temporary_id):
-                raise InvalidRequest(
-                    detail=f"operation {operation_index}: `{create.temporary_id[:50]}` is not a temporary id; "
-                    "an example is #12:-2"
-                )
-            return (len(create.body),)
+            return (_validate_create(operation_index, operation.create),)
         case "update":
             validate_rid(f"operation {operation_index}", operation.update.cluster, operation.update.position)
             return (len(operation.update.body),)
         case "delete":
             validate_rid(f"operation {operation_index}", operation.delete.cluster, operation.delete.position)
+            return ()
+        case "unlink":
+            validate_rid(f"operation {operation_index}", operation.unlink.cluster, operation.unlink.position)
+            for link in operation.unlink.links:
+                validate_rid(f"operation {operation_index}", link.cluster, link.position)
             return ()
         case "expect":
             expect = operation.expect
@@ -257,6 +250,22 @@ def _validate_operation(operation_index: int, operation: record_pb2.Operation) -
             return (len(operation.put.body),)
         case _:
             raise InvalidRequest(detail=f"operation {operation_index}: it is empty or of an unknown kind")
+
+
+def _validate_create(operation_index: int, create: record_pb2.Create) -> int:
+    """Check a create, and return the size of its contents in bytes."""
+    if create.kind not in _KINDS:
+        raise InvalidRequest(detail=f"operation {operation_index}: the kind of record is missing")
+    target = create.WhichOneof("place")
+    if target is None or (target == "class_name" and not create.class_name):
+        raise InvalidRequest(detail=f"operation {operation_index}: the record cluster or the class is missing")
+    validate_rid(f"operation {operation_index}", create.cluster, create.position)
+    if create.temporary_id and not is_valid_temporary_id(create.temporary_id):
+        raise InvalidRequest(
+            detail=f"operation {operation_index}: `{create.temporary_id[:50]}` is not a temporary id; "
+            "an example is #12:-2"
+        )
+    return len(create.body) + len(create.out_key.key) + len(create.in_key.key)
 
 
 def validate_rid(location: str, cluster: int, position: int) -> None:

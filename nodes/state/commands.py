@@ -21,7 +21,7 @@ from nodes import levels
 from nodes.state import audit, change_log, databases, divergence, leases, membership, recovery, roles, standby
 from nodes.state.sessions import SESSION_NUMBER_BITS, check_same_request, encode_canonical
 from nodes.state.working import WorkingState, WriteSet
-from nodes.state.writes import apply_write_request
+from nodes.state.writes.applier import apply_write_request
 from nodes.store.engine import INDEXES
 from quiesce import reasons
 from quiesce.errors import FINAL_OUTCOME_FIELD, InvalidRequest, LeaseInUse, QuiesceError, Scope

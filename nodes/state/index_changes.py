@@ -17,18 +17,32 @@ _AddedKeys = tuple[IndexPlan, list[bytes], list[bytes]]
 class IndexChanges:
     """Index entries that a request removes and adds, by index and record."""
 
-    __slots__ = ("_added", "_touched")
+    __slots__ = ("_added", "_claimed", "_released", "_touched")
 
     def __init__(self) -> None:
         # (index, record id) → (plan, entries before the request, entries now).
         self._touched: dict[tuple[int, bytes], tuple[IndexPlan, list[bytes], list[bytes]]] = {}
         self._added: list[_AddedKeys] = []
+        # For `find_holder`: the record that has got each unique key, and the pairs (key, record id) that have ended.
+        self._claimed: dict[bytes, bytes] = {}
+        self._released: set[tuple[bytes, bytes]] = set()
 
     def replace_entries(self, index: IndexPlan, rid: bytes, old_keys: list[bytes], new_keys: list[bytes]) -> None:
         """Record that the entries of a record in an index change from `old_keys` to `new_keys`."""
         # Move the record to the end: in a DICTIONARY index, the last writer gets the key.
         earlier = self._touched.pop((index.id, rid), None)
         self._touched[index.id, rid] = (index, old_keys if earlier is None else earlier[1], new_keys)
+        if index.unique:
+            for key in old_keys:
+                self._released.add((key, rid))
+                if self._claimed.get(key) == rid:
+                    del self._claimed[key]
+            for key in new_keys:
+                self._claimed[key] = rid
+
+    def find_holder(self, key: bytes, stored_holder: bytes | None) -> bytes | None:
+        """Return the record that has a unique key now. `stored_holder` had the key before the request."""
+        return self._claimed.get(key, None if (key, stored_holder) in self._released else stored_holder)
 
     def add_entries(self, index: IndexPlan, entries: Iterable[tuple[bytes, list[bytes]]]) -> None:
         """Record the entries of many records that had none in an index. Each item has the record id and its keys."""

@@ -35,7 +35,7 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MILLISECOND = timedelta(milliseconds=1)
 _DAY_MS = 86_400_000
 # OrientDB refuses these characters in field names: they separate names and types in @fieldTypes, and words in queries.
-_FORBIDDEN_NAME_CHARACTERS = frozenset(" ,=:")
+FORBIDDEN_NAME_CHARACTERS = frozenset(" ,=:")
 
 _encode_json = msgspec.json.Encoder().encode
 
@@ -108,7 +108,7 @@ def _encode_fields(document: Mapping[str, Any], encode_name: Callable[[str], byt
         except _UnencodableValue as error:
             error.path.append(f".{name}")
             raise
-        if encode_name is not None and not _FORBIDDEN_NAME_CHARACTERS.isdisjoint(name):
+        if encode_name is not None and not FORBIDDEN_NAME_CHARACTERS.isdisjoint(name):
             # It cannot stand in the list of types.
             code = shape = ""
         if code:
@@ -125,7 +125,7 @@ def _encode_field_name(name: object) -> bytes:
         raise _UnencodableValue("the name of a field must be a text that is not empty")
     if name[0] == "@":
         raise _UnencodableValue("a name with @ in front is OrientDB's own")
-    if not _FORBIDDEN_NAME_CHARACTERS.isdisjoint(name):
+    if not FORBIDDEN_NAME_CHARACTERS.isdisjoint(name):
         raise _UnencodableValue("OrientDB allows no blank, comma, colon or = in the name of a field")
     return _encode_string(name)
 

@@ -132,6 +132,10 @@ class Schema:
         """Return whether a class is `parent` or one of its sub-classes."""
         return to_lower_case(class_name) in self.get_subclass_names(parent)
 
+    def names_edge_class(self, field_name: str) -> bool:
+        """Return whether a field such as `out_Knows` is named after an edge class. `out_` and `in_` stand for E."""
+        return self.is_subclass(field_name.partition("_")[2] or "E", "E")
+
     def list_cluster_ids(self, class_name: str) -> list[int]:
         """Return the ids of the record clusters of a class and its sub-classes, in order."""
         # Without the cache, because a node keeps its schemas, and requests could fill the cache.

@@ -411,8 +411,9 @@ class Create(_message.Message):
     batch. The cluster adds the id of the edge to the field `out_Knows` of the first vertex, and to `in_Knows` of the
     second. For class E itself, the fields are `out_` and `in_`.
 
-    These are *edge fields*: fields of a vertex whose names begin with `out_` or `in_`, and that hold only links. A new
-    vertex with links in such a field is refused with EDGE_FIELD_CHANGED.
+    These are *edge fields*: fields of a vertex that hold links, and are named `out_` or `in_` plus an edge class. A
+    LINKBAG with such a prefix always counts. A new vertex with links in such a field is refused with
+    EDGE_FIELD_CHANGED.
 
     Adding and removing links raises the version of a vertex by one for the whole batch, unless the batch also creates or
     updates the vertex. It needs no expected version, so concurrent edges at one vertex do not conflict. Expected

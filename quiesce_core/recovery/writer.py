@@ -242,7 +242,10 @@ class PartWriter:
         operations = [expect(record.rid, version=record.version) for record in plan.expected]
         for rid, action, before, after in plan.changes:
             if after is None:
-                operations.append(delete(rid, expected_version=before.version if before else None))
+                # The plan contains the changes of the vertices too, so the node must not add its own.
+                deletion = delete(rid, expected_version=before.version if before else None)
+                deletion.delete.unsafe = True
+                operations.append(deletion)
                 continue
             put = record_pb2.Put(
                 cluster=after.rid.cluster,

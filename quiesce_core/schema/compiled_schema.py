@@ -23,6 +23,9 @@ from quiesce_core.schema.constraints import Constraint, compile_constraints
 from quiesce_core.schema.write_budget import ClassPrices
 
 IMPORTING = DatabaseState.DATABASE_STATE_IMPORTING
+# The codes in `@fieldTypes` of the property types that can list edges.
+_LINK_TYPE_CODES = {"LINK": ord("x"), "LINKLIST": ord("z"), "LINKSET": ord("n"), "LINKBAG": ord("g")}
+_EDGE_FIELD_PREFIXES = ("out_", "in_")
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,8 +41,20 @@ class ClassPlan:
     # Reads the fields that indexes and constraints need. None: they need no fields. Only indexes need all items.
     read_fields: FieldReader | None
     prices: ClassPrices
+    is_vertex: bool
+    # For an edge class: the fields that list its edges in the vertices `out` and `in`. Empty for other classes.
+    vertex_fields: tuple[str, ...]
+    # For a vertex class: the type codes of the properties that can list edges, by name.
+    link_types: dict[str, int]
+    # Whether an index or a constraint uses a field that is named like an edge field.
+    checks_edge_fields: bool
     # The place of each field in the result of `read_fields`.
     field_positions: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def is_in_graph(self) -> bool:
+        """Whether the records of the class are vertices or edges."""
+        return self.is_vertex or bool(self.vertex_fields)
 
 
 class CompiledSchema(Schema):
@@ -175,6 +190,13 @@ class CompiledSchema(Schema):
         field_names = indexed_names + [constraint.name for constraint in constraints]
         field_positions = {name: position for position, name in enumerate(dict.fromkeys(field_names))}
         opaque_names = field_positions.keys() - indexed_names
+        is_vertex = "v" in names
+        label = "" if definition.name == "E" else definition.name
+        link_types = {
+            constraint.name: _LINK_TYPE_CODES[constraint.type]
+            for constraint in constraints
+            if is_vertex and constraint.name.startswith(_EDGE_FIELD_PREFIXES) and constraint.type in _LINK_TYPE_CODES
+        }
         return ClassPlan(
             name=definition.name,
             abstract=definition.abstract,
@@ -184,5 +206,9 @@ class CompiledSchema(Schema):
             constraints=constraints,
             read_fields=make_field_reader(list(field_positions), opaque_names) if field_positions else None,
             prices=ClassPrices(definition_bytes, indexes, constraints, field_positions),
+            is_vertex=is_vertex,
+            vertex_fields=(f"out_{label}", f"in_{label}") if "e" in names else (),
+            link_types=link_types,
+            checks_edge_fields=any(name.startswith(_EDGE_FIELD_PREFIXES) for name in field_positions),
             field_positions=field_positions,
         )

@@ -59,6 +59,15 @@ _KEY_DIGIT = 400
 _DECIMAL_KEY_FIELD, _DECIMAL_KEY_TYPES = 3_000, ("DECIMAL", "ANY")
 _LIST_ITEM, _MAP_ITEM = 300, 900
 _EXPECTED_KEY_FIELD = 15_000
+# A vertex or an edge that is searched for links or edited, in addition to the price of reading it.
+_GRAPH_RECORD = 8_000
+_GRAPH_BYTE = 12
+_LINK_CHANGE_BYTE = 20
+# A field of a vertex whose name is looked up among the edge classes.
+_EDGE_LABEL = 1_000
+# The key of a vertex. The price of a field covers a short value.
+_VERTEX_KEY_FIELD = 8_000
+_SHORT_KEY_BYTES = 48
 # The parts of a definition. Each schema change checks, copies and stores all of them.
 _DEFINED_NAME = 18_000
 _DEFINED_PROPERTY = 14_000
@@ -176,6 +185,27 @@ class WriteBudget:
     def pay_for_free_key(self, index: IndexPlan, key_json: bytes) -> None:
         """Pay for the expectation that a key is free."""
         self._pay(len(index.fields) * _EXPECTED_KEY_FIELD + len(key_json) * _KEY_DIGIT)
+
+    def pay_for_graph_record(self, body_bytes: int) -> None:
+        """Pay for reading a vertex or an edge, and for one pass over its links."""
+        self._pay(_GRAPH_RECORD + body_bytes * (_STORED_BYTE + _GRAPH_BYTE))
+
+    def pay_for_link_change(self, change_bytes: int) -> None:
+        """Pay for the description of added and removed links. This also bounds its size in the change log."""
+        self._pay(change_bytes * _LINK_CHANGE_BYTE)
+
+    def pay_for_unlink(self, links: int) -> None:
+        """Pay for the links of an Unlink. Each counts as an operation, because it may change another vertex."""
+        self._operations += links
+        self._pay(links * _OPERATION)
+
+    def pay_for_edge_label(self, field_name: str) -> None:
+        """Pay for finding out whether a field is named after an edge class."""
+        self._pay(_EDGE_LABEL + (0 if field_name.isascii() else len(field_name) * _FOLDED_CHARACTER))
+
+    def pay_for_vertex_key(self, index: IndexPlan, key_json: bytes) -> None:
+        """Pay for finding a vertex by its unique key."""
+        self._pay(len(index.fields) * _VERTEX_KEY_FIELD + max(len(key_json) - _SHORT_KEY_BYTES, 0) * _KEY_DIGIT)
 
     def pay_for_schema_changes(self, database: Database, changes: Sequence[SchemaChange]) -> None:
         """Pay for the changes of a definition, each of which counts as an operation."""

@@ -278,7 +278,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "new-records-stamp-their-first-page-only",
         breaks="a large batch is missing in the next snapshot",
         kill="pytest tests/unit/nodes/state/test_plain_writes.py -k native_code_matches",
-        where="nodes.state.writes:_try_native_creates",
+        where="nodes.state.writes.applier:_try_native_creates",
         changes={"(next_position - 1 >> PAGE_SHIFT) + 1": "(position >> PAGE_SHIFT) + 1"},
     ),
     Mutant(
@@ -484,7 +484,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "fill-overwrites",
         breaks="an import overwrites another record that has the same id",
         kill="pytest tests/unit/nodes/state/test_imports.py -k refused_bulk_load",
-        where="nodes.state.writes:_WriteApplier._find_existing_keys",
+        where="nodes.state.writes.applier:_WriteApplier._find_existing_keys",
         changes={"stored_value != value": "False"},
     ),
     # P11: A restore is a new cluster.
@@ -515,7 +515,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "stored-bytes-are-free",
         breaks="expectations on a large record stop all nodes",
         kill="pytest tests/unit/nodes/state/test_write_budget.py -k counts",
-        where="nodes.state.writes:_WriteApplier._read_existing_record",
+        where="nodes.state.writes.draft:WriteDraft.read_existing_record",
         changes={"self.budget.pay_for_stored_record(len(value))": "pass"},
     ),
     Mutant(

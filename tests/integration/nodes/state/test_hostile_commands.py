@@ -204,7 +204,7 @@ FAULTS = (ValueError, KeyError, TypeError, OverflowError, RecursionError, Attrib
 def test_fault_in_write_fails_only_that_write(
     replica: Replica, monkeypatch: pytest.MonkeyPatch, fault: type[Exception]
 ) -> None:
-    from nodes.state.writes import IndexChanges
+    from nodes.state.index_changes import IndexChanges
 
     replica.apply_ok(alter(new_index("A", "k")))
     replica.apply_ok(write(create("A", k="a")))

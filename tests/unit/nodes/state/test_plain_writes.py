@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from nodes.api import validation
-from nodes.state import writes
+from nodes.state.writes import applier
 from quiesce.errors import QuiesceError
 from quiesce.v1 import record_pb2
 from tests.support.nodes.entries import (
@@ -80,7 +80,7 @@ def test_native_code_matches_reference(
     native, python = pair
     commands = [write(*operations) for operations in batches]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(writes, "created_records", lambda *_: None)
+        patch.setattr(applier, "created_records", lambda *_: None)
         expected = python(*commands)
     assert native(*commands) == expected
     assert dump_store(native.state.store, progress=True) == dump_store(python.state.store, progress=True)
@@ -104,13 +104,13 @@ def test_native_validation_matches_reference(operations: list[record_pb2.Operati
 def test_ordinary_writes_run_in_native_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     replica = Replica(tmp_path)
     replica.apply_ok(new_database(), alter(new_class("Item")), write(create("Item")))
-    create_natively, native_results = writes.created_records, []
+    create_natively, native_results = applier.created_records, []
 
     def record_result(*arguments: Any) -> object:
         native_results.append(create_natively(*arguments))
         return native_results[-1]
 
-    monkeypatch.setattr(writes, "created_records", record_result)
+    monkeypatch.setattr(applier, "created_records", record_result)
     # They fill the rest of one page, and a part of the next one.
     [outcome] = replica.apply_ok(write(*[create("Item", n=number) for number in range(2_000)]))
     assert any(native_results)

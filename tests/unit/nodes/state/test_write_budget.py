@@ -11,8 +11,9 @@ from unittest import mock
 
 import pytest
 
-from nodes.state import commands, databases, user_work, writes
+from nodes.state import commands, databases, user_work
 from nodes.state.pending import PendingChanges
+from nodes.state.writes import applier
 from quiesce.limits import RECORD_BYTES, WRITE_WORK
 from quiesce.v1.database_pb2 import IndexField
 from quiesce.v1.peer_pb2 import Command, Outcome
@@ -107,7 +108,7 @@ def test_work_does_not_depend_on_caches_or_native_code(replica: Replica, monkeyp
     replica.apply_ok(new_database(), alter(new_class("A")))
     creates = [create("A", number=number) for number in range(5)]
     cold, warm = (measure_work(replica, write(*creates)) for _ in range(2))
-    monkeypatch.setattr(writes, "created_records", lambda *_: None)
+    monkeypatch.setattr(applier, "created_records", lambda *_: None)
     assert cold == warm == measure_work(replica, write(*creates))
     update = entries.update(6, 1, entries.body("A", number=1))
     assert measure_work(replica, write(update)) == measure_work(replica, write(update))

@@ -74,7 +74,7 @@ def strict(tmp_path_factory: pytest.TempPathFactory) -> Replica:
 
 def store_invalid_keys() -> contextlib.AbstractContextManager[object]:
     """Let writes store the documents that the restore of an old snapshot may bring."""
-    return mock.patch("nodes.state.writes.validate_strictly_and_read_class", validate_and_read_class)
+    return mock.patch("nodes.state.writes.applier.validate_strictly_and_read_class", validate_and_read_class)
 
 
 def writes_of(body: bytes, position: int) -> list[record_pb2.Operation]:

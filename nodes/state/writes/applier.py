@@ -8,17 +8,17 @@ from __future__ import annotations
 
 import operator
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
 
-from nodes.state.index_changes import IndexChanges
 from nodes.state.working import WriteSet
+from nodes.state.writes.draft import WriteDraft
+from nodes.state.writes.graph import GraphWriter
 from nodes.store import keys
 from nodes.store.engine import INDEXES
 from nodes.store.index_entries import parse_lookup_key
 from nodes.store.keys import ENTRY_RID, PAGE_SHIFT, RECORD, RECORD_HEADER, format_rid, split_record
 from quiesce import reasons
-from quiesce.errors import DuplicateKey, InvalidDocument, InvalidRequest, StaleVersion, UnknownClass, UnknownRecord
+from quiesce.errors import DuplicateKey, InvalidDocument, InvalidRequest, StaleVersion, UnknownClass
 from quiesce.indexing import build_index_entries, plan_index
 from quiesce.limits import RECORD_BYTES
 from quiesce.records.temporary_ids import replace_temporary_ids
@@ -39,7 +39,6 @@ from quiesce.v1.record_pb2 import (
 from quiesce_core._native import created_records, doubtful_bodies, stored_records
 from quiesce_core.schema.bodies import validate_and_read_class, validate_strictly_and_read_class
 from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema
-from quiesce_core.schema.constraints import check_constraints, check_read_only_unchanged
 from quiesce_core.schema.write_budget import WriteBudget
 
 _DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
@@ -63,37 +62,34 @@ def apply_write_request(
     Raises:
         QuiesceError: one of UnknownClass, UnknownRecordCluster, UnknownRecord, UnknownIndex, IndexNotMaintained,
             StaleVersion, PositionTaken, DuplicateKey, InvalidDocument, InvalidRequest, ConstraintViolated,
-            DatabaseImporting, DatabaseNotImporting, DatabaseReplaced, BatchTooLarge, RecordTooLarge, EngineCluster.
+            DatabaseImporting, DatabaseNotImporting, DatabaseReplaced, BatchTooLarge, RecordTooLarge, EngineCluster,
+            InvalidEdge, UnknownVertexKey, EdgeFieldChanged, VertexHasEdges.
     """
     if request.database_id not in (0, schema.id):
         raise reasons.database_replaced(database=schema.name)
     budget.pay_for_request(len(request.operations), len(encoded))
     response.index = log_index
-    if not _try_native_creates(write_set, schema, request, encoded, log_index, response, budget):
-        writer = _WriteApplier(write_set, schema, log_index, response, budget)
-        writer.assign_final_ids(request)
+    draft = WriteDraft(write_set, schema, log_index, budget)
+    graph = GraphWriter(draft)
+    if not _try_native_creates(draft, graph, request, encoded, response):
+        applier = _WriteApplier(draft, graph, response)
+        applier.assign_final_ids(request)
         for operation in request.operations:
-            writer.apply(operation)
-        writer.store_highest_versions()
-        if schema.definition.indexes:
-            writer.indexes.apply_to(write_set)
-    write_set.finish()
+            applier.apply(operation)
+    graph.finish()
+    draft.finish()
 
 
 def _try_native_creates(
-    write_set: WriteSet,
-    schema: CompiledSchema,
-    request: WriteRequest,
-    encoded: bytes,
-    log_index: int,
-    response: WriteResponse,
-    budget: WriteBudget,
+    draft: WriteDraft, graph: GraphWriter, request: WriteRequest, encoded: bytes, response: WriteResponse
 ) -> bool:
     """Apply a request that only creates documents of one class without indexes and constraints.
 
     Return False if the request, or one of its documents, needs a `_WriteApplier`. Then nothing has changed. The result
-    is the same as that of the applier, but no Python code runs for each record.
+    is the same as that of the applier, but only vertices and edges need Python code for each record.
     """
+    write_set = draft.write_set
+    schema = draft.schema
     operations, database_id = request.operations, schema.id
     class_name = operations[0].create.class_name if operations else ""
     plan = schema.plans.get(class_name)
@@ -107,36 +103,28 @@ def _try_native_creates(
     created = created_records(encoded, class_name, keys.CLUSTER.pack(database_id, cluster), position)
     if created is None:
         return False
-    budget.pay_for_class(plan.prices)
-    write_set.records, encoded_response = created
+    draft.budget.pay_for_class(plan.prices)
+    records, encoded_response = created
+    if plan.is_in_graph:
+        graph.prepare_plain_creates(plan, records, encoded)
+    write_set.records.update(records)
     response.MergeFromString(encoded_response)
     write_set.counters[database_id, cluster] = (next_position, count + next_position - position)
-    stamp = keys.STAMP.pack(log_index)
     for page in range(position >> PAGE_SHIFT, (next_position - 1 >> PAGE_SHIFT) + 1):
-        write_set.pages[RECORD.pack(database_id, cluster, page)] = stamp
+        write_set.pages[RECORD.pack(database_id, cluster, page)] = draft.stamp
     return True
 
 
 class _WriteApplier:
-    def __init__(
-        self,
-        write_set: WriteSet,
-        schema: CompiledSchema,
-        log_index: int,
-        response: WriteResponse,
-        budget: WriteBudget,
-    ) -> None:
-        self.write_set = write_set
-        self.schema = schema
-        self.stamp = keys.STAMP.pack(log_index)
+    def __init__(self, draft: WriteDraft, graph: GraphWriter, response: WriteResponse) -> None:
+        self.draft = draft
+        self.graph = graph
         self.response = response
-        self.indexes = IndexChanges()
-        self.budget = budget
-        self.version_floors = schema.definition.version_floors
+        self.write_set = draft.write_set
+        self.schema = draft.schema
+        self.budget = draft.budget
         # The ids of the new records by their temporary ids.
         self.final_ids: dict[str, RID] = {}
-        # The highest version that this request has written or deleted, by record cluster.
-        self.highest_versions: dict[int, int] = {}
 
     def assign_final_ids(self, request: WriteRequest) -> None:
         """Compute the id of each new record that has a temporary id. An operation may link to a later one."""
@@ -145,7 +133,7 @@ class _WriteApplier:
         created_counts: Counter[int] = Counter()
         for create in (operation.create for operation in request.operations if operation.HasField("create")):
             by_class = create.WhichOneof("place") == "class_name"
-            cluster = self._get_class_plan(create.class_name).default_cluster if by_class else create.cluster
+            cluster = self.draft.get_class_plan(create.class_name).default_cluster if by_class else create.cluster
             if cluster is None:
                 raise InvalidRequest(detail=f"class `{create.class_name}` is abstract and holds no records")
             if create.temporary_id in self.final_ids:
@@ -178,6 +166,8 @@ class _WriteApplier:
             self.check_precondition(operation.expect)
         elif kind == "fill":
             self.bulk_load_records(operation.fill)
+        elif kind == "unlink":
+            self.graph.unlink(operation.unlink, self.response.written.add())
         elif kind == "put":
             self.put_record(operation.put)
         else:
@@ -191,6 +181,8 @@ class _WriteApplier:
             raise reasons.position_taken(cluster=cluster, expected=create.position, actual=position)
         if position > MAX_POSITION:
             raise InvalidRequest(detail=f"position {position} is over the limit of {MAX_POSITION}")
+        if (plan is not None and plan.is_in_graph) or create.HasField("out_key") or create.HasField("in_key"):
+            body = self.graph.prepare_create(plan, ENTRY_RID.pack(cluster, position), create, body)
         self._insert_record(plan, cluster, position, 1, create.kind, body, stored_before=False)
         self.write_set.counters[self.schema.id, cluster] = (position + 1, count + 1)
 
@@ -198,7 +190,9 @@ class _WriteApplier:
         """Put a record back under its old id. If it is absent, its version rises above all that it ever had."""
         schema, write_set, cluster, position = self.schema, self.write_set, put.cluster, put.position
         if put.expected_version:
-            update = Update(cluster=cluster, position=position, body=put.body, expected_version=put.expected_version)
+            update = Update(
+                cluster=cluster, position=position, body=put.body, expected_version=put.expected_version, unsafe=True
+            )
             self.update_record(update, stored_before=True, min_version=put.min_version)
             return
         _, plan = self._select_record_cluster(Create(cluster=cluster, kind=put.kind, body=put.body))
@@ -209,12 +203,10 @@ class _WriteApplier:
         if (value := write_set.get_record(RECORD.pack(schema.id, cluster, position))) is not None:
             raise StaleVersion(rid=rid, actual=split_record(value)[0], expected=0)
         highest_version = write_set.pending.get_highest_version(schema.id, cluster)
-        version = max(put.min_version, highest_version + 1, self._get_version_floor(cluster, position))
-        if version > keys.MAX_VERSION:
-            raise InvalidRequest(detail=f"record {rid} has reached the highest version number")
+        version = self.draft.choose_next_version(cluster, position, highest_version, put.min_version)
         self._insert_record(plan, cluster, position, version, put.kind, put.body, stored_before=True)
         write_set.counters[schema.id, cluster] = (next_position, count + 1)
-        self._note_version(cluster, version)
+        self.draft.note_version(cluster, version)
 
     def _insert_record(
         self,
@@ -232,18 +224,23 @@ class _WriteApplier:
         if plan is not None and plan.read_fields is not None and kind == _DOCUMENT:
             location = f"a new record in class `{plan.name}`"
             values = self.budget.read_values(plan.read_fields, body)
-            self._check_constraints(plan, values)
+            constraints = plan.constraints
+            if plan.link_types:
+                constraints = self.graph.defer_link_constraints(plan, ENTRY_RID.pack(cluster, position))
+            self.draft.check_constraints(plan, constraints, values)
             if plan.indexes:
-                self._update_index_entries(plan, cluster, position, None, values, location, stored_before=stored_before)
+                self.draft.update_index_entries(
+                    plan, cluster, position, None, values, location, stored_before=stored_before
+                )
         key = RECORD.pack(self.schema.id, cluster, position)
         self.write_set.records[key] = RECORD_HEADER.pack(version, kind) + body
-        self._mark_page_changed(cluster, position)
+        self.draft.mark_page_changed(cluster, position)
 
     def bulk_load_records(self, bulk_load: Fill) -> None:
         """Store records of an import with their positions and versions. Some of them may be in the store already."""
         schema, write_set, cluster = self.schema, self.write_set, bulk_load.cluster
         self.budget.pay_for_fill(len(bulk_load.bodies))
-        plan = self._get_cluster_plan(cluster)
+        plan = self.draft.get_cluster_plan(cluster)
         if not schema.is_cluster_importing(cluster):
             raise reasons.database_not_importing(database=schema.name)
         schema.check_cluster_exportable(cluster)
@@ -258,7 +255,7 @@ class _WriteApplier:
         write_set.records.update(records)
         write_set.counters[schema.id, cluster] = (max(next_position, positions[-1] + 1), count + len(new_records))
         for page in dict.fromkeys(position >> PAGE_SHIFT for position, _ in new_records):
-            self._mark_page_changed(cluster, page << PAGE_SHIFT)
+            self.draft.mark_page_changed(cluster, page << PAGE_SHIFT)
         self.response.written.add(
             cluster=cluster, position=positions[-1], version=bulk_load.versions[-1], kind=bulk_load.kind
         )
@@ -273,7 +270,7 @@ class _WriteApplier:
             # A record may have got further indexes after it was written. A recovery must still bring it back.
             self.budget.pay_for_keys(plan.prices, values, location, stored_before=True)
         for index in plan.indexes:
-            self.indexes.add_entries(
+            self.draft.indexes.add_entries(
                 index,
                 (
                     (rid, build_index_entries(index, values, plan.field_positions, rid, location))
@@ -302,69 +299,48 @@ class _WriteApplier:
     def update_record(self, update: Update, *, stored_before: bool = False, min_version: int = 0) -> None:
         cluster, position = update.cluster, update.position
         expected_version = update.expected_version if update.HasField("expected_version") else None
-        key, version, kind, old_body = self._read_existing_record(cluster, position, expected_version)
+        key, version, kind, old_body = self.draft.read_existing_record(cluster, position, expected_version)
         body = self._resolve_links(update.body, kind)
         if kind == _DOCUMENT:
             location = format_rid(cluster, position)
             class_name = validate_strictly_and_read_class(body, location)
-            plan = self._get_cluster_plan(cluster)
+            plan = self.draft.get_cluster_plan(cluster)
             if not _is_same_class(class_name, plan):
                 self.budget.pay_for_document(old_body)
                 if class_name != validate_and_read_class(old_body, location):
                     raise self._build_class_mismatch_error(class_name, plan, cluster, location)
+            if plan is not None and plan.is_in_graph and not update.unsafe:
+                body = self.graph.prepare_update(plan, ENTRY_RID.pack(cluster, position), body, old_body)
             if plan is not None and plan.read_fields is not None:
                 values = self.budget.read_values(plan.read_fields, body)
                 old_values = self.budget.read_values(plan.read_fields, old_body)
-                self._check_constraints(plan, values)
-                check_read_only_unchanged(
-                    plan.constraints, old_values, values, plan.field_positions, self.budget.pay_for_respelling
-                )
+                self.draft.check_constraints(plan, plan.constraints, values, old_values)
                 if plan.indexes:
-                    self._update_index_entries(
+                    self.draft.update_index_entries(
                         plan, cluster, position, old_values, values, location, stored_before=stored_before
                     )
-        if self.version_floors:
-            min_version = max(min_version, self._get_version_floor(cluster, position))
-        if (new_version := max(version + 1, min_version)) > keys.MAX_VERSION:
-            raise InvalidRequest(
-                detail=f"record {format_rid(cluster, position)} has reached the highest version number"
-            )
+        new_version = self.draft.choose_next_version(cluster, position, version, min_version)
         self.write_set.records[key] = RECORD_HEADER.pack(new_version, kind) + body
-        self._mark_page_changed(cluster, position)
-        self._note_version(cluster, new_version)
+        self.draft.mark_page_changed(cluster, position)
+        self.draft.note_version(cluster, new_version)
         self.response.written.add(cluster=cluster, position=position, version=new_version, kind=kind)
 
     def delete_record(self, delete: Delete) -> None:
         cluster, position = delete.cluster, delete.position
         expected_version = delete.expected_version if delete.HasField("expected_version") else None
-        key, version, kind, old_body = self._read_existing_record(cluster, position, expected_version)
-        plan = self._get_cluster_plan(cluster)
+        key, version, kind, old_body = self.draft.read_existing_record(cluster, position, expected_version)
+        plan = self.draft.get_cluster_plan(cluster)
         if kind == _DOCUMENT and plan is not None and plan.indexes and plan.read_fields is not None:
             values = self.budget.read_values(plan.read_fields, old_body)
-            self._update_index_entries(plan, cluster, position, values, None, format_rid(cluster, position))
+            self.draft.update_index_entries(plan, cluster, position, values, None, format_rid(cluster, position))
+        if kind == _DOCUMENT and plan is not None and plan.is_in_graph and not delete.unsafe:
+            self.graph.prepare_delete(plan, ENTRY_RID.pack(cluster, position), old_body)
         self.write_set.records[key] = None
         next_position, count = self.write_set.get_counter(self.schema.id, cluster)
         self.write_set.counters[self.schema.id, cluster] = (next_position, count - 1)
-        self._mark_page_changed(cluster, position)
-        self._note_version(cluster, version)
+        self.draft.mark_page_changed(cluster, position)
+        self.draft.note_version(cluster, version)
         self.response.written.add(cluster=cluster, position=position, version=version, kind=kind)
-
-    def _get_version_floor(self, cluster: int, position: int) -> int:
-        """Return the lowest version that a write may give a record: see `used_ids.skip_lost_versions`."""
-        floor = self.version_floors.get(cluster)
-        return floor.min_version if floor is not None and position < floor.end_position else 0
-
-    def _note_version(self, cluster: int, version: int) -> None:
-        if version > self.highest_versions.get(cluster, 1):
-            self.highest_versions[cluster] = version
-
-    def store_highest_versions(self) -> None:
-        """Raise the highest version of each record cluster, for `put_record`.
-
-        Updates count, too, because the drop of a record cluster deletes records without reading them.
-        """
-        for cluster, version in self.highest_versions.items():
-            self.write_set.raise_highest_version(self.schema.id, cluster, version)
 
     def check_precondition(self, expect: Expect) -> None:
         """Check the conditions of a batch on the state before it. Earlier operations of the batch do not count."""
@@ -372,7 +348,7 @@ class _WriteApplier:
         if expect.WhichOneof("what") == "record":
             expected = expect.record
             version = expected.version if expected.HasField("version") else None
-            _, actual_version, kind, _ = self._read_existing_record(
+            _, actual_version, kind, _ = self.draft.read_existing_record(
                 expected.cluster, expected.position, version, pending.get_record
             )
             self.response.written.add(
@@ -411,7 +387,7 @@ class _WriteApplier:
         if create.kind == _BLOB:
             if by_class:
                 raise InvalidRequest(detail="a blob has no class; select a record cluster for it")
-            plan = self._get_cluster_plan(create.cluster)
+            plan = self.draft.get_cluster_plan(create.cluster)
             if plan is not None:
                 raise InvalidRequest(detail=f"record cluster {create.cluster} is for documents of class `{plan.name}`")
             return create.cluster, plan
@@ -420,7 +396,7 @@ class _WriteApplier:
         if by_class:
             requested_class = create.class_name
             class_name = validate_strictly_and_read_class(create.body, f"a new record in class `{requested_class}`")
-            plan = self._get_class_plan(requested_class)
+            plan = self.draft.get_class_plan(requested_class)
             if class_name != plan.name and not _is_same_class(class_name, plan):
                 raise InvalidDocument(
                     where=f"a new record in class `{requested_class}`", detail=f"its @class is {class_name or 'absent'}"
@@ -431,26 +407,10 @@ class _WriteApplier:
         cluster = create.cluster
         location = f"a new record in cluster {cluster}"
         class_name = validate_strictly_and_read_class(create.body, location)
-        plan = self._get_cluster_plan(cluster)
+        plan = self.draft.get_cluster_plan(cluster)
         if not _is_same_class(class_name, plan):
             raise self._build_class_mismatch_error(class_name, plan, cluster, location)
         return cluster, plan
-
-    def _get_class_plan(self, class_name: str) -> ClassPlan:
-        plan = self.schema.get_class_plan(class_name)
-        self.budget.pay_for_class(plan.prices)
-        return plan
-
-    def _get_cluster_plan(self, cluster: int) -> ClassPlan | None:
-        plan = self.schema.get_cluster_plan(cluster)
-        if plan is not None:
-            self.budget.pay_for_class(plan.prices)
-        return plan
-
-    def _check_constraints(self, plan: ClassPlan, values: tuple[Any, ...]) -> None:
-        if plan.constraints:
-            self.budget.pay_for_constraints(plan.prices, values)
-            check_constraints(plan.constraints, values, plan.field_positions)
 
     def _build_class_mismatch_error(
         self, class_name: str | None, plan: ClassPlan | None, cluster: int, location: str
@@ -463,62 +423,6 @@ class _WriteApplier:
         if class_name is None and plan is not None:
             detail += f'. Add `"@class": "{plan.name}"`, and include all fields: the document is the whole record'
         return InvalidDocument(where=location, detail=detail)
-
-    def _read_existing_record(
-        self,
-        cluster: int,
-        position: int,
-        expected_version: int | None,
-        read: Callable[[bytes], bytes | None] | None = None,
-    ) -> tuple[bytes, int, int, bytes]:
-        """Return key, version, kind and body of a record. By default, earlier operations of the batch are included."""
-        if self.schema.importing:
-            raise reasons.database_importing(database=self.schema.name)
-        if self.schema.get_cluster(cluster).importing:
-            raise reasons.unknown_record_cluster(cluster=cluster, database=self.schema.name)
-        key = RECORD.pack(self.schema.id, cluster, position)
-        value = (read or self.write_set.get_record)(key)
-        if value is None:
-            raise UnknownRecord(rid=format_rid(cluster, position), database=self.schema.name)
-        version, kind, body = split_record(value)
-        self.budget.pay_for_stored_record(len(value))
-        if expected_version is not None and expected_version != version:
-            raise StaleVersion(rid=format_rid(cluster, position), actual=version, expected=expected_version)
-        return key, version, kind, body
-
-    def _update_index_entries(
-        self,
-        plan: ClassPlan,
-        cluster: int,
-        position: int,
-        old_values: tuple[Any, ...] | None,
-        new_values: tuple[Any, ...] | None,
-        location: str,
-        *,
-        stored_before: bool = False,
-    ) -> None:
-        """Compute the index entries of a record from its values before and after. None: the record does not exist.
-
-        `stored_before`: the record had the new values before. So it may have as many keys as a stored record.
-        """
-        rid = ENTRY_RID.pack(cluster, position)
-        field_positions = plan.field_positions
-        if old_values is not None:
-            self.budget.pay_for_keys(plan.prices, old_values, location, stored_before=True)
-        if new_values is not None:
-            self.budget.pay_for_keys(plan.prices, new_values, location, stored_before=stored_before)
-        for index in plan.indexes:
-            old_keys = (
-                [] if old_values is None else build_index_entries(index, old_values, field_positions, rid, location)
-            )
-            new_keys = (
-                [] if new_values is None else build_index_entries(index, new_values, field_positions, rid, location)
-            )
-            self.indexes.replace_entries(index, rid, old_keys, new_keys)
-
-    def _mark_page_changed(self, cluster: int, position: int) -> None:
-        """Stamp the page of a record with this log index, so that the next snapshot reads the page."""
-        self.write_set.pages[RECORD.pack(self.schema.id, cluster, position >> PAGE_SHIFT)] = self.stamp
 
 
 def _is_same_class(class_name: str | None, plan: ClassPlan | None) -> bool:

@@ -1,0 +1,75 @@
+//! Record ids in the JSON of a document, and in the packed form that the store uses.
+
+use std::fmt;
+use std::ops::Range;
+
+use crate::json::{decode_string, skip_byte, skip_space, skip_value, MAX_DEPTH};
+
+/// A record cluster as u16 and a position as u64, both big-endian.
+const PACKED_BYTES: usize = 10;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Link {
+    cluster: i64,
+    position: i64,
+}
+
+impl Link {
+    /// Parses a JSON value such as `"#12:3"`.
+    pub fn parse(json: &[u8]) -> Option<Self> {
+        let text = decode_string(json)?;
+        let (cluster, position) = text.strip_prefix('#')?.split_once(':')?;
+        Some(Self {
+            cluster: parse_number(cluster, 10)?,
+            position: parse_number(position, 19)?,
+        })
+    }
+
+    /// Whether a record can have this id.
+    pub fn is_storable(&self) -> bool {
+        (0..=i64::from(i16::MAX)).contains(&self.cluster) && self.position >= 0
+    }
+
+    pub fn unpack(packed: &[u8]) -> Option<Self> {
+        let (cluster, position) = packed.split_first_chunk()?;
+        Some(Self {
+            cluster: u16::from_be_bytes(*cluster).into(),
+            position: i64::from_be_bytes(position.try_into().ok()?),
+        })
+    }
+
+    pub fn pack(&self) -> [u8; PACKED_BYTES] {
+        let mut packed = [0; PACKED_BYTES];
+        packed[..2].copy_from_slice(&self.cluster.to_be_bytes()[6..]);
+        packed[2..].copy_from_slice(&self.position.to_be_bytes());
+        packed
+    }
+}
+
+impl fmt::Display for Link {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "#{}:{}", self.cluster, self.position)
+    }
+}
+
+/// Accepts the same digits as the class RID of the client.
+fn parse_number(text: &str, max_digits: usize) -> Option<i64> {
+    if text.starts_with('+') || text.trim_start_matches('-').len() > max_digits {
+        return None;
+    }
+    text.parse().ok()
+}
+
+/// Returns the span of each item of a JSON array. Any other value is its own single item.
+pub fn iterate_items(json: &[u8]) -> impl Iterator<Item = Range<usize>> + '_ {
+    let mut next = Some(usize::from(json.starts_with(b"[")));
+    std::iter::from_fn(move || {
+        let start = skip_space(json, next.take()?);
+        if start == 0 {
+            return Some(0..json.len());
+        }
+        let end = skip_value(json, start, MAX_DEPTH)?;
+        next = skip_byte(json, end, b',');
+        Some(start..end)
+    })
+}

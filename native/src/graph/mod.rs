@@ -1,0 +1,229 @@
+//! Reads and edits the links in the bodies of vertices and edges; docs/formats/record.md, "Graphs".
+//!
+//! nodes/state/writes/graph.py decides which records change. All replicas must store the same bytes,
+//! so another result of these functions needs a new cluster level.
+//!
+//! Record ids are packed as in index entries. Each function raises ValueError if a body is not a JSON
+//! object.
+
+mod editor;
+mod link_change;
+mod links;
+mod outline;
+
+use prost::Message;
+use pyo3::exceptions::{PyException, PyValueError};
+use pyo3::prelude::*;
+use pyo3::types::{PyBytes, PyDict, PyString};
+
+use editor::{apply_splices, Editor};
+use link_change::LinkEdits;
+use links::Link;
+use outline::{Field, Outline, LINK, LINK_BAG};
+
+type Bytes<'py> = Bound<'py, PyBytes>;
+/// The vertices `out` and `in` of an edge. None: the field is missing, or is not a record id.
+type Ends<'py> = (Option<Bytes<'py>>, Option<Bytes<'py>>);
+
+pyo3::create_exception!(
+    _native,
+    EdgeFieldConflict,
+    PyException,
+    "A field of a vertex prevents an edit. The argument is the name of the field."
+);
+
+/// Returns the ends of an edge.
+#[pyfunction]
+pub fn read_edge_ends<'py>(py: Python<'py>, body: &[u8]) -> PyResult<Ends<'py>> {
+    let edge = parse_edge(body)?;
+    Ok((read_end(py, &edge, "out"), read_end(py, &edge, "in")))
+}
+
+/// Returns the body of an edge in which both ends have the type LINK, and the ends. An end that the
+/// body omits is taken from `defaults`.
+#[pyfunction]
+pub fn complete_edge<'py>(
+    body: &Bytes<'py>,
+    defaults: Ends<'py>,
+) -> PyResult<(Bytes<'py>, Ends<'py>)> {
+    let edge = parse_edge(body.as_bytes())?;
+    let mut editor = Editor::new(&edge);
+    let mut complete_end = |name: &'static str, default: Option<Bytes<'py>>| -> PyResult<_> {
+        let end = match default {
+            Some(end) if edge.get(name).is_none() => {
+                editor.set_value(name, format!("\"{}\"", unpack_link(&end)?).as_bytes());
+                Some(end)
+            }
+            _ => read_end(body.py(), &edge, name),
+        };
+        if end.is_some() {
+            editor.set_type(name, LINK);
+        }
+        Ok(end)
+    };
+    let ends = (
+        complete_end("out", defaults.0)?,
+        complete_end("in", defaults.1)?,
+    );
+    Ok((build_body(body, editor)?, ends))
+}
+
+/// Returns the name of an edge field that is not empty, or None if the vertex has no edges.
+///
+/// `names_edge_class` tells whether the name of a field ends with the name of an edge class.
+#[pyfunction]
+pub fn find_used_edge_field(
+    body: &[u8],
+    names_edge_class: &Bound<'_, PyAny>,
+) -> PyResult<Option<String>> {
+    for field in &parse_vertex(body)?.fields {
+        if is_edge_field(field, names_edge_class)? && field.links().next().is_some() {
+            return Ok(Some(field.name.to_string()));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the new body of a vertex with the edge fields of its stored body.
+///
+/// Raises EdgeFieldConflict: an edge field of the new body has other links than the stored one.
+#[pyfunction]
+pub fn keep_edge_fields<'py>(
+    body: &Bytes<'py>,
+    stored_body: &[u8],
+    names_edge_class: &Bound<'py, PyAny>,
+) -> PyResult<Bytes<'py>> {
+    let vertex = parse_vertex(body.as_bytes())?;
+    let stored_vertex = parse_vertex(stored_body)?;
+    for field in &vertex.fields {
+        if is_edge_field(field, names_edge_class)? && field.links().next().is_some() {
+            let stored = stored_vertex.get(&field.name);
+            if !stored.is_some_and(|stored| stored.holds_links() && has_same_links(field, stored)) {
+                return Err(EdgeFieldConflict::new_err(field.name.to_string()));
+            }
+        }
+    }
+    let mut editor = Editor::new(&vertex);
+    for stored in &stored_vertex.fields {
+        if !is_edge_field(stored, names_edge_class)? {
+            continue;
+        }
+        match vertex.get(&stored.name) {
+            Some(field) if !has_same_links(field, stored) => {
+                if stored.links().next().is_some() {
+                    return Err(EdgeFieldConflict::new_err(stored.name.to_string()));
+                }
+            }
+            Some(field) if is_edge_field(field, names_edge_class)? => {}
+            // The field is omitted, or has lost its type on the way through plain JSON.
+            _ => {
+                editor.set_value(&stored.name, stored.text);
+                editor.set_type(&stored.name, stored.type_code.unwrap_or(LINK_BAG));
+            }
+        }
+    }
+    build_body(body, editor)
+}
+
+/// Removes and adds links of a vertex. Returns its new value for the store and the encoded
+/// `LinkChange`, or None if nothing changes.
+///
+/// Args:
+/// * `value`: the value of the vertex in the store.
+/// * `header`: replaces the header of the value. This saves two copies of a large body.
+/// * `added`: pairs of a field name and a link.
+/// * `removed`: pairs of a direction, "out" or "in", and a link.
+/// * `declared_types`: the type codes of the properties that hold links, by name.
+///
+/// Raises EdgeFieldConflict: a field that gets a link holds another value.
+#[pyfunction]
+pub fn change_links<'py>(
+    value: &[u8],
+    header: &[u8],
+    added: &Bound<'py, PyAny>,
+    removed: &Bound<'py, PyAny>,
+    declared_types: &Bound<'py, PyDict>,
+) -> PyResult<Option<(Bytes<'py>, Bytes<'py>)>> {
+    let py = added.py();
+    let vertex = parse_vertex(value.get(header.len()..).unwrap_or_default())?;
+    let added = extract_named_links(added)?;
+    let mut edits = LinkEdits::default();
+    for (name, link) in &added {
+        edits.add(name.to_str()?, *link);
+    }
+    for (direction, link) in extract_named_links(removed)? {
+        edits.remove(direction.to_str()?, link);
+    }
+    let get_declared_type = |name: &str| declared_types.get_item(name).ok()??.extract::<u8>().ok();
+    let change = edits
+        .build_change(&vertex, get_declared_type)
+        .map_err(EdgeFieldConflict::new_err)?;
+    if change.splices.is_empty() {
+        return Ok(None);
+    }
+    let new_value = apply_splices(py, header, vertex.body, &change.splices)?;
+    Ok(Some((new_value, PyBytes::new(py, &change.encode_to_vec()))))
+}
+
+fn parse_edge(body: &[u8]) -> PyResult<Outline<'_>> {
+    Outline::parse(body, |name| name == "out" || name == "in")
+        .ok_or_else(|| PyValueError::new_err("an edge is not a JSON object"))
+}
+
+fn parse_vertex(body: &[u8]) -> PyResult<Outline<'_>> {
+    Outline::parse(body, |name| {
+        name.starts_with("out_") || name.starts_with("in_")
+    })
+    .ok_or_else(|| PyValueError::new_err("a vertex is not a JSON object"))
+}
+
+fn read_end<'py>(py: Python<'py>, edge: &Outline<'_>, name: &str) -> Option<Bytes<'py>> {
+    let link = Link::parse(edge.get(name)?.text).filter(Link::is_storable)?;
+    Some(PyBytes::new(py, &link.pack()))
+}
+
+/// A link such as `in_reply_to` is an ordinary field, unless there is an edge class `reply_to`.
+fn is_edge_field(field: &Field<'_>, names_edge_class: &Bound<'_, PyAny>) -> PyResult<bool> {
+    if !field.holds_links() {
+        return Ok(false);
+    }
+    Ok(
+        field.type_code == Some(LINK_BAG)
+            || names_edge_class.call1((&*field.name,))?.is_truthy()?,
+    )
+}
+
+/// The order does not count, because clients do not keep the order of a set.
+fn has_same_links(field: &Field<'_>, stored: &Field<'_>) -> bool {
+    let sort_links = |field: &Field<'_>| {
+        let mut links: Vec<_> = field.links().collect();
+        links.sort_unstable();
+        links
+    };
+    field.text == stored.text
+        || (field.looks_like_links() && sort_links(field) == sort_links(stored))
+}
+
+fn build_body<'py>(body: &Bytes<'py>, editor: Editor<'_>) -> PyResult<Bytes<'py>> {
+    let splices = editor.finish();
+    if splices.is_empty() {
+        return Ok(body.clone());
+    }
+    apply_splices(body.py(), &[], body.as_bytes(), &splices)
+}
+
+fn extract_named_links<'py>(
+    pairs: &Bound<'py, PyAny>,
+) -> PyResult<Vec<(Bound<'py, PyString>, Link)>> {
+    let mut links = Vec::new();
+    for pair in pairs.try_iter()? {
+        let (name, packed): (Bound<'py, PyString>, Bytes<'py>) = pair?.extract()?;
+        links.push((name, unpack_link(&packed)?));
+    }
+    Ok(links)
+}
+
+fn unpack_link(packed: &Bytes<'_>) -> PyResult<Link> {
+    Link::unpack(packed.as_bytes())
+        .ok_or_else(|| PyValueError::new_err("a record id is not packed"))
+}
