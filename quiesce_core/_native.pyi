@@ -202,7 +202,7 @@ def merge_segments(
     page: int,
     segments: Iterable[bytes],
     changes: dict[int, Any],
-    load_value: Callable[[Any], bytes],
+    load_value: Callable[[Any, bytes], bytes],
     most: int,
     store_segment: Callable[[bytes], None],
 ) -> None: ...
@@ -210,6 +210,7 @@ def encode_change(
     header: tuple[int, int, int, int, str, str, int],
     records: dict[bytes, bytes | None],
     previous: dict[bytes, bytes | None],
+    link_changes: dict[bytes, bytes],
     labels: Mapping[int, tuple[str, bool]],
     get_counter: Callable[[int, int], tuple[int, int]],
     checksums: Mapping[bytes, bytes | None] | None,

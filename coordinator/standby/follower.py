@@ -19,7 +19,7 @@ from coordinator.repositories.waiting import describe_outage, wait_for_repositor
 from quiesce import reasons
 from quiesce.limits import CHILD_MEMORY_BYTES, MEBIBYTE
 from quiesce.records.changes import ChangePosition, check_known_fields
-from quiesce.v1.change_pb2 import ApplyChangesRequest, ArchiveCursor, WatchResponse
+from quiesce.v1.change_pb2 import ApplyChangesRequest, ArchiveCursor, Change, WatchResponse
 from quiesce_core.base.paths import resolve_shared_repository, strip_profile
 from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.daemon.child_protocol import Parent
@@ -36,6 +36,9 @@ Result = TypeVar("Result")
 _POLL_INTERVAL_S = 1.0
 # A request ends with the command that reaches this size. Reads on the standby wait while it is applied.
 _REQUEST_BYTES = MEBIBYTE // 2
+# A node stops applying a request after 8 MiB of stored records. If small link changes of a large vertex filled the
+# request, most of them would go through the Raft log many times before they are applied.
+_VERTEX_BYTES_PER_REQUEST_BYTE = 16
 PART_BYTES = 8 * MEBIBYTE
 _CALL_TIMEOUT_S = 60.0
 # The maximum time for a small request to a directory. Requests to a bucket have their own deadlines.
@@ -116,6 +119,12 @@ def read_next_file(archive: Archive, cursor: ArchiveCursor) -> ChangeFile | None
     return file
 
 
+def _weigh_change(change: Change) -> int:
+    """Return how many bytes of a request a change takes up, including a share of the vertices that it edits."""
+    vertex_bytes = sum(links.previous_size for columns in change.clusters for links in columns.link_changes)
+    return change.ByteSize() + vertex_bytes // _VERTEX_BYTES_PER_REQUEST_BYTE
+
+
 class FileRequests:
     """Divides a change file into requests. Raises DamagedObject."""
 
@@ -123,7 +132,7 @@ class FileRequests:
         header = file.header
         self._changes = list(archive.decode_with_secrets(file))
         self._positions = [ChangePosition.from_message(change.position) for change in self._changes]
-        self._offsets = list(accumulate((change.ByteSize() for change in self._changes), initial=0))
+        self._offsets = list(accumulate(map(_weigh_change, self._changes), initial=0))
         self._end = ArchiveCursor(
             position=header.span.until.to_message(),
             time_ms=header.span.until_ms,

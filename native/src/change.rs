@@ -36,6 +36,10 @@ const NEXT_POSITION: u32 = 8;
 const RECORDS: u32 = 9;
 const CHECKSUM: u32 = 10;
 const CLUSTER_HIDDEN: u32 = 11;
+const LINK_CHANGES: u32 = 12;
+
+/// The kind of a row that has a LinkChange instead of a body.
+const LINK_CHANGE_KIND: u64 = 256;
 
 /// Log index, number in the entry, time, database id, database, user and statement id.
 type Header = (u64, u64, u64, u64, PyBackedStr, PyBackedStr, u64);
@@ -57,6 +61,7 @@ struct TouchedRecord<'py> {
     position: u64,
     value: Option<Bound<'py, PyBytes>>,
     previous: Option<Bound<'py, PyBytes>>,
+    link_change: Option<Bound<'py, PyBytes>>,
 }
 
 /// One item of each column of a ClusterChange.
@@ -66,6 +71,7 @@ struct ChangedRecord<'data> {
     kind: u64,
     created: bool,
     body: &'data [u8],
+    link_change: &'data [u8],
 }
 
 impl TouchedRecord<'_> {
@@ -76,13 +82,20 @@ impl TouchedRecord<'_> {
         if value == previous {
             return None;
         }
-        Some(ChangedRecord {
+        let mut row = ChangedRecord {
             position: self.position,
             version: decode_big_endian(&value.or(previous)?[..4]),
             kind: value.map_or(0, |value| decode_big_endian(&value[4..HEADER_BYTES])),
             created: previous.is_none(),
             body: value.map_or(&[], |value| &value[HEADER_BYTES..]),
-        })
+            link_change: &[],
+        };
+        if let (Some(link_change), Some(_), Some(_)) = (&self.link_change, value, previous) {
+            row.kind = LINK_CHANGE_KIND;
+            row.body = &[];
+            row.link_change = link_change.as_bytes();
+        }
+        Some(row)
     }
 }
 
@@ -92,6 +105,7 @@ impl TouchedRecord<'_> {
 /// * `header`: the fields that do not follow from the records.
 /// * `records`: the new values by key. None: the record is deleted.
 /// * `previous`: the values that they replace. None or missing: the record is new.
+/// * `link_changes`: the encoded LinkChange of each vertex of which only links have changed.
 /// * `labels`: the class name of each record cluster, and whether it is hidden, by id.
 /// * `get_counter`: returns the next position and the number of records, given the ids of the
 ///   database and of a record cluster.
@@ -101,16 +115,19 @@ impl TouchedRecord<'_> {
 /// lacks its label or its checksum.
 #[pyfunction]
 pub fn encode_change<'py>(
-    py: Python<'py>,
     header: Header,
     records: &Bound<'py, PyDict>,
     previous: &Bound<'py, PyDict>,
+    link_changes: &Bound<'py, PyDict>,
     labels: &Bound<'py, PyAny>,
     get_counter: &Bound<'py, PyAny>,
     checksums: Option<&Bound<'py, PyAny>>,
 ) -> PyResult<Bound<'py, PyBytes>> {
-    let touched = sort_records(records, previous)?;
-    let values = touched.iter().filter_map(|record| record.value.as_ref());
+    let py = records.py();
+    let touched = sort_records(records, previous, link_changes)?;
+    let values = touched
+        .iter()
+        .filter_map(|record| record.link_change.as_ref().or(record.value.as_ref()));
     // An estimate, which usually avoids a second allocation.
     let capacity = 256 + values.fold(0, |sum, value| sum + value.as_bytes().len() + 16);
     let (mut out, mut part) = (Vec::with_capacity(capacity), Vec::with_capacity(capacity));
@@ -158,6 +175,7 @@ pub fn encode_change<'py>(
 fn sort_records<'py>(
     records: &Bound<'py, PyDict>,
     previous: &Bound<'py, PyDict>,
+    link_changes: &Bound<'py, PyDict>,
 ) -> PyResult<Vec<TouchedRecord<'py>>> {
     let mut touched = Vec::with_capacity(records.len());
     for (key, value) in records.iter() {
@@ -170,6 +188,10 @@ fn sort_records<'py>(
             position: decode_big_endian(&key_bytes[6..]),
             value: check_value(value)?,
             previous: previous.get_item(&key)?.map_or(Ok(None), check_value)?,
+            link_change: link_changes
+                .get_item(&key)?
+                .map(Bound::cast_into)
+                .transpose()?,
         });
     }
     touched.sort_unstable_by_key(|record| (record.cluster, record.position));
@@ -207,6 +229,11 @@ fn write_cluster_change(records: &[TouchedRecord], state: ClusterState, out: &mu
         write_bytes(CHECKSUM, checksum.as_bytes(), out);
     }
     write_number(CLUSTER_HIDDEN, state.is_hidden.into(), out);
+    if changed.iter().any(|record| record.kind == LINK_CHANGE_KIND) {
+        for record in &changed {
+            write_item(LINK_CHANGES, record.link_change, out);
+        }
+    }
 }
 
 /// Appends a packed field, unless it is empty.

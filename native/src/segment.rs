@@ -57,7 +57,8 @@ pub fn next_segment<'py>(
 /// Args:
 /// * `segments`: an iterable with the segments of the page before the changes.
 /// * `changes`: the stored values by position. Empty bytes: the record is deleted.
-/// * `load_value`: returns the bytes for any other object in `changes`.
+/// * `load_value`: returns the bytes for any other object in `changes`. Its second argument is the
+///   stored value before the changes, which is empty if the record did not exist.
 /// * `most`: as in `next_segment`.
 /// * `store_segment`: is called with each new segment, because a page can have gigabytes.
 ///
@@ -87,15 +88,15 @@ pub fn merge_segments<'py>(
         let segment = segment?.cast_into::<PyBytes>()?;
         visit_records(page, segment.as_bytes(), |position, parts| {
             while let Some((changed, value)) = changes.next_if(|change| change.0 <= position) {
-                writer.push_change(changed, value)?;
                 if changed == position {
-                    return Ok(());
+                    return writer.push_change(changed, value, &parts);
                 }
+                writer.push_change(changed, value, &[])?;
             }
             writer.push(position, parts)
         })?;
     }
-    changes.try_for_each(|(position, value)| writer.push_change(position, value))?;
+    changes.try_for_each(|(position, value)| writer.push_change(position, value, &[]))?;
     writer.finish_segment()
 }
 
@@ -108,10 +109,20 @@ struct PageWriter<'call, 'py> {
 }
 
 impl<'py> PageWriter<'_, 'py> {
-    fn push_change(&mut self, position: u64, value: Bound<'py, PyAny>) -> PyResult<()> {
+    fn push_change(
+        &mut self,
+        position: u64,
+        value: Bound<'py, PyAny>,
+        old_parts: &[&[u8]],
+    ) -> PyResult<()> {
         let value = match value.cast_into::<PyBytes>() {
             Ok(value) => value,
-            Err(error) => self.load_value.call1((error.into_inner(),))?.cast_into()?,
+            Err(error) => {
+                let old_value = PyBytes::new(self.load_value.py(), &old_parts.concat());
+                self.load_value
+                    .call1((error.into_inner(), old_value))?
+                    .cast_into()?
+            }
         };
         match value.as_bytes() {
             [] => Ok(()),

@@ -6,7 +6,7 @@ All replicas must store the same bytes, so other results or texts need a new clu
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from decimal import Decimal
 from functools import lru_cache
 from itertools import islice
@@ -17,8 +17,9 @@ import msgspec
 from nodes.state.working import WriteSet
 from nodes.store import keys
 from quiesce.limits import HISTORY_COMPARED_VALUES, HISTORY_NAMES
+from quiesce.records.shapes import PLAIN, Shape, parse_field_types, parse_shape
 from quiesce.unicode import to_lower_case
-from quiesce.v1.change_pb2 import Change, UpdatedFields
+from quiesce.v1.change_pb2 import Change, LinkChange, UpdatedFields
 from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.write_budget import WriteBudget
@@ -26,6 +27,11 @@ from quiesce_core.schema.write_budget import WriteBudget
 _FIELD_CHARACTERS, _EDIT_CHARACTERS = 60, 200
 # So many bytes of a long text take as much time as one value.
 _BYTES_PER_VALUE = 256
+# The type codes of sets and bags, and of numbers that may have a fraction.
+_UNORDERED_CODES = frozenset("eng")
+_FRACTIONAL_CODES = frozenset("fdc")
+_FIELD_TYPES = "@fieldTypes"
+_IGNORED_KEYS = (_FIELD_TYPES, "@type", "@version")
 _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_value = msgspec.json.Decoder(float_hook=Decimal).decode
 
@@ -39,6 +45,11 @@ def encode_updated_fields(schema: CompiledSchema, write_set: WriteSet, budget: W
             continue
         class_name, is_hidden = schema.cluster_labels[keys.RECORD.unpack(key)[1]]
         if is_hidden or class_name in incomplete_classes:
+            continue
+        if (link_change := write_set.link_changes.get(key)) is not None:
+            names = names_by_class.setdefault(class_name, set())
+            if not all(_add_name(names, links.name) for links in LinkChange.FromString(link_change).fields):
+                incomplete_classes.add(class_name)
             continue
         (_, old_kind, old_body), (_, new_kind, new_body) = keys.split_record(old), keys.split_record(new)
         if old_kind == new_kind == RECORD_KIND_DOCUMENT and old_body != new_body:
@@ -63,28 +74,77 @@ def _encode_class(class_name: str, names: frozenset[str], is_incomplete: bool) -
 
 def _count_values(json: bytes) -> int:
     """Estimate the work of decoding. Characters in strings count as well, because that is much faster."""
-    return len(json) - len(json.translate(None, b",[{")) + len(json) // _BYTES_PER_VALUE
+    return len(json) - len(json.translate(None, b",;[{")) + len(json) // _BYTES_PER_VALUE
+
+
+def _add_name(names: set[str], name: str) -> bool:
+    """Add the name of a changed field. Return False if there are too many."""
+    name = name[:_FIELD_CHARACTERS]
+    if len(names) < HISTORY_NAMES:
+        names.add(name)
+    return name in names
 
 
 def _add_differing_fields(names: set[str], old_body: bytes, new_body: bytes) -> bool:
     """Add the fields that differ. Return False if there are too many, or if a body cannot be decoded."""
     try:
-        old, new = _decode_fields(old_body), _decode_fields(new_body)
-        for name in old | new:
-            is_candidate = old.get(name) != new.get(name) and name not in names and not name.startswith("@")
-            if is_candidate and (name not in old or name not in new or _has_other_value(old[name], new[name])):
-                if len(names) == HISTORY_NAMES:
-                    return False
-                names.add(name[:_FIELD_CHARACTERS])
+        return all(_add_name(names, name) for name in _find_differing_fields(old_body, new_body, names))
     except (msgspec.MsgspecError, ValueError, ArithmeticError, RecursionError):
         return False
-    return True
 
 
-def _has_other_value(old: msgspec.Raw, new: msgspec.Raw) -> bool:
-    """SQL writes a whole record again, and may turn `1.0E3` into `1000.0`. So other bytes alone prove nothing."""
-    old_value, new_value = _decode_value(old), _decode_value(new)
-    return old_value != new_value or type(old_value) is not type(new_value)
+def _find_differing_fields(old_body: bytes, new_body: bytes, known_names: set[str]) -> Iterator[str]:
+    """Yield the fields with different values, except for `known_names`.
+
+    Different bytes alone prove nothing. A client encodes the whole record again, and may turn `1.0E3` into `1000.0`, or
+    list the items of a set in another order.
+    """
+    old = _decode_fields(old_body)
+    new = _decode_fields(new_body)
+    shapes = None
+    for name in old | new:
+        if old.get(name) == new.get(name) or name in known_names or name.startswith("@"):
+            continue
+        if name not in old or name not in new:
+            yield name
+            continue
+        old_value = _decode_value(old[name])
+        new_value = _decode_value(new[name])
+        if not isinstance(old_value, list | dict) and old_value != new_value:
+            yield name
+            continue
+        if shapes is None:
+            shapes = [_read_shapes(_decode_value(side.get(_FIELD_TYPES, b"null")), side) for side in (old, new)]
+        old_shape, new_shape = (side.get(name, PLAIN) for side in shapes)
+        if _normalize_value(old_value, old_shape) != _normalize_value(new_value, new_shape):
+            yield name
+
+
+def _read_shapes(field_types: object, fields: Mapping[str, object]) -> dict[str, Shape]:
+    if not isinstance(field_types, str):
+        return {}
+    codes, shapes = parse_field_types(field_types, fields)
+    parsed = {name: parse_shape(text) or PLAIN for name, text in shapes.items()}
+    for name, code in codes.items():
+        shape = parsed.get(name, PLAIN)
+        parsed[name] = Shape(shape.code or code, shape.common, shape.items, shape.keys)
+    return parsed
+
+
+def _normalize_value(value: Any, shape: Shape) -> tuple[str, Any]:
+    """Return a form that is equal for all spellings of a value. It begins with the type, so that it can be sorted."""
+    if type(value) is list:
+        items = [_normalize_value(item, shape.get_item_shape(index)) for index, item in enumerate(value)]
+        return "list", sorted(items) if shape.code in _UNORDERED_CODES else items
+    if type(value) is dict:
+        shapes = _read_shapes(value.get(_FIELD_TYPES), value)
+        return "dict", [
+            (key, _normalize_value(value[key], shapes.get(key) or shape.get_value_shape(key)))
+            for key in sorted(value.keys() - _IGNORED_KEYS)
+        ]
+    if type(value) is int and shape.code in _FRACTIONAL_CODES:
+        value = Decimal(value)
+    return type(value).__name__, value
 
 
 def moves_records_between_classes(old: CompiledSchema, new: CompiledSchema) -> bool:

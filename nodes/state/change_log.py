@@ -161,6 +161,7 @@ def record_write(
         (log_index, number, state.time_ms, schema.id, schema.name, command.user, statement_id),
         write_set.records,
         write_set.previous,
+        write_set.link_changes,
         schema.cluster_labels,
         write_set.get_counter,
         # `WriteSet.finish` has updated the checksum of each record cluster that the write touches.

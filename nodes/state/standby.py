@@ -21,7 +21,13 @@ from nodes.store.index_entries import plan_index_changes
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, QuiesceError
 from quiesce.indexing import build_index_entries, is_updated_by_writes, plan_index
-from quiesce.records.changes import ChangePosition, check_known_fields
+from quiesce.records.changes import (
+    LINK_CHANGE_KIND,
+    ChangePosition,
+    apply_link_change,
+    check_known_fields,
+    get_link_change,
+)
 from quiesce.v1.change_pb2 import (
     CLUSTER_ROLE_STANDBY,
     AccountChange,
@@ -181,7 +187,10 @@ def _apply_records(working: WorkingState, change: Change, log_index: int) -> int
     """Apply and verify the records and key owners of a change. Return the bytes of old records and of index keys."""
     schema, write_set, indexes = _get_schema(working, change), WriteSet(working.pending), IndexChanges()
     for columns in change.clusters:
-        records = _write_records(write_set, schema.id, columns, log_index)
+        try:
+            records = _write_records(write_set, schema.id, columns, log_index)
+        except ValueError as error:
+            raise _build_mismatch_error(change, f"in record cluster {columns.cluster}, {error}") from None
         if (plan := schema.get_cluster_plan(columns.cluster)) is not None and plan.indexes:
             _update_index_entries(indexes, plan, records, write_set.previous)
     indexes.apply_to(write_set)
@@ -205,16 +214,23 @@ def _write_records(write_set: WriteSet, database_id: int, columns: ClusterChange
     cluster, positions, versions, kinds = columns.cluster, columns.positions[:], columns.versions[:], columns.kinds[:]
     next_position, count = write_set.get_counter(database_id, cluster)
     records: Changes = {}
-    if len(set(kinds)) == 1 and kinds[0] and min(positions) >= next_position:
+    if len(set(kinds)) == 1 and kinds[0] not in (0, LINK_CHANGE_KIND) and min(positions) >= next_position:
         # No record has had these positions, so nothing is read, and no Python code runs for each record.
         prefix = keys.CLUSTER.pack(database_id, cluster)
         records.update(stored_records(prefix, kinds[0], positions, versions, columns.bodies[:]))
         count += len(records)
     else:
-        for position, version, kind, body in zip(positions, versions, kinds, columns.bodies, strict=True):
+        rows = zip(positions, versions, kinds, columns.bodies, strict=True)
+        for row, (position, version, kind, body) in enumerate(rows):
             key = keys.RECORD.pack(database_id, cluster, position)
-            count += bool(kind) - (write_set.get_record(key) is not None)
-            records[key] = keys.RECORD_HEADER.pack(version, kind) + body if kind else None
+            previous = write_set.get_record(key)
+            count += bool(kind) - (previous is not None)
+            if kind == LINK_CHANGE_KIND:
+                vertex = bytearray(keys.split_record(previous)[2] if previous else b"")
+                apply_link_change(vertex, get_link_change(columns, row))
+                records[key] = keys.RECORD_HEADER.pack(version, RECORD_KIND_DOCUMENT) + vertex
+            else:
+                records[key] = keys.RECORD_HEADER.pack(version, kind) + body if kind else None
     write_set.records.update(records)
     write_set.counters[database_id, cluster] = (columns.next_position, count)
     for page in {position >> keys.PAGE_SHIFT for position in positions}:

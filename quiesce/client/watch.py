@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 from collections.abc import AsyncGenerator, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Literal
 
 from quiesce.client.calls import CallDispatcher, is_outcome_ambiguous
 from quiesce.client.connections import build_selector
-from quiesce.errors import QuiesceError
+from quiesce.errors import InvalidRequest, QuiesceError
 from quiesce.records import RID, RawRecord, Record, RecordKind, arguments
-from quiesce.records.changes import ChangePosition, WatchToken, describe_schema_change
+from quiesce.records.changes import (
+    LINK_CHANGE_KIND,
+    ChangePosition,
+    WatchToken,
+    apply_link_change,
+    describe_schema_change,
+)
 from quiesce.records.encoding import EPOCH, MILLISECOND
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency
-from quiesce.v1.change_pb2 import Change, DefinitionChange, WatchRequest, WatchResponse
+from quiesce.v1.change_pb2 import Change, DefinitionChange, LinkChange, WatchRequest, WatchResponse
 
 # A watch fails if so many streams in a row end after their first answer.
 _MAX_FRUITLESS_STREAMS = 10
@@ -27,10 +34,14 @@ class WatchedRecord:
     """What a transaction has done to one record. Old values are not known: `quiesce history --record` has them.
 
     Attributes:
-        action: "create", "update" or "delete".
+        action: "create", "update", "delete", or "link" for a vertex that has only gained or lost edges.
         rid: the id of the record.
         class_name: its class, or an empty string if its record cluster belongs to no class.
-        record: the record after the transaction, or None if it was deleted.
+        record: the record after the transaction, or None for "delete" and "link". A vertex may have megabytes of
+            links, so a "link" event contains only the difference. `apply_to` computes the new vertex.
+        version: the version after the transaction. For "delete", the last version of the record.
+        added_links: for "link", the ids that were appended to each edge field, such as `{"out_Knows": ["#12:0"]}`.
+        removed_links: for "link", the ids that were removed from each edge field, before any were appended.
 
     Example:
         >>> token = next(shop.watch(progress=True)).token
@@ -40,10 +51,50 @@ class WatchedRecord:
         ('delete', None)
     """
 
-    action: Literal["create", "update", "delete"]
+    action: Literal["create", "update", "delete", "link"]
     rid: RID
     class_name: str
     record: Record | None
+    version: int
+    added_links: dict[str, list[RID]] = field(default_factory=dict)
+    removed_links: dict[str, list[RID]] = field(default_factory=dict)
+    # The encoded LinkChange, in base64 so that libraries can convert an event to JSON.
+    _link_change: str = field(default="", repr=False)
+
+    def apply_to(self, previous: Record | None) -> Record | None:
+        """Compute the record after the transaction, whatever the action is.
+
+        Args:
+            previous: the record before the transaction, or None if there was none. Only "link" uses it, and needs the
+                stored body: it must come from `scan`, `get`, an earlier event or `Record.from_body`, not from SQL.
+
+        Returns:
+            The new record, or None if it was deleted. `previous` is not modified.
+
+        Raises:
+            InvalidRequest: `previous` is not the version of the vertex that the transaction has changed.
+
+        Example:
+            >>> token = next(shop.watch(progress=True)).token
+            >>> result = shop.command("UPDATE Person SET born = 1816 WHERE name = 'Ada'")
+            >>> [changed] = next(shop.watch(after=token)).records
+            >>> changed.apply_to(ada)["born"]
+            1816
+        """
+        if self.action != "link":
+            return self.record
+        body = bytearray()
+        if isinstance(previous, Record) and previous.rid == self.rid and previous.version < self.version:
+            # `Record.body` may encode the fields again, and then the offsets in the change would be wrong.
+            body += previous._body or b""  # noqa: SLF001
+        try:
+            apply_link_change(body, LinkChange.FromString(base64.b64decode(self._link_change)))
+        except ValueError:
+            raise InvalidRequest(
+                detail=f"`previous` is not the stored record {self.rid} just before version {self.version}. "
+                "Scan again, watch from the token of that scan, and apply each event once"
+            ) from None
+        return Record.from_body(self.rid, self.version, RecordKind.DOCUMENT, bytes(body))
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,15 +137,23 @@ class WatchEvent:
 class RawWatchedRecord:
     """A WatchedRecord whose body is not decoded."""
 
-    action: Literal["create", "update", "delete"]
+    action: Literal["create", "update", "delete", "link"]
     rid: RID
     class_name: str
     record: RawRecord | None
+    version: int
+    link_change: LinkChange | None = None
 
     def decode(self) -> WatchedRecord:
         """Return the form for applications."""
         record = None if self.record is None else self.record.decode()
-        return WatchedRecord(self.action, self.rid, self.class_name, record)
+        if self.link_change is None:
+            return WatchedRecord(self.action, self.rid, self.class_name, record, self.version)
+        fields = self.link_change.fields
+        added = {links.name: list(map(RID, links.added)) for links in fields if links.added}
+        removed = {links.name: list(map(RID, links.removed)) for links in fields if links.removed}
+        encoded = base64.b64encode(self.link_change.SerializeToString()).decode()
+        return WatchedRecord(self.action, self.rid, self.class_name, None, self.version, added, removed, encoded)
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,10 +270,12 @@ async def stream_raw_events(calls: CallDispatcher, request: WatchRequest) -> Asy
 def _iterate_records(change: Change) -> Iterator[RawWatchedRecord]:
     for columns in change.clusters:
         rows = zip(columns.positions, columns.versions, columns.kinds, columns.created, columns.bodies, strict=True)
-        for position, version, kind, is_created, body in rows:
+        for row, (position, version, kind, is_created, body) in enumerate(rows):
             rid = RID(columns.cluster, position)
-            if kind:
+            if kind == LINK_CHANGE_KIND:
+                yield RawWatchedRecord("link", rid, columns.class_name, None, version, columns.link_changes[row])
+            elif kind:
                 record = RawRecord(rid, version, RecordKind(kind), body)
-                yield RawWatchedRecord("create" if is_created else "update", rid, columns.class_name, record)
+                yield RawWatchedRecord("create" if is_created else "update", rid, columns.class_name, record, version)
             else:
-                yield RawWatchedRecord("delete", rid, columns.class_name, None)
+                yield RawWatchedRecord("delete", rid, columns.class_name, None, version)

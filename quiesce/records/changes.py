@@ -177,6 +177,13 @@ def describe_schema_change(schema: change_pb2.DefinitionChange) -> str:
     return "; ".join(schema.edits or drops) or "alter schema"
 
 
+def get_link_change(columns: change_pb2.ClusterChange, row: int) -> change_pb2.LinkChange:
+    """Return the link change of a row whose kind is LINK_CHANGE_KIND. Raises ValueError if it is missing."""
+    if row >= len(columns.link_changes):
+        raise ValueError(f"the link change of #{columns.cluster}:{columns.positions[row]} is missing")
+    return columns.link_changes[row]
+
+
 def apply_link_change(body: bytearray, change: change_pb2.LinkChange) -> None:
     """Turn the previous body of a vertex into its new body.
 

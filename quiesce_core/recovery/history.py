@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice, product
 from typing import NamedTuple
 
@@ -20,7 +20,8 @@ from quiesce.records.changes import format_statement_ids
 from quiesce.text import format_time
 from quiesce.v1.change_pb2 import Change, ClusterChange
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, RecordVersion, StatementSummary
-from quiesce_core.recovery.fields import add_field_changes, compare_fields
+from quiesce_core.recovery.fields import FieldDifference, add_field_changes, compare_fields
+from quiesce_core.recovery.versions import RecordReplay, is_link_change
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
 from quiesce_core.repository.archive.chain import ArchiveChain, ChangeRange, Generation, open_chain
 from quiesce_core.repository.archive.history import (
@@ -275,7 +276,8 @@ def _iterate_versions(
             continue
         record = _read_snapshot_record(archive.repository, snapshot, database_id, rid)
         changes = read_record_changes(ranges, database_id, [rid.parts])
-        yield from reversed(deque(filter(is_selected, _follow_record(rid, record, changes)), maxlen=limit))
+        versions = _follow_record(rid, record, changes, snapshot.snapshot_id)
+        yield from reversed(deque(filter(is_selected, versions), maxlen=limit))
         if snapshot.log_position.time_ms < request.since_ms:
             return
         if record is not None and not is_continuation and not request.user:
@@ -291,33 +293,64 @@ def _read_snapshot_record(repository: Repository, snapshot: Manifest, database_i
     return None
 
 
-def _follow_record(rid: RID, record: RawRecord | None, changes: Iterator[Change]) -> Iterator[RecordVersion]:
+def _follow_record(
+    rid: RID, record: RawRecord | None, changes: Iterator[Change], snapshot_id: str
+) -> Iterator[RecordVersion]:
     """Yield the versions after `record`. A record that an import or a recovery fills appears with its publication."""
-    hidden: RawRecord | None = None
+    replay = RecordReplay(record, snapshot_id)
+    is_hidden = False
     for change in changes:
-        previous, schema = record, change.schema
-        if schema.dropped or rid.cluster in schema.dropped_clusters:
-            record = hidden = None
-        if hidden is not None and (schema.published or rid.cluster in schema.published_clusters):
-            record, hidden = hidden, None
-        for cluster in change.clusters:
-            if cluster.cluster == rid.cluster and rid.position in cluster.positions:
-                version = read_version(cluster, list(cluster.positions).index(rid.position))
-                record, hidden = (record, version) if change.hidden or cluster.hidden else (version, None)
-        if record is not previous:
+        message = RecordVersion(
+            position=change.position, time_ms=change.time_ms, statement_id=change.statement_id, user=change.user
+        )
+        columns, row = _find_row(change, rid)
+        if columns is not None and (change.hidden or columns.hidden):
+            replay.apply_row(columns, row)
+            is_hidden = True
+            continue
+        if columns is not None and _relinks_large_vertex(columns, row):
+            replay.apply_row(columns, row)
+            yield _describe_link_change(message, columns, row)
+            continue
+        previous = None if is_hidden else replay.build_record()
+        if columns is not None:
+            replay.apply_row(columns, row)
+        elif change.schema.dropped or rid.cluster in change.schema.dropped_clusters:
+            replay.reset(None)
+        elif not (change.schema.published or rid.cluster in change.schema.published_clusters):
+            continue
+        is_hidden = False
+        if (record := replay.build_record()) is not previous:
             event = RecordVersion.EVENT_CREATED if previous is None else RecordVersion.EVENT_UPDATED
-            message = RecordVersion(
-                position=change.position, time_ms=change.time_ms, statement_id=change.statement_id, user=change.user
-            )
             yield _describe_version(message, RecordVersion.EVENT_DELETED if record is None else event, previous, record)
 
 
-def read_version(cluster: ClusterChange, index: int) -> RawRecord | None:
-    """Return the state of one record of a change. None: it is deleted."""
-    if not (kind := cluster.kinds[index]):
-        return None
-    rid = RID(cluster.cluster, cluster.positions[index])
-    return RawRecord(rid, cluster.versions[index], RecordKind(kind), cluster.bodies[index])
+def _find_row(change: Change, rid: RID) -> tuple[ClusterChange | None, int]:
+    """Return the columns that contain a record, or None, and its row in them."""
+    for columns in change.clusters:
+        if columns.cluster == rid.cluster and rid.position in columns.positions:
+            return columns, list(columns.positions).index(rid.position)
+    return None, 0
+
+
+def _relinks_large_vertex(columns: ClusterChange, row: int) -> bool:
+    return is_link_change(columns, row) and columns.link_changes[row].previous_size > _MAX_BODY_BYTES
+
+
+def _describe_link_change(message: RecordVersion, columns: ClusterChange, row: int) -> RecordVersion:
+    """Show only the removed and added links, because comparing a large vertex for each edge takes quadratic time."""
+
+    def format_links(links: Iterable[str]) -> bytes:
+        return ("[…" + "".join(f',"{link}"' for link in links) + "]").encode()
+
+    message.event = RecordVersion.EVENT_UPDATED
+    message.version = columns.versions[row]
+    differences = [
+        FieldDifference(field.name, format_links(field.removed), format_links(field.added))
+        for field in columns.link_changes[row].fields
+    ]
+    add_field_changes(message, differences)
+    return message
 
 
 def _describe_version(

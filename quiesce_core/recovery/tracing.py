@@ -8,14 +8,17 @@ undo can run again. Nothing here does any I/O. See docs/decisions/0126.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from quiesce.records import RID, RawRecord
+from quiesce.v1.change_pb2 import ClusterChange, FieldLinks
 from quiesce_core.recovery.fields import StoredField, compare_fields, read_fields, replace_fields
 from quiesce_core.recovery.planning import LinkTask, RecordTask, Reversal
 from quiesce_core.recovery.undo_ids import is_recovery, is_undo
-from quiesce_core.recovery.vertices import GraphSchema, MutableVertex
+from quiesce_core.recovery.versions import RecordReplay, is_link_change
+from quiesce_core.recovery.vertices import GraphSchema, MutableVertex, is_record_id
 
 # A trace keeps the first and the last changes of a field. The undo of a forgotten change counts as a later write.
 _MAX_CHANGES = 64
@@ -40,6 +43,16 @@ class VersionAuthor(NamedTuple):
     def restores_old_state(self) -> bool:
         """Whether the statement is an undo or a recovery."""
         return is_undo(self.statement_id) or is_recovery(self.statement_id)
+
+
+class ArchivedWrite(NamedTuple):
+    """One row of an archived change."""
+
+    columns: ClusterChange
+    row: int
+    author: VersionAuthor
+    # The last statement that dropped the record cluster before this write, if any.
+    dropped_by: VersionAuthor | None
 
 
 class _PendingRevert(NamedTuple):
@@ -151,6 +164,60 @@ class RecordTrace:
     fields: dict[str, _FieldTrace] = field(default_factory=dict)
     links: dict[BagLink, _LinkTrace] = field(default_factory=dict)
 
+    def add_writes(self, writes: Iterable[ArchivedWrite], graph: GraphSchema, snapshot_id: str) -> None:
+        """Add the next writes of the record. A series of link changes decodes the vertex only once.
+
+        Raises:
+            ChangesDoNotFit: a link change does not fit the previous version.
+        """
+        replay = RecordReplay(self.current, snapshot_id)
+        bags = None
+        for columns, row, author, dropped_by in writes:
+            if is_link_change(columns, row):
+                if self.first is None and not author.is_selected:
+                    # The old state of a record is not loaded if the first selected write creates it again.
+                    if self.current is not None:
+                        replay.apply_row(columns, row)
+                    continue
+                if bags is None:
+                    bags = self._read_plain_bags(graph)
+                fields = columns.link_changes[row].fields
+                if bags and all(links.name in bags for links in fields):
+                    replay.apply_row(columns, row)
+                    for links in fields:
+                        self._trace_bag(bags[links.name], links, author)
+                    continue
+            self._catch_up(replay)
+            if columns.created[row] and self.current is not None and dropped_by is not None:
+                # A drop does not list its records, so only their recovery shows that they were gone.
+                self.add_version(None, dropped_by, graph)
+            replay.apply_row(columns, row)
+            self.add_version(replay.build_record(), author, graph)
+            bags = None
+        self._catch_up(replay)
+
+    def _read_plain_bags(self, graph: GraphSchema) -> dict[str, Counter[RID]]:
+        """Return the bags in which a link change affects only `links`. Other changes need a comparison of versions."""
+        if self.first is None or self.current is None or not graph.is_vertex(self.current):
+            return {}
+        vertex = MutableVertex(self.current, graph)
+        return {name: bag for name, bag in vertex.bags.items() if vertex.bag_types[name] is not RID}
+
+    def _trace_bag(self, bag: Counter[RID], change: FieldLinks, author: VersionAuthor) -> None:
+        self._note_writer(author)
+        differences = Counter(map(RID, change.added))
+        differences.subtract(map(RID, change.removed))
+        for target, added in differences.items():
+            if added and is_record_id(target):
+                self._trace_link((change.name, target), bag[target], added, author)
+                bag[target] += added
+
+    def _catch_up(self, replay: RecordReplay) -> None:
+        """Store the result of the link changes that were traced without building their versions."""
+        self.current = replay.build_record()
+        if self.first is not None and self.current is not None:
+            self.latest = self.current
+
     def add_version(self, version: RawRecord | None, author: VersionAuthor, graph: GraphSchema) -> None:
         """Add a version. None: the record was deleted."""
         previous, self.current = self.current, version
@@ -159,8 +226,7 @@ class RecordTrace:
                 return
             self.first = self.latest = version if previous is None else previous
             self.is_created = previous is None
-        if not (author.is_selected or author.is_earlier_undo):
-            self.last_writer = author.statement_id
+        self._note_writer(author)
         if previous is None or version is None:
             self._trace_existence(previous, version, author)
         if version is not None and self.latest is not None:
@@ -171,9 +237,15 @@ class RecordTrace:
         if author.is_selected or self.links:
             old_links, new_links = count_links(previous, graph), count_links(version, graph)
             for link in {link for link, _ in old_links.items() ^ new_links.items()}:
-                if author.is_selected or link in self.links:
-                    trace = self.links.setdefault(link, _LinkTrace(old_links[link]))
-                    trace.add_change(new_links[link] - old_links[link], author)
+                self._trace_link(link, old_links[link], new_links[link] - old_links[link], author)
+
+    def _note_writer(self, author: VersionAuthor) -> None:
+        if not (author.is_selected or author.is_earlier_undo):
+            self.last_writer = author.statement_id
+
+    def _trace_link(self, link: BagLink, old_count: int, added: int, author: VersionAuthor) -> None:
+        if author.is_selected or link in self.links:
+            self.links.setdefault(link, _LinkTrace(old_count)).add_change(added, author)
 
     def _has_creation_to_undo(self) -> bool:
         return self.existence.pending is not None and self.existence.pending.original is None

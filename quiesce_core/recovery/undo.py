@@ -30,11 +30,10 @@ from quiesce.v1.recovery_pb2 import (
     RecoveryReport,
 )
 from quiesce_core.recovery.attempt import RecoveryAttempt
-from quiesce_core.recovery.history import read_version
 from quiesce_core.recovery.part import PartRecovery
 from quiesce_core.recovery.planning import PlanNote, PlanRules, RecordTask, Stage
 from quiesce_core.recovery.selection import iterate_in_thread
-from quiesce_core.recovery.tracing import RecordTrace, VersionAuthor, count_links
+from quiesce_core.recovery.tracing import ArchivedWrite, RecordTrace, VersionAuthor, count_links
 from quiesce_core.recovery.undo_ids import derive_undo_id
 from quiesce_core.recovery.undo_selection import is_of_user
 from quiesce_core.recovery.vertices import GraphSchema
@@ -46,6 +45,9 @@ from quiesce_core.repository.archive.history import read_record_changes, scan_ch
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
+
+# A trace is loaded, decoded and stored once for this many changes, because a popular vertex may be in all of them.
+_TRACED_CHANGES = 5_000
 
 
 async def undo_statement(
@@ -200,16 +202,20 @@ class _StatementTracer:
         has_selected: bool,
     ) -> None:
         changes = read_record_changes(ranges, self._database_id, [rid.parts for rid in ids])
-        async for batch in iterate_in_thread(batch_items(changes, Change.ByteSize)):
+        async for batch in iterate_in_thread(batch_items(changes, Change.ByteSize, max_count=_TRACED_CHANGES)):
+            writes: dict[RID, list[ArchivedWrite]] = {}
             for change in batch:
                 self._report_reading()
                 author = self._identify_author(change, is_selected=has_selected and self._is_selected(change))
-                sheet.store_traces(list(self._add_versions(change, author, ids, sheet, graph)))
+                self._collect_writes(change, author, ids, writes)
                 if change.schema.HasField("definition"):
+                    self._trace_writes(writes, sheet, graph)
+                    writes.clear()
                     # An edge class may have come and gone since. Its bags must not be reverted like plain fields.
                     graph.add_schema(CompiledSchema(change.schema.definition))
                 if change.schema.dropped_clusters:
                     self.drops.update(dict.fromkeys(change.schema.dropped_clusters, _explain_drop(change)))
+            self._trace_writes(writes, sheet, graph)
 
     def _identify_author(self, change: Change, *, is_selected: bool) -> VersionAuthor:
         """Return who has made a change. Only the first change of an undo lists its statements, so keep the order."""
@@ -225,19 +231,22 @@ class _StatementTracer:
             self._related_ids.add(change.statement_id)
         return author
 
-    def _add_versions(
-        self, change: Change, author: VersionAuthor, ids: dict[RID, bool], sheet: Worksheet, graph: GraphSchema
-    ) -> Iterator[tuple[RID, RecordTrace]]:
+    def _collect_writes(
+        self, change: Change, author: VersionAuthor, ids: dict[RID, bool], writes: dict[RID, list[ArchivedWrite]]
+    ) -> None:
         self._drop_authors.update(dict.fromkeys(change.schema.dropped_clusters, author._replace(is_selected=False)))
-        for cluster in change.clusters:
-            for index, position in enumerate(cluster.positions):
-                if (rid := RID(cluster.cluster, position)) in ids:
-                    trace = sheet.find_trace(rid) or RecordTrace(None)
-                    if cluster.created[index] and trace.current is not None and rid.cluster in self._drop_authors:
-                        # A drop does not list its records, so only their recovery shows that they were gone.
-                        trace.add_version(None, self._drop_authors[rid.cluster], graph)
-                    trace.add_version(read_version(cluster, index), author, graph)
-                    yield rid, trace
+        for columns in change.clusters:
+            dropped_by = self._drop_authors.get(columns.cluster)
+            for row, position in enumerate(columns.positions):
+                if (rid := RID(columns.cluster, position)) in ids:
+                    writes.setdefault(rid, []).append(ArchivedWrite(columns, row, author, dropped_by))
+
+    def _trace_writes(self, writes: dict[RID, list[ArchivedWrite]], sheet: Worksheet, graph: GraphSchema) -> None:
+        for rid, record_writes in writes.items():
+            self._report_reading()
+            trace = sheet.find_trace(rid) or RecordTrace(None)
+            trace.add_writes(record_writes, graph, self._point.snapshot.snapshot_id)
+            sheet.store_traces([(rid, trace)])
 
     def find_other_writes(self, own_ids: dict[RID, bool]) -> list[PlanNote]:
         """Return a note for the first other records that were written after the first statement had begun."""

@@ -143,10 +143,10 @@ class Worksheet:
     def add_later_writes(self, writes: Iterable[RawWatchedRecord]) -> None:
         """Add writes, in the order of the log."""
         for write in writes:
-            old_version = write.record.version - 1 if write.record is not None and write.action == "update" else None
+            old_version = write.version - 1 if write.action in ("update", "link") else None
             self._execute(
                 "INSERT INTO later_writes VALUES (?1, ?2, ?3) ON CONFLICT (id) DO UPDATE SET is_deleted = ?3",
-                (_pack_id(write.rid), old_version, write.record is None),
+                (_pack_id(write.rid), old_version, write.action == "delete"),
             )
 
     def find_later_writes(self, rid: RID) -> LaterWrites:

@@ -360,6 +360,7 @@ def _summarize_files(archive: Archive, headers: Sequence[ChangeFileHeader]) -> l
             for change in archive.decode_changes(file):
                 for cluster in change.clusters:
                     cluster.ClearField("bodies")
+                    cluster.ClearField("link_changes")
                 change.ClearField("key_owners")
                 if change.HasField("schema"):
                     change.schema.ClearField("definition")

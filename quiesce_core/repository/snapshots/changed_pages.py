@@ -1,7 +1,8 @@
 """Keeps the last change of each record, by page, in bounded memory. `merge_page` lays them over a page of a snapshot.
 
 Changes arrive in the order of the log, but readers need the order of record ids. So they are collected by page, and
-moved to a temporary file when the memory is full.
+moved to a temporary file when the memory is full. A link change needs the previous body of its vertex, which may be in
+the snapshot. So link changes are only collected here, and applied when the vertex is read.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ import msgspec
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from quiesce import reasons
-from quiesce.v1.change_pb2 import ClusterChange
+from quiesce.records.changes import LINK_CHANGE_KIND, apply_link_change, get_link_change
+from quiesce.v1.change_pb2 import ClusterChange, LinkChange
+from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT
 from quiesce_core._native import merge_segments
 from quiesce_core.snapshot.pages import PAGE_POSITIONS, SEGMENT_BYTES, STORED_HEADER
 
@@ -28,15 +31,31 @@ BUFFER_BYTES = 64 << 20
 _RECORD_OVERHEAD_BYTES = 160
 # A larger value is stored by itself, so that the changes of one page always fit into memory.
 MAX_INLINE_BYTES = 16 << 10
+# The limit for the link changes of a vertex in one chunk. It is lower, because the link changes of all chunks add up.
+_MAX_INLINE_LINK_BYTES = 256
 # A smaller temporary file stays in memory.
 _SPOOLED_BYTES = 8 << 20
 
 # The offset and the length of bytes in a SpillFile.
 Extent = tuple[int, int]
+
+
+class RelinkedVertex(msgspec.Struct):
+    """A vertex whose latest changes are link changes."""
+
+    # The last whole value. None: it is in an earlier chunk, or in the snapshot.
+    base: bytes | Extent | None
+    # The version after the last change.
+    version: int = 0
+    # In order. Each item is an encoded LinkChange, or the extent of a list of them.
+    changes: list[bytes | Extent] = []
+
+
 # By position: the record as a node stores it, or the place of that. Empty bytes: the record is deleted.
-PageChanges = dict[int, bytes | Extent]
+PageChanges = dict[int, bytes | Extent | RelinkedVertex]
 # Each chunk of a page names the one before it. So the memory for a page does not grow with its changes.
 _CHUNK = msgspec.msgpack.Decoder(tuple[Extent | None, PageChanges])
+_LINK_CHANGES = msgspec.msgpack.Decoder(list[bytes])
 
 
 class SpillFile:
@@ -98,10 +117,13 @@ class ChangedPages:
         """Note the records of a change. Return the bytes of memory that they take."""
         buffered, pack_header, size_bytes = self._buffered, STORED_HEADER.pack, 0
         columns = change.positions[:], change.versions[:], change.kinds[:], change.bodies[:]
-        for position, version, kind, body in zip(*columns, strict=True):
+        for row, (position, version, kind, body) in enumerate(zip(*columns, strict=True)):
             if (page := buffered.get(position // PAGE_POSITIONS)) is None:
                 page = buffered[position // PAGE_POSITIONS] = {}
-            page[position] = pack_header(version, kind) + body if kind else b""
+            if kind == LINK_CHANGE_KIND:
+                size_bytes += _add_link_change(page, position, version, get_link_change(change, row))
+            else:
+                page[position] = pack_header(version, kind) + body if kind else b""
             size_bytes += _RECORD_OVERHEAD_BYTES + len(body)
         return size_bytes
 
@@ -109,13 +131,26 @@ class ChangedPages:
         """Move the records from memory to the file."""
         while self._buffered:
             page, changes = self._buffered.popitem()
-            sizes = list(map(len, changes.values()))
-            self.spilled_bytes[page] += sum(sizes)
-            if max(sizes) > MAX_INLINE_BYTES:
-                for position, value in changes.items():
-                    if isinstance(value, bytes) and len(value) > MAX_INLINE_BYTES:
+            size_bytes = 0
+            for position, value in changes.items():
+                if isinstance(value, bytes):
+                    size_bytes += len(value)
+                    if len(value) > MAX_INLINE_BYTES:
                         changes[position] = self._file.append(value)
+                elif isinstance(value, RelinkedVertex):
+                    size_bytes += self._spill_vertex(value)
+            self.spilled_bytes[page] += size_bytes
             self._last_chunks[page] = self._file.append(msgspec.msgpack.encode((self._last_chunks.get(page), changes)))
+
+    def _spill_vertex(self, vertex: RelinkedVertex) -> int:
+        """Move the large parts of a vertex to the file. Return the size of all its parts."""
+        encoded_changes = msgspec.msgpack.encode(vertex.changes)
+        if len(encoded_changes) > _MAX_INLINE_LINK_BYTES:
+            vertex.changes = [self._file.append(encoded_changes)]
+        base = vertex.base if isinstance(vertex.base, bytes) else b""
+        if len(base) > MAX_INLINE_BYTES:
+            vertex.base = self._file.append(base)
+        return len(base) + len(encoded_changes)
 
     def list_pages(self) -> list[int]:
         """Return the numbers of the pages with changes, in order."""
@@ -127,18 +162,61 @@ class ChangedPages:
         extent = self._last_chunks.get(page)
         while extent is not None:
             extent, older = _CHUNK.decode(self._file.read(extent))
+            for position in older.keys() & changes.keys():
+                vertex = changes[position]
+                if isinstance(vertex, RelinkedVertex) and vertex.base is None:
+                    _prepend_change(vertex, older[position])
             older.update(changes)
             changes = older
         return changes
 
-    def load_value(self, value: bytes | Extent) -> bytes:
-        """Return the bytes of a value of `read_page`."""
+    def load_value(self, value: bytes | Extent | RelinkedVertex, snapshot_value: bytes) -> bytes:
+        """Return the stored record for a value of `read_page`. See `needs_snapshot` for when `snapshot_value` is used.
+
+        Raises:
+            ValueError: a link change does not fit its vertex.
+        """
+        if not isinstance(value, RelinkedVertex):
+            return self._load_bytes(value)
+        base = snapshot_value if value.base is None else self._load_bytes(value.base)
+        body = bytearray(base[STORED_HEADER.size :])
+        for item in value.changes:
+            for encoded in [item] if isinstance(item, bytes) else _LINK_CHANGES.decode(self._file.read(item)):
+                apply_link_change(body, LinkChange.FromString(encoded))
+        return STORED_HEADER.pack(value.version, RECORD_KIND_DOCUMENT) + body
+
+    def _load_bytes(self, value: bytes | Extent) -> bytes:
         return value if isinstance(value, bytes) else self._file.read(value)
 
     def merge_page(self, page: int, segments: Iterable[bytes], store_segment: Callable[[bytes], None]) -> None:
         """Pass on the segments of a page after its changes, given those before them.
 
         Raises:
-            ValueError: a segment is malformed.
+            ValueError: a segment is malformed, or a link change does not fit its vertex.
         """
-        merge_segments(page, segments, self.read_page(page), self._file.read, SEGMENT_BYTES, store_segment)
+        merge_segments(page, segments, self.read_page(page), self.load_value, SEGMENT_BYTES, store_segment)
+
+
+def needs_snapshot(value: bytes | Extent | RelinkedVertex | None) -> bool:
+    """Return whether a record with this value of `read_page` depends on the snapshot. None: it has not changed."""
+    return value is None or (isinstance(value, RelinkedVertex) and value.base is None)
+
+
+def _add_link_change(page: PageChanges, position: int, version: int, change: LinkChange) -> int:
+    """Add a link change to the changes of its page, and return its size."""
+    vertex = page.get(position)
+    if not isinstance(vertex, RelinkedVertex):
+        vertex = RelinkedVertex(base=vertex)
+        page[position] = vertex
+    encoded = change.SerializeToString()
+    vertex.version = version
+    vertex.changes.append(encoded)
+    return len(encoded)
+
+
+def _prepend_change(vertex: RelinkedVertex, earlier: bytes | Extent | RelinkedVertex) -> None:
+    if isinstance(earlier, RelinkedVertex):
+        vertex.base = earlier.base
+        vertex.changes[:0] = earlier.changes
+    else:
+        vertex.base = earlier

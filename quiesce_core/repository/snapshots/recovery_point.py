@@ -34,7 +34,7 @@ from quiesce_core.base.cached_attribute import cached_attribute
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.removal import has_snapshot, pin_while_reading
 from quiesce_core.repository.repository import Repository
-from quiesce_core.repository.snapshots.changed_pages import ChangedPages
+from quiesce_core.repository.snapshots.changed_pages import ChangedPages, needs_snapshot
 from quiesce_core.repository.snapshots.pack_reads import PackFetcher, Segment
 from quiesce_core.repository.snapshots.replay import ChangeReplay, ReplayedDatabase
 from quiesce_core.repository.storage import storage
@@ -508,17 +508,23 @@ class _ChangedDatabase(SnapshotDatabase):
         return super().estimate_page_bytes(page) + (pages.spilled_bytes[page[1]] if pages else 0)
 
     def _read_values(self, keys_by_page: dict[tuple[int, int], list[bytes]]) -> dict[tuple[int, bytes], bytes]:
-        values: dict[tuple[int, bytes], bytes] = {}
-        unchanged_keys: dict[tuple[int, int], list[bytes]] = {}
+        changed_values = {}
+        snapshot_keys: dict[tuple[int, int], list[bytes]] = {}
         for (cluster, page), keys in keys_by_page.items():
             pages = self._changed.pages.get(cluster)
             changes = pages.read_page(page) if pages else {}
             for key in keys:
-                if pages and (value := changes.get(int.from_bytes(key))) is not None:
-                    values[cluster, key] = pages.load_value(value)
-                else:
-                    unchanged_keys.setdefault((cluster, page), []).append(key)
-        return values | super()._read_values(unchanged_keys)
+                if (value := changes.get(int.from_bytes(key))) is not None:
+                    changed_values[cluster, key] = value
+                if needs_snapshot(value):
+                    snapshot_keys.setdefault((cluster, page), []).append(key)
+        values = super()._read_values(snapshot_keys)
+        try:
+            for (cluster, key), value in changed_values.items():
+                values[cluster, key] = self._changed.pages[cluster].load_value(value, values.get((cluster, key), b""))
+        except ValueError as error:
+            raise reasons.changes_do_not_fit(snapshot_id=self._point.snapshot.snapshot_id, detail=error) from error
+        return values
 
     def read_key_owners(self, index_id: int) -> Iterator[list[KeyOwner]]:
         """Yield the owners in the snapshot, and then the changed ones. A later list overrides the earlier ones."""

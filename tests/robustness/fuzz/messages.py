@@ -73,7 +73,7 @@ def _check_segment(data: bytes) -> None:
     with suppress(ValueError):
         # The input is a segment, and also the value of a changed record.
         changes = {_PAGE * PAGE_POSITIONS + 1: data, _PAGE * PAGE_POSITIONS + 2: b""}
-        _native.merge_segments(_PAGE, [data], changes, bytes, 64, lambda _: None)
+        _native.merge_segments(_PAGE, [data], changes, lambda value, _: bytes(value), 64, lambda _: None)
     try:
         rows = _native.segment_rows(b"", _PAGE, data)
     except ValueError:

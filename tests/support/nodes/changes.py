@@ -5,7 +5,7 @@ from pathlib import Path
 
 from nodes.store import keys
 from nodes.store.store import Store
-from quiesce.records.changes import ChangePosition
+from quiesce.records.changes import LINK_CHANGE_KIND, ChangePosition, apply_link_change
 from quiesce.v1.change_pb2 import Change, ClusterChange
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.peer_pb2 import Command, SetChangeLog, TrimChanges
@@ -78,13 +78,19 @@ class ChangeReplay:
 
     def _apply_columns(self, database_id: int, columns: ClusterChange) -> None:
         rows = zip(columns.positions, columns.versions, columns.kinds, columns.created, columns.bodies, strict=True)
-        for position, version, kind, is_created, body in rows:
+        for row, (position, version, kind, is_created, body) in enumerate(rows):
             key = keys.RECORD.pack(database_id, columns.cluster, position)
             previous = self.records.pop(key, None)
             assert is_created == (previous is None)
             previous_version = -1 if previous is None else keys.split_record(previous)[0]
             assert version > previous_version if kind else version == previous_version
-            if kind:
+            if kind == LINK_CHANGE_KIND:
+                assert previous is not None
+                _, previous_kind, previous_body = keys.split_record(previous)
+                vertex = bytearray(previous_body)
+                apply_link_change(vertex, columns.link_changes[row])
+                self.records[key] = keys.RECORD_HEADER.pack(version, previous_kind) + vertex
+            elif kind:
                 self.records[key] = keys.RECORD_HEADER.pack(version, kind) + body
         prefix = keys.CLUSTER.pack(database_id, columns.cluster)
         hashes = [

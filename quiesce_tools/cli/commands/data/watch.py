@@ -67,13 +67,22 @@ def _print_event(output: Output, event: RawWatchEvent) -> None:
 
 def _describe_record(changed: RawWatchedRecord, *, is_wide: bool) -> str:
     words = [changed.action, str(changed.rid), changed.class_name]
-    if (record := changed.record) is not None:
-        is_blob = record.kind is RecordKind.BLOB
-        content = f"blob of {format_size(len(record.body))}" if is_blob else record.body.decode(errors="replace")
+    if changed.action != "delete":
+        content = _describe_content(changed)
         if len(content) > _MAX_BODY_CHARACTERS and not is_wide:
             content = f"{content[:_MAX_BODY_CHARACTERS]}…"
-        words += [f"v{record.version}", content]
+        words += [f"v{changed.version}", content]
     return escape_to_single_line(" ".join(filter(None, words)))
+
+
+def _describe_content(changed: RawWatchedRecord) -> str:
+    if (record := changed.record) is not None:
+        is_blob = record.kind is RecordKind.BLOB
+        return f"blob of {format_size(len(record.body))}" if is_blob else record.body.decode(errors="replace")
+    words = []
+    for links in changed.link_change.fields if changed.link_change else ():
+        words += [links.name, *(f"-{link}" for link in links.removed), *(f"+{link}" for link in links.added)]
+    return " ".join(words)
 
 
 def _event_to_json(event: RawWatchEvent) -> dict[str, Any]:
@@ -93,6 +102,9 @@ def _event_to_json(event: RawWatchEvent) -> dict[str, Any]:
 
 def _record_to_json(changed: RawWatchedRecord) -> dict[str, Any]:
     json_form: dict[str, Any] = {"action": changed.action, "rid": str(changed.rid), "class": changed.class_name or None}
+    if changed.action == "link":
+        vertex = changed.decode()
+        json_form.update(version=vertex.version, added_links=vertex.added_links, removed_links=vertex.removed_links)
     if (record := changed.record) is None:
         return json_form
     if record.kind is RecordKind.BLOB:

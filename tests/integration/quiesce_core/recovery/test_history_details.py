@@ -58,6 +58,20 @@ def test_other_spelling_of_a_value_is_no_changed_field(site: ArchivedSite) -> No
     assert describe_newest(site) == "updated 1 P (age)"
 
 
+def test_order_counts_only_in_lists(site: ArchivedSite) -> None:
+    for items, number in (([3, 1, 2], 5), ([1, 2, 3], 5.0)):
+        fields = {
+            "tags": items,
+            "links": [f"#6:{item}" for item in items],
+            "inner": {"@type": "d", "tags": items, "@fieldTypes": "tags=e"},
+            "ranking": items,
+            "size": number,
+            "@fieldTypes": "tags=e,links=n,size=d",
+        }
+        site.write([update(6, 0, body("P", **fields))])
+    assert describe_newest(site) == "updated 1 P (ranking)"
+
+
 def test_descriptions_are_bounded_and_say_so(site: ArchivedSite) -> None:
     site.write([update(6, 0, body("P", **{f"{number}{'x' * 500}": 1 for number in range(50)}))])
     assert describe_newest(site).endswith(", …)")

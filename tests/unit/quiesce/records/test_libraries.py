@@ -42,7 +42,7 @@ RESULTS = [
     WriteResult([WrittenRecord(ADA.rid, 1)]),
     CommandResult(1, [ADA], [Row(n=1)], schema_changed=False, batches=1, statement_ids=[5]),
     WatchEvent(
-        WatchToken("c:7"), NOON, 1, "", 5, [WatchedRecord("create", ADA.rid, "Person", ADA)], None, rescan=False
+        WatchToken("c:7"), NOON, 1, "", 5, [WatchedRecord("create", ADA.rid, "Person", ADA, 1)], None, rescan=False
     ),
 ]
 
