@@ -529,7 +529,7 @@ def _encode_segments(records: list[bytes]) -> Iterator[PageSegment]:
     for page, start in enumerate(range(0, len(records), PAGE_POSITIONS)):
         segments: list[bytes] = []
         page_records = dict(enumerate(records[start : start + PAGE_POSITIONS], start))
-        merge_segments(page, (), page_records, bytes, SEGMENT_BYTES, segments.append)
+        merge_segments(page, (), page_records, lambda value, _: value, SEGMENT_BYTES, segments.append)
         yield from ((page, raw) for raw in segments)
 
 

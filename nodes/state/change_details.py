@@ -17,7 +17,7 @@ import msgspec
 from nodes.state.working import WriteSet
 from nodes.store import keys
 from quiesce.limits import HISTORY_COMPARED_VALUES, HISTORY_NAMES
-from quiesce.records.shapes import PLAIN, Shape, parse_field_types, parse_shape
+from quiesce.records.shapes import parse_field_types
 from quiesce.unicode import to_lower_case
 from quiesce.v1.change_pb2 import Change, LinkChange, UpdatedFields
 from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT
@@ -74,7 +74,7 @@ def _encode_class(class_name: str, names: frozenset[str], is_incomplete: bool) -
 
 def _count_values(json: bytes) -> int:
     """Estimate the work of decoding. Characters in strings count as well, because that is much faster."""
-    return len(json) - len(json.translate(None, b",;[{")) + len(json) // _BYTES_PER_VALUE
+    return len(json) - len(json.translate(None, b",[{")) + len(json) // _BYTES_PER_VALUE
 
 
 def _add_name(names: set[str], name: str) -> bool:
@@ -101,7 +101,7 @@ def _find_differing_fields(old_body: bytes, new_body: bytes, known_names: set[st
     """
     old = _decode_fields(old_body)
     new = _decode_fields(new_body)
-    shapes = None
+    type_codes = None
     for name in old | new:
         if old.get(name) == new.get(name) or name in known_names or name.startswith("@"):
             continue
@@ -113,36 +113,27 @@ def _find_differing_fields(old_body: bytes, new_body: bytes, known_names: set[st
         if not isinstance(old_value, list | dict) and old_value != new_value:
             yield name
             continue
-        if shapes is None:
-            shapes = [_read_shapes(_decode_value(side.get(_FIELD_TYPES, b"null")), side) for side in (old, new)]
-        old_shape, new_shape = (side.get(name, PLAIN) for side in shapes)
-        if _normalize_value(old_value, old_shape) != _normalize_value(new_value, new_shape):
+        if type_codes is None:
+            type_codes = [_read_type_codes(_decode_value(side.get(_FIELD_TYPES, b"null")), side) for side in (old, new)]
+        old_code, new_code = (codes.get(name) for codes in type_codes)
+        if _normalize_value(old_value, old_code) != _normalize_value(new_value, new_code):
             yield name
 
 
-def _read_shapes(field_types: object, fields: Mapping[str, object]) -> dict[str, Shape]:
-    if not isinstance(field_types, str):
-        return {}
-    codes, shapes = parse_field_types(field_types, fields)
-    parsed = {name: parse_shape(text) or PLAIN for name, text in shapes.items()}
-    for name, code in codes.items():
-        shape = parsed.get(name, PLAIN)
-        parsed[name] = Shape(shape.code or code, shape.common, shape.items, shape.keys)
-    return parsed
+def _read_type_codes(field_types: object, fields: Mapping[str, object]) -> dict[str, str]:
+    return parse_field_types(field_types, fields)[0] if isinstance(field_types, str) else {}
 
 
-def _normalize_value(value: Any, shape: Shape) -> tuple[str, Any]:
+def _normalize_value(value: Any, type_code: str | None = None) -> tuple[str, Any]:
     """Return a form that is equal for all spellings of a value. It begins with the type, so that it can be sorted."""
     if type(value) is list:
-        items = [_normalize_value(item, shape.get_item_shape(index)) for index, item in enumerate(value)]
-        return "list", sorted(items) if shape.code in _UNORDERED_CODES else items
+        items = list(map(_normalize_value, value))
+        return "list", sorted(items) if type_code in _UNORDERED_CODES else items
     if type(value) is dict:
-        shapes = _read_shapes(value.get(_FIELD_TYPES), value)
-        return "dict", [
-            (key, _normalize_value(value[key], shapes.get(key) or shape.get_value_shape(key)))
-            for key in sorted(value.keys() - _IGNORED_KEYS)
-        ]
-    if type(value) is int and shape.code in _FRACTIONAL_CODES:
+        codes = _read_type_codes(value.get(_FIELD_TYPES), value)
+        names = sorted(value.keys() - _IGNORED_KEYS)
+        return "dict", [(name, _normalize_value(value[name], codes.get(name))) for name in names]
+    if type(value) is int and type_code in _FRACTIONAL_CODES:
         value = Decimal(value)
     return type(value).__name__, value
 

@@ -42,6 +42,7 @@ class WatchedRecord:
         version: the version after the transaction. For "delete", the last version of the record.
         added_links: for "link", the ids that were appended to each edge field, such as `{"out_Knows": ["#12:0"]}`.
         removed_links: for "link", the ids that were removed from each edge field, before any were appended.
+        link_patch: for "link", an opaque string that `apply_to` uses.
 
     Example:
         >>> token = next(shop.watch(progress=True)).token
@@ -59,7 +60,7 @@ class WatchedRecord:
     added_links: dict[str, list[RID]] = field(default_factory=dict)
     removed_links: dict[str, list[RID]] = field(default_factory=dict)
     # The encoded LinkChange, in base64 so that libraries can convert an event to JSON.
-    _link_change: str = field(default="", repr=False)
+    link_patch: str = field(default="", repr=False)
 
     def apply_to(self, previous: Record | None) -> Record | None:
         """Compute the record after the transaction, whatever the action is.
@@ -88,7 +89,7 @@ class WatchedRecord:
             # `Record.body` may encode the fields again, and then the offsets in the change would be wrong.
             body += previous._body or b""  # noqa: SLF001
         try:
-            apply_link_change(body, LinkChange.FromString(base64.b64decode(self._link_change)))
+            apply_link_change(body, LinkChange.FromString(base64.b64decode(self.link_patch)))
         except ValueError:
             raise InvalidRequest(
                 detail=f"`previous` is not the stored record {self.rid} just before version {self.version}. "
