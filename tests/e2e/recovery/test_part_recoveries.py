@@ -16,7 +16,7 @@ from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Operation, Put
 from quiesce_core.base import failpoints
 from scripts.harness.cli import refused
 from scripts.harness.waiting import until
-from tests.support.e2e.people import advanced, check_all, contents, hammer, person
+from tests.support.e2e.people import LONG_PAUSE_S, advanced, check_all, contents, hammer, person
 from tests.support.e2e.production import POLICY, Production
 from tests.support.e2e.site_data import DATABASE, create_token, read_documents
 
@@ -70,7 +70,7 @@ def test_parts_come_back_while_others_serve(production: Production) -> None:
     with site.connect_application() as client:
         hub, cities = fill_database(client)
         site.back_up()
-        writers = hammer(client, 1)
+        writers = hammer(client, 1, LONG_PAUSE_S)
         check_deleted_vertex(site, client, hub, cities)
         check_wrong_update(site, client)
         check_dropped_class_with_takeover(site, client)

@@ -27,7 +27,7 @@ from scripts.harness.cluster import Cluster
 from scripts.harness.paths import ROOT
 from scripts.harness.waiting import until
 from tests.support.client.daemon_calls import connect_daemon_calls
-from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, person
+from tests.support.e2e.people import DATABASE, LONG_PAUSE_S, advanced, check_all, contents, hammer, person
 from tests.support.e2e.production import NAME, Production, turn_on_in_production
 from tests.support.errors import raises_error
 
@@ -53,7 +53,7 @@ def test_whole_database_comes_back_while_others_serve(production: Production) ->
     site = production
     with site.connect_application() as client:
         original, snapshot_id = contents(client, "orders"), site.back_up()
-        writers = hammer(client, 1)
+        writers = hammer(client, 1, LONG_PAUSE_S)
 
         orders = client.database("orders")
         newest = orders.write([create(person(100), class_name="Person")])[0].rid

@@ -14,7 +14,7 @@ from quiesce.errors import InvalidRequest, NotAllowed
 from quiesce_core.base import failpoints
 from scripts.harness.cli import refused
 from scripts.harness.waiting import until
-from tests.support.e2e.people import advanced, check_all, contents, hammer, person
+from tests.support.e2e.people import LONG_PAUSE_S, advanced, check_all, contents, hammer, person
 from tests.support.e2e.production import Production, turn_on_in_production
 from tests.support.e2e.site_data import DATABASE, create_token, read_documents
 
@@ -35,7 +35,7 @@ def test_statements_are_found_and_undone_while_others_serve(production: Producti
     refused(site.try_run("undo", "1" * 16, "--yes"), reasons.change_log_off, "--continuous")
     turn_on_in_production(site)
     with site.connect_application() as client:
-        writers = hammer(client, 1)
+        writers = hammer(client, 1, LONG_PAUSE_S)
         client.database(DATABASE).write([create(person(number), class_name="Person") for number in range(20, PEOPLE)])
         check_wrong_update(site, client)
         check_script(site, client)

@@ -16,7 +16,7 @@ from quiesce_core.repository.snapshots.targets import find_snapshot
 from scripts.harness.archiving import turn_on, wait_until_restorable
 from scripts.harness.cluster import STABLE_LEADER, Cluster
 from scripts.harness.standby import open_standby, wait_for_indexes, wait_for_standby
-from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, make_database
+from tests.support.e2e.people import DATABASE, LONG_PAUSE_S, advanced, check_all, contents, hammer, make_database
 from tests.support.e2e.second_site import compute_content_id
 from tests.support.e2e.shop import Shop
 from tests.support.sampling import EXHAUSTIVE
@@ -89,7 +89,7 @@ def test_standby_has_the_content_id_of_its_primary(tmp_path: Path) -> None:
         with open_standby(tmp_path / "standby", str(primary.repository), node_options=STABLE_LEADER) as standby:
             for number in range(_ROUNDS):
                 client.database(DATABASE).command("DELETE FROM Person")
-                writers = hammer(client, 1)
+                writers = hammer(client, 1, LONG_PAUSE_S)
                 try:
                     for change in (change_graph_and_schema, import_and_recover):
                         change(primary, client, f"round{number}")

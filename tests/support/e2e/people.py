@@ -13,6 +13,10 @@ from quiesce.v1.database_pb2 import ClassDefinition, IndexDefinition, IndexField
 from scripts.harness.waiting import until
 
 DATABASE = "people"
+# Without a pause between their writes, writers would take most of the processor from what is tested.
+_SHORT_PAUSE_S = 0.02
+# For scenarios that run for minutes. Even one fast writer keeps a third of a processor busy in the daemons.
+LONG_PAUSE_S = 0.25
 
 
 def person(number: int, **more: object) -> dict[str, object]:
@@ -58,6 +62,7 @@ class Writer(threading.Thread):
 
     client: Client
     first: int
+    pause_s: float = _SHORT_PAUSE_S
     acknowledged: dict[int, RID] = field(default_factory=dict)
     changed: dict[RID, int] = field(default_factory=dict)
     failures: list[QuiesceError] = field(default_factory=list)
@@ -85,8 +90,7 @@ class Writer(threading.Thread):
             except QuiesceError as error:
                 self.failures.append(error)
             number += 1
-            # Without a pause, writers would take most of the processor from what is tested.
-            self.ended.wait(0.02)
+            self.ended.wait(self.pause_s)
 
     def end(self) -> None:
         self.ended.set()
@@ -102,9 +106,9 @@ class Writer(threading.Thread):
             assert version >= self.changed.get(rid, 1), f"a change of {rid} is lost"
 
 
-def hammer(client: Client, count: int = 4) -> list[Writer]:
+def hammer(client: Client, count: int = 4, pause_s: float = _SHORT_PAUSE_S) -> list[Writer]:
     """Start writers."""
-    writers = [Writer(client, first=1_000_000 * (n + 1)) for n in range(count)]
+    writers = [Writer(client, first=1_000_000 * (n + 1), pause_s=pause_s) for n in range(count)]
     for writer in writers:
         writer.start()
     return writers
