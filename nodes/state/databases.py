@@ -137,6 +137,7 @@ def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: 
     new_schema = CompiledSchema(result.message)
     budget.spent += _check_definition_work(old_schema, new_schema)
     filled_clusters = set(working.list_filled_clusters(old_schema.id, old_schema.clusters))
+    _check_graph_stays_whole(old_schema, new_schema, filled_clusters)
     fills, additions, removals = index_entries.plan_index_changes(
         old_schema, new_schema, filled_clusters, result.dropped_clusters
     )
@@ -164,6 +165,30 @@ def alter_schema(working: WorkingState, request: AlterSchemaRequest, log_index: 
     migrate_data_to_schema(working, result, fills, additions, removals)
     _reserve_positions(working, result)
     return working.get_definition_with_counters(_store_definition(working, result, log_index))
+
+
+def _check_graph_stays_whole(old_schema: CompiledSchema, new_schema: CompiledSchema, filled_clusters: set[int]) -> None:
+    """Refuse a change of super-classes or record clusters that would leave edges with one end.
+
+    A whole class can still be dropped. Clients ask for UNSAFE before they do that.
+    """
+    if old_schema.importing:
+        return
+    old_edges, new_edges = (
+        filled_clusters.intersection(schema.list_cluster_ids("E")) for schema in (old_schema, new_schema)
+    )
+    affected_clusters = old_edges ^ new_edges
+    if new_edges:
+        old_vertices = filled_clusters.intersection(old_schema.list_cluster_ids("V"))
+        affected_clusters |= old_vertices.difference(new_schema.list_cluster_ids("V"))
+    for cluster in sorted(affected_clusters):
+        owner = old_schema.owners.get(cluster)
+        if owner is not None and new_schema.find_class(owner.name) is not None:
+            raise InvalidSchemaChange(
+                database=old_schema.name,
+                detail=f"the records of class `{owner.name}` in record cluster `{old_schema.clusters[cluster].name}` "
+                "would enter or leave the graph, which can leave edges with one end. Delete these records first",
+            )
 
 
 def _check_definition_work(old_schema: CompiledSchema, new_schema: CompiledSchema) -> int:

@@ -1023,7 +1023,9 @@ class SchemaChange(_message.Message):
     ALTER_PROPERTY_FIELD_NUMBER: _builtins.int
     ALTER_CLUSTER_FIELD_NUMBER: _builtins.int
     drop_cluster: _builtins.str
+    """Refused if it contains edges, or if it contains vertices and the database has edges."""
     drop_class: _builtins.str
+    """Like `DROP CLASS ... UNSAFE`: links to its vertices or edges remain, so delete these records first."""
     drop_index: _builtins.str
     publish_cluster: _builtins.str
     """Brings a record cluster that a merge has filled into service. The value is its name."""

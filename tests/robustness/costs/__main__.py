@@ -19,6 +19,7 @@ from nodes.state import commands
 from quiesce.errors import QuiesceError
 from quiesce_core.schema import write_budget
 from tests.robustness.costs.cases import GROUPS, KNOWN_CASES, READS, Case
+from tests.robustness.costs.graph_cases import KNOWN_GRAPH_CASES, GraphCase
 from tests.support.nodes.changes import set_change_log
 from tests.support.nodes.entries import Replica, entry
 from tests.support.nodes.records_node import FakeCallContext, FakeRecordsNode, InlineExecutor
@@ -27,6 +28,10 @@ from tests.support.nodes.restored import new_replica
 # A case is given up after this much processor time.
 _PATIENCE_S = 5.0
 _PARENTS = 8
+
+AnyCase = Case | GraphCase
+_KNOWN_CASES: tuple[AnyCase, ...] = (*KNOWN_CASES, *KNOWN_GRAPH_CASES)
+_GROUPS = (*GROUPS, GraphCase.group)
 
 
 class OutOfPatience(BaseException):
@@ -37,7 +42,7 @@ class OutOfPatience(BaseException):
 class Measurement:
     """The processor time of a case, its units of work, and its outcome."""
 
-    case: Case
+    case: AnyCase
     seconds: float
     work: int
     outcome: str
@@ -46,7 +51,7 @@ class Measurement:
         return f"{self.seconds:6.2f} s {self.work / 1e9:6.2f} G units  {self.outcome:18} {self.case}"
 
 
-def measure(case: Case) -> Measurement | None:
+def measure(case: AnyCase) -> Measurement | None:
     """Apply a case on a replica that has just started, with the change log on. None: it cannot be prepared."""
     with tempfile.TemporaryDirectory() as directory:
         replica = new_replica(Path(directory))
@@ -56,7 +61,7 @@ def measure(case: Case) -> Measurement | None:
             if any(outcome.HasField("failure") for outcome in replica(*case.prepare(), set_change_log(enabled=True))):
                 return None
             replica.log.clear()
-            if case.command not in READS:
+            if isinstance(case, GraphCase) or case.command not in READS:
                 replica.reopen()
                 return _apply_case(replica, case)
             # A restart could compact the tombstones.
@@ -70,7 +75,7 @@ def measure(case: Case) -> Measurement | None:
             replica.state.close()
 
 
-def _apply_case(replica: Replica, case: Case) -> Measurement:
+def _apply_case(replica: Replica, case: AnyCase) -> Measurement:
     measured = entry(replica.state.applied[0] + 1, case.build_command())
     budget = write_budget.WriteBudget(enforced=True)
     gc.collect()
@@ -102,12 +107,12 @@ def _give_up(*_: object) -> None:
     raise OutOfPatience
 
 
-def _propose_case(rng: random.Random, results: list[Measurement]) -> Case:
+def _propose_case(rng: random.Random, results: list[Measurement]) -> AnyCase:
     """Return a random case, or a variant of one that is slow, or slow for its price."""
-    group = rng.choice(list(GROUPS))
+    group = rng.choice(_GROUPS)
     parents = [result for result in results if result.case.group == group and result.seconds > 0.02]
     if rng.random() < 0.3 or not parents:
-        return rng.choice([case for case in KNOWN_CASES if case.group == group]).mutate(rng, rng.choice((2, 8)))
+        return rng.choice([case for case in _KNOWN_CASES if case.group == group]).mutate(rng, rng.choice((2, 8)))
     by_price = rng.random() < 0.5
     parents.sort(key=lambda result: result.seconds / (result.work + 1 if by_price else 1))
     parent = rng.choice(parents[-_PARENTS:])
@@ -126,11 +131,11 @@ def main() -> int:
     arguments = parser.parse_args()
     print(f"seed {arguments.seed}")
     signal.signal(signal.SIGPROF, _give_up)
-    rng, results, tried = random.Random(arguments.seed), list[Measurement](), set[Case]()
+    rng, results, tried = random.Random(arguments.seed), list[Measurement](), set[AnyCase]()
     generated = (_propose_case(rng, results) for _ in itertools.takewhile(
         lambda _: time.process_time() < 60 * arguments.minutes, itertools.count()
     ))  # fmt: skip
-    for case in itertools.chain((case.fit() for case in KNOWN_CASES), generated):
+    for case in itertools.chain((case.fit() for case in _KNOWN_CASES), generated):
         if case not in tried and (result := measure(case)) is not None:
             if result.seconds > arguments.goal:
                 # Other work on the machine can double a processor time.
@@ -140,7 +145,7 @@ def main() -> int:
             print(result, flush=True)
         tried.add(case)
     results.sort(key=lambda result: -result.seconds)
-    for group in GROUPS:
+    for group in _GROUPS:
         members = [result for result in results if result.case.group == group]
         print(f"\nThe worst {group} of {len(members)}:", *members[:3], sep="\n")
     return int(results[0].seconds > arguments.goal)

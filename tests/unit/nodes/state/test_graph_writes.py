@@ -11,7 +11,7 @@ import pytest
 from nodes.state.writes import applier
 from quiesce.limits import RECORD_BYTES
 from quiesce.records import RID, LinkBag, LinkList, LinkSet, create, decode_document, delete, update
-from quiesce.v1.database_pb2 import IndexField, PropertyDefinition
+from quiesce.v1.database_pb2 import IndexField, PropertyDefinition, SchemaChange
 from quiesce.v1.record_pb2 import Operation, Record, RecordId, Unlink, VertexKey
 from tests.support.nodes.entries import (
     Replica,
@@ -220,6 +220,19 @@ def test_index_of_an_edge_field_follows_the_links(graph: Replica) -> None:
     graph.apply_ok(write(delete(SECOND_EDGE)))
     assert len(entries) == 2
     assert graph.read_index("Other.out_Knows") == entries[1:]
+
+
+def test_schema_change_cannot_take_records_out_of_the_graph(graph: Replica) -> None:
+    def alter_class(name: str, cluster: int, *super_classes: str) -> SchemaChange:
+        return SchemaChange(
+            alter_class={"definition": {"name": name, "cluster_ids": [cluster], "super_classes": super_classes}}
+        )
+
+    graph.apply_ok(alter(SchemaChange(add_cluster={"class_name": "Knows", "cluster": "default"})))
+    removals = [alter_class("Person", 6), SchemaChange(drop_cluster="knows"), alter_class("Knows", 3, "E")]
+    for change in (*removals, alter_class("Knows", 7), alter_class("Person", 6, "V", "E")):
+        assert "edges with one end" in graph.apply_refused(alter(change))[1]["detail"]
+    graph.apply_ok(write(delete(EDGE)), alter(*removals))
 
 
 def test_full_vertex_refuses_new_edges_but_loses_old_ones(graph: Replica) -> None:
