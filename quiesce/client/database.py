@@ -16,6 +16,7 @@ from quiesce.limits import MESSAGE_BYTES
 from quiesce.records import RID, CommandResult, Record, Row, arguments, encode_key
 from quiesce.records.arguments import Duration, SqlParameters
 from quiesce.records.changes import WatchToken
+from quiesce.records.schema import Schema
 from quiesce.rpc.method import Idempotency
 from quiesce.v1 import record_pb2
 from quiesce.v1.database_pb2 import SchemaChange
@@ -225,7 +226,7 @@ class AsyncDatabase:
         *,
         timeout: Duration | None = None,
     ) -> WriteResult:
-        """Apply operations of `create`, `update`, `delete` and `expect` as one transaction: all of them, or none.
+        """Apply operations such as `create`, `create_edge`, `update` and `delete` as one transaction: all or none.
 
         Up to 1,024 writes may run at the same time; further writes wait. The cluster decides the order of concurrent
         writes.
@@ -253,7 +254,8 @@ class AsyncDatabase:
 
         The function gets the fields of the record as a dict, and returns all new fields. If another client changes the
         record in the meantime, the client reads it again, and calls the function again. So the function must not have
-        effects of its own. Nothing is written if it returns None or leaves the fields as they are.
+        effects of its own. Nothing is written if it returns None or leaves the fields as they are. As with `update`,
+        a vertex keeps its edges, and an edge keeps its ends.
 
         Args:
             rid: the record.
@@ -579,15 +581,17 @@ class AsyncDatabase:
         await self._raw.ensure_schema_change(self.name, change, self._raw.resolve_timeout(timeout))
         return change.create_index.name
 
-    async def drop_class(self, name: str) -> None:
+    async def drop_class(self, name: str, *, unsafe: bool = False) -> None:
         """Remove a class with all its records and indexes. Links to these records remain.
 
         Args:
             name: the name of the class.
+            unsafe: also drop a class that contains vertices or edges. This can leave edges with one end.
 
         Raises:
             UnknownClass: there is no such class.
             InvalidSchemaChange: the class has sub-classes.
+            UnfitValue: the class contains vertices or edges. Delete them first.
             OutcomeUnknown: the answer was lost. The class may be removed some seconds later.
 
         Example:
@@ -595,6 +599,10 @@ class AsyncDatabase:
             >>> shop.drop_class("Draft")
         """
         name = arguments.check_text("name", name, "the name of a class")
+        if not unsafe:
+            current = Schema(await self._raw.get_definition(self.name))
+            remedy = "delete them first, or pass `unsafe=True`"
+            current.check_no_graph_records(current.get_class(name).cluster_ids, remedy)
         await self._raw.alter_schema(self.name, [SchemaChange(drop_class=name)])
 
     async def drop_index(self, name: str) -> None:

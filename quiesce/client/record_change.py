@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Protocol, TypeAlias
 
 from quiesce.client.results import GetResult, WriteResult
@@ -108,6 +109,16 @@ class RecordChange:
             self._failure = error
         else:
             self.record = Record.from_body(self._rid, written.version, self._base_record.kind, body)
+            omitted_names = self._base_record.keys() - new_fields.keys()
+            if any(name.partition("_")[0] in ("out", "in") for name in omitted_names):
+                await self._read_kept_fields()
+
+    async def _read_kept_fields(self) -> None:
+        """Read the result, because the node keeps the edges of a vertex and the ends of an edge."""
+        # The change is applied, so a failed read must not look like a failed change.
+        with suppress(QuiesceError):
+            records = await self._database.get([self._rid], timeout=self._check_remaining_s())
+            self.record = records.get(self._rid, self.record)
 
     def _check_remaining_s(self) -> float:
         remaining_s = self._deadline_s - time.monotonic()

@@ -11,7 +11,7 @@ from functools import cached_property
 from zoneinfo import ZoneInfo
 
 from quiesce import reasons
-from quiesce.errors import InvalidRequest, UnknownClass
+from quiesce.errors import InvalidRequest, UnfitValue, UnknownClass
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 
@@ -189,6 +189,20 @@ class Schema:
         """Return the total number of records in some record clusters."""
         existing_ids = self.clusters.keys() & cluster_ids
         return sum(self.clusters[cluster_id].records + self._count_changes[cluster_id] for cluster_id in existing_ids)
+
+    def check_no_graph_records(self, cluster_ids: Iterable[int], remedy: str) -> None:
+        """Check that record clusters can be dropped without breaking the graph.
+
+        Raises:
+            UnfitValue: one of them contains vertices or edges.
+        """
+        for cluster_id in cluster_ids:
+            owner = self.owners.get(cluster_id)
+            for parent, elements in (("V", "vertices"), ("E", "edges")):
+                if owner is not None and self.is_subclass(owner.name, parent) and self.count_records([cluster_id]):
+                    raise UnfitValue(
+                        detail=f"class `{owner.name}` holds {elements}, to which links would be left: {remedy}"
+                    )
 
     def adjust_record_counts(self, count_changes: Mapping[int, int]) -> Schema:
         """Return a schema in which `count_records` adds these numbers, which are given by record cluster."""

@@ -11,7 +11,7 @@ from quiesce.errors import StaleVersion, UnfitValue, UnknownRecord
 from quiesce.records import RID, Document, create, delete, encode_document, update
 from quiesce.records.temporary_ids import find_temporary_links, is_allocated_id
 from quiesce.sql.rows import RecordRow
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1.record_pb2 import Operation, Unlink
 
 # The errors of a write if another writer has changed or deleted one of its records.
 CONFLICTS = (StaleVersion, UnknownRecord)
@@ -25,21 +25,35 @@ class RecordWrite(NamedTuple):
     rid: RID
     # The version that the record must still have.
     version: int
-    # None: the record is deleted.
+    # None: the record is deleted, unless the write has `unlinked`.
     body: bytes | None
     # For a new record: the node chooses the record cluster of this class, which is faster.
     class_name: str | None = None
+    # A vertex or an edge is written like any other record, without changing or checking the rest of the graph.
+    unsafe: bool = False
+    # If there are any, the write only removes these links from a vertex, whatever its version.
+    unlinked: tuple[RID, ...] = ()
+    # The fields before the write. With them, a transaction need not read a vertex or an edge again.
+    read_fields: Document | None = None
 
     @classmethod
-    def store(cls, record: RecordRow, document: Document) -> RecordWrite:
+    def store(cls, record: RecordRow, document: Document, *, unsafe: bool = False) -> RecordWrite:
         """Return the write that gives a record this document. Raises InvalidDocument."""
-        location = "a new record" if record.rid.position < 0 else str(record.rid)
-        return cls(record.rid, record.version, encode_document(document, where=location))
+        is_new = record.rid.position < 0
+        body = encode_document(document, where="a new record" if is_new else str(record.rid))
+        return cls(record.rid, record.version, body, unsafe=unsafe, read_fields=None if is_new else record.document)
 
     @classmethod
-    def delete(cls, record: RecordRow) -> RecordWrite:
+    def delete(cls, record: RecordRow, *, unsafe: bool = False) -> RecordWrite:
         """Return the write that deletes a record."""
-        return cls(record.rid, record.version, None)
+        return cls(record.rid, record.version, None, unsafe=unsafe, read_fields=record.document)
+
+    @classmethod
+    def unlink(cls, vertex: RID, links: Sequence[RID]) -> RecordWrite:
+        """Return the write that removes one or more links from a vertex, and the links back from other vertices."""
+        if not links:
+            raise AssertionError
+        return cls(vertex, 0, None, unlinked=tuple(links))
 
 
 def choose_backoff_s(retry: int) -> float:
@@ -70,10 +84,18 @@ def build_operations(writes: Sequence[RecordWrite]) -> list[Operation]:
 
 
 def _build_operation(write: RecordWrite, *, is_linked: bool) -> Operation:
-    rid, version, body, class_name = write
-    if body is None:
-        return delete(rid, expected_version=version)
+    rid = write.rid
+    if write.unlinked:
+        links = [link.to_proto() for link in write.unlinked if link.position >= 0]
+        return Operation(unlink=Unlink(cluster=rid.cluster, position=rid.position, links=links))
+    if write.body is None:
+        return delete(rid, expected_version=write.version, unsafe=write.unsafe)
     if rid.position >= 0:
-        return update(rid, body, expected_version=version)
-    cluster = rid.cluster if class_name is None else None
-    return create(body, class_name=class_name, cluster=cluster, temporary_id=rid if is_linked else None)
+        return update(rid, write.body, expected_version=write.version, unsafe=write.unsafe)
+    return create(
+        write.body,
+        class_name=write.class_name,
+        cluster=rid.cluster if write.class_name is None else None,
+        temporary_id=rid if is_linked else None,
+        unsafe=write.unsafe,
+    )

@@ -195,7 +195,9 @@ def plan_schema_changes(statement: SchemaStatement, schema: Schema) -> list[Sche
         case DropCluster(name, if_exists):
             if if_exists and not schema.find_cluster(name):
                 return []
-            return [SchemaChange(drop_cluster=schema.get_cluster(name).name)]
+            cluster = schema.get_cluster(name)
+            schema.check_no_graph_records([cluster.id], "delete them first, or run TRUNCATE CLUSTER with UNSAFE")
+            return [SchemaChange(drop_cluster=cluster.name)]
         case CreateIndex():
             return _plan_create_index(statement, schema)
         case DropIndex(name, if_exists):
@@ -221,14 +223,8 @@ def _plan_drop_class(statement: DropClass, schema: Schema) -> list[SchemaChange]
     if statement.if_exists and not schema.find_class(statement.name):
         return []
     definition = schema.get_class(statement.name)
-    if not statement.unsafe and schema.count_records(list(definition.cluster_ids)):
-        for parent, element_kind in (("V", "vertices"), ("E", "edges")):
-            if schema.is_subclass(definition.name, parent):
-                raise UnfitValue(
-                    detail=f"class `{definition.name}` holds {element_kind}, to which links would be left: "
-                    "delete them first, "
-                    "or say UNSAFE"
-                )
+    if not statement.unsafe:
+        schema.check_no_graph_records(definition.cluster_ids, "delete them first, or say UNSAFE")
     return [SchemaChange(drop_class=definition.name)]
 
 

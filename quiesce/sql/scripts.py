@@ -306,9 +306,15 @@ class ScriptSession:
         """Add record operations to the open transaction. COMMIT RETRY does not repeat them."""
 
         def stage(transaction: _OpenTransaction) -> list[tuple[RID, int]]:
-            with transaction.staged.open_view() as view:
-                plan = OperationPlan(view, operations)
-            transaction.staged.write_records(plan.writes, 0, expectations=plan.expectations)
+            staged = transaction.staged
+            with staged.savepoint():
+                with staged.open_view() as view:
+                    plan = OperationPlan(view, operations)
+                staged.write_records(plan.writes, 0)
+                # A key may belong to a vertex that these operations have just created.
+                with staged.open_view() as view:
+                    keyed_edges = plan.resolve_keyed_edges(view)
+                staged.write_records(keyed_edges, 0, expectations=plan.expectations)
             return plan.results
 
         return self._run_in_transaction(stage)

@@ -10,51 +10,21 @@ import contextlib
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
-from decimal import Decimal
+from dataclasses import replace
 from typing import Any, TypeAlias
 
-import msgspec
-
 from quiesce import indexing, reasons
-from quiesce.errors import BatchTooLarge, InvalidDocument, NotApplied, QuiesceError, StatementNotSupported
+from quiesce.errors import BatchTooLarge, NotApplied, QuiesceError, StatementNotSupported
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS
-from quiesce.records import RID, RawRecord, RecordKind, encode_key
+from quiesce.records import RID, RawRecord, encode_key
 from quiesce.records.schema import Schema
 from quiesce.records.temporary_ids import NO_TARGET, replace_temporary_ids
 from quiesce.sql.database_access import UNORDERED_KEY, DatabaseAccess, DatabaseView, IndexPage
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import ComputedRow, RecordRow
+from quiesce.sql.writes.staging import ANY_KEY, StagedRecord, WriteStager, decode_exact_json
 from quiesce.v1.database_pb2 import Database, IndexDefinition, SchemaChange
 from quiesce.v1.record_pb2 import Operation
-
-# Decodes values as the nodes do for the keys of an index.
-_decode_exact_json = msgspec.json.Decoder(float_hook=Decimal).decode
-# Stands for keys that cannot be computed before the commit, such as a temporary id. Every lookup finds such a record.
-_ANY_KEY = b""
-
-
-@dataclass(slots=True)
-class _StagedRecord:
-    """A record after the changes of a transaction. Its version is still the one in the view, or 0 if it is new."""
-
-    record: RawRecord
-    deleted: bool = False
-    _index_keys: dict[int, frozenset[bytes]] = field(default_factory=dict)
-
-    def compute_index_keys(self, index: indexing.IndexPlan) -> frozenset[bytes]:
-        """Return the keys of the record in an index of its class, or _ANY_KEY."""
-        if self.deleted:
-            return frozenset()
-        if index.id not in self._index_keys:
-            fields = _decode_exact_json(self.record.body)
-            values = tuple(fields.get(name) for name in index.names)
-            positions = {name: position for position, name in enumerate(index.names)}
-            try:
-                self._index_keys[index.id] = frozenset(indexing.build_index_entries(index, values, positions, b"", ""))
-            except InvalidDocument:
-                self._index_keys[index.id] = frozenset([_ANY_KEY])
-        return self._index_keys[index.id]
 
 
 class _StagedIndex:
@@ -65,7 +35,7 @@ class _StagedIndex:
         self.cluster_ids = frozenset(cluster_ids)
         self.rids_by_key: dict[bytes, set[RID]] = {}
 
-    def replace_record(self, rid: RID, old: _StagedRecord | None, new: _StagedRecord) -> None:
+    def replace_record(self, rid: RID, old: StagedRecord | None, new: StagedRecord) -> None:
         if rid.cluster not in self.cluster_ids:
             return
         for key in old.compute_index_keys(self.plan) if old else ():
@@ -77,7 +47,7 @@ class _StagedIndex:
 
 
 # The earlier state of each record that was staged after some moment. None: it was not staged then.
-_UndoLog: TypeAlias = dict[RID, _StagedRecord | None]
+_UndoLog: TypeAlias = dict[RID, StagedRecord | None]
 
 
 class _StagedChanges:
@@ -90,13 +60,15 @@ class _StagedChanges:
         # It counts the new records, and not the deleted ones.
         self.schema = schema
         self.size_bytes = 0
-        self.records: dict[RID, _StagedRecord] = {}
+        # The records that the commit sends.
+        self.written_count = 0
+        self.records: dict[RID, StagedRecord] = {}
         self.rids_by_cluster: defaultdict[int, set[RID]] = defaultdict(set)
         # Only the indexes that a statement has used, by their names.
         self._indexes: dict[str, _StagedIndex] = {}
         self._undo_logs: dict[object, _UndoLog] = {}
 
-    def put(self, rid: RID, staged: _StagedRecord) -> None:
+    def put(self, rid: RID, staged: StagedRecord) -> None:
         old = self.records.get(rid)
         for undo_log in self._undo_logs.values():
             undo_log.setdefault(rid, old)
@@ -125,12 +97,12 @@ class _StagedChanges:
 
     @contextlib.contextmanager
     def savepoint(self) -> Iterator[None]:
-        schema, size_bytes = self.schema, self.size_bytes
+        totals = (self.schema, self.size_bytes, self.written_count)
         with self.open_undo_log() as undo_log:
             try:
                 yield
             except BaseException:
-                self.schema, self.size_bytes = schema, size_bytes
+                self.schema, self.size_bytes, self.written_count = totals
                 for rid, old in undo_log.items():
                     if old is None:
                         self.records.pop(rid, None)
@@ -154,6 +126,9 @@ class StagedTransaction:
         self.expectations: list[Operation] = []
         # The id of each new record by its temporary id, after the commit.
         self.final_ids: dict[RID, RID] = {}
+        self._final_ids_by_text: dict[str, RID] = {}
+        # The version of each record that the commit has sent. None before the commit.
+        self._final_versions: dict[RID, int] | None = None
 
     def close(self) -> None:
         """End the view. Changes that were not committed are lost."""
@@ -187,16 +162,18 @@ class StagedTransaction:
 
         Raises:
             BatchTooLarge: the changes of the transaction would not fit into one write.
+            UnknownRecord, InvalidEdge, EdgeFieldChanged, VertexHasEdges: the writes would break the graph.
         """
         changes = self._changes
         count_changes: Counter[int] = Counter()
         with changes.savepoint():
-            for rid, version, body, _ in writes:
+            for rid, staged in WriteStager(self._view, changes.records).stage_writes(writes).items():
                 previous = changes.records.get(rid)
-                changes.size_bytes += len(body or b"") - (len(previous.record.body) if previous else 0)
-                count_changes[rid.cluster] += -1 if body is None else previous is None and rid.position < 0
-                changes.put(rid, _StagedRecord(RawRecord(rid, version, RecordKind.DOCUMENT, body or b""), body is None))
-            if (count := len(changes.records) + len(self.expectations) + len(expectations)) > BATCH_OPERATIONS:
+                changes.size_bytes += len(staged.base.body) - (len(previous.base.body) if previous else 0)
+                changes.written_count += staged.is_written - bool(previous and previous.is_written)
+                count_changes[rid.cluster] += -1 if staged.deleted else previous is None and rid.position < 0
+                changes.put(rid, staged)
+            if (count := changes.written_count + len(self.expectations) + len(expectations)) > BATCH_OPERATIONS:
                 raise BatchTooLarge(size=count, limit=BATCH_OPERATIONS, unit="records in one transaction")
             if changes.size_bytes > BATCH_BYTES:
                 raise BatchTooLarge(size=changes.size_bytes, limit=BATCH_BYTES, unit="bytes in one transaction")
@@ -226,29 +203,35 @@ class StagedTransaction:
         # Records that were created and deleted again never get an id.
         final_ids = {rid: NO_TARGET for rid, staged in records.items() if staged.deleted and rid.position < 0}
         discarded_ids = {str(rid): NO_TARGET for rid in final_ids}
-        writes = [
-            RecordWrite(
-                rid,
-                staged.record.version,
-                None if staged.deleted else replace_temporary_ids(staged.record.body, discarded_ids),
-            )
-            for rid, staged in records.items()
-            if rid not in final_ids
-        ]
+        writes = []
+        for rid, staged in records.items():
+            if staged.unlinked and rid.position >= 0:
+                writes.append(RecordWrite.unlink(rid, staged.unlinked))
+            if staged.is_written and rid not in final_ids:
+                body = None if staged.deleted else replace_temporary_ids(staged.base.body, discarded_ids)
+                writes.append(RecordWrite(rid, staged.base.version, body, unsafe=staged.unsafe))
         results: Sequence[tuple[RID, int]] = ()
         if writes or self.expectations:
             results = self._database.write_records(writes, statement_id, expectations=self.expectations)[: len(writes)]
         written = {write.rid: result for write, result in zip(writes, results, strict=True)}
         self.final_ids = final_ids | {rid: final_id for rid, (final_id, _) in written.items() if rid.position < 0}
-        final_ids_by_text = {str(rid): final_id for rid, final_id in self.final_ids.items()}
-        self._changes = _StagedChanges(self._changes.schema)
-        for rid, (final_id, version) in written.items():
-            staged = records[rid]
-            body = replace_temporary_ids(staged.record.body, final_ids_by_text)
-            self._changes.put(
-                rid, _StagedRecord(RawRecord(final_id, version, RecordKind.DOCUMENT, body), staged.deleted)
-            )
+        self._final_ids_by_text = {str(rid): final_id for rid, final_id in self.final_ids.items()}
+        self._final_versions = {rid: version for rid, (_, version) in written.items()}
         return bool(writes)
+
+    def _build_current_record(self, staged: StagedRecord) -> RawRecord:
+        record = staged.record
+        if self._final_versions is None:
+            return record
+        # If other clients have changed links too, the real version is higher. A write that expects this one then fails,
+        # as it must, because this body lacks their links.
+        version_after_links = record.version + (record is not staged.base)
+        return RawRecord(
+            self.final_ids.get(record.rid, record.rid),
+            self._final_versions.get(record.rid, version_after_links),
+            record.kind,
+            replace_temporary_ids(record.body, self._final_ids_by_text),
+        )
 
     def refresh_value(self, value: Any) -> Any:
         """Return a value with the changes of this transaction, and after the commit with the final ids.
@@ -259,7 +242,7 @@ class StagedTransaction:
             staged = self._changes.records.get(value.rid)
             if staged is None or staged.deleted:
                 return value
-            return RecordRow.from_record(staged.record, self._changes.schema.time_zone)
+            return RecordRow.from_record(self._build_current_record(staged), self._changes.schema.time_zone)
         if isinstance(value, ComputedRow):
             return replace(value, columns=self.refresh_value(value.columns))
         if isinstance(value, RID):
@@ -286,10 +269,10 @@ class _OverlayView(DatabaseView):
         self._undo_log = cleanup.enter_context(changes.open_undo_log())
         self._cleanup = cleanup
 
-    def _get_staged(self, rid: RID) -> _StagedRecord | None:
+    def _get_staged(self, rid: RID) -> StagedRecord | None:
         return self._undo_log.get(rid, self._changes.records.get(rid))
 
-    def _list_staged(self, cluster_ids: Iterable[int]) -> list[_StagedRecord]:
+    def _list_staged(self, cluster_ids: Iterable[int]) -> list[StagedRecord]:
         rids = (rid for cluster_id in cluster_ids for rid in self._changes.rids_by_cluster[cluster_id])
         return list(filter(None, map(self._get_staged, rids)))
 
@@ -301,7 +284,7 @@ class _OverlayView(DatabaseView):
         else:
             staged_records = self._list_staged(() if cluster is None else [cluster])
         new_records = [
-            staged.record for staged in staged_records if not staged.deleted and staged.record.rid.position < 0
+            staged.record for staged in staged_records if not staged.deleted and staged.base.rid.position < 0
         ]
         # Temporary ids ascend, so this is the order of creation.
         new_records.sort(key=lambda record: record.rid.position)
@@ -337,7 +320,7 @@ class _OverlayView(DatabaseView):
         plan = staged_index.plan
         try:
             entries = {
-                plan.prefix + indexing.encode_key(plan.fields, _decode_exact_json(encode_key(key))) for key in keys
+                plan.prefix + indexing.encode_key(plan.fields, decode_exact_json(encode_key(key))) for key in keys
             }
         except indexing.InvalidKeyValue:
             # For example, the key is a temporary id.
@@ -345,7 +328,7 @@ class _OverlayView(DatabaseView):
         stored = self._view.look_up(index, keys)
         if stored is None:
             return None
-        entries.add(_ANY_KEY)
+        entries.add(ANY_KEY)
         # The records of the undo log may have had a key when the view was opened.
         candidates = {rid for rid in self._undo_log if rid.cluster in staged_index.cluster_ids}
         candidates.update(rid for entry in entries for rid in staged_index.rids_by_key.get(entry, ()))
@@ -364,7 +347,7 @@ class _OverlayView(DatabaseView):
         bounds = [plan.prefix + bound for key_range in ranges for bound in key_range]
 
         def is_in_ranges(key: bytes) -> bool:
-            return key == _ANY_KEY or bisect_right(bounds, key) % 2 == 1
+            return key == ANY_KEY or bisect_right(bounds, key) % 2 == 1
 
         candidates = {rid for rid in self._undo_log if rid.cluster in staged_index.cluster_ids}
         candidates.update(rid for key, rids in staged_index.rids_by_key.items() if is_in_ranges(key) for rid in rids)

@@ -105,7 +105,7 @@ async def update_document(request: WebRequest) -> Response:
         submitted.restore_unchanged_fields(stored)
         # If another client changes the record now, it is read again.
         if await _run_if_unchanged(
-            request, f"UPDATE {rid} {'MERGE' if partial else 'CONTENT'} :document", stored, submitted.document
+            request, f"UPDATE {rid} {'MERGE' if partial else 'CONTENT'} :document", stored.version, submitted.document
         ):
             return _build_record_response(await _read_record(request, rid))
 
@@ -124,7 +124,9 @@ async def delete_document(request: WebRequest) -> Response:
     schema = Schema(await request.session.client.raw.get_definition(request.session.database))
     while True:
         stored = await _read_record(request, rid, expected_version)
-        if await _run_if_unchanged(request, f"DELETE {_get_graph_kind(stored, schema) or 'FROM'} {rid}", stored):
+        if await _run_if_unchanged(
+            request, f"DELETE {_get_graph_kind(stored, schema) or 'FROM'} {rid}", expected_version
+        ):
             return Response(None, HTTPStatus.NO_CONTENT)
 
 
@@ -157,16 +159,17 @@ async def _fetch_time_zone(request: WebRequest, document: Document) -> tzinfo:
 
 
 async def _run_if_unchanged(
-    request: WebRequest, statement: str, record: RecordRow, document: Document | None = None
+    request: WebRequest, statement: str, version: int | None, document: Document | None = None
 ) -> bool:
-    """Run a statement if the record still has the version that was read. Return whether it has."""
+    """Run a statement if its record exists, and has `version` if one is given. Return whether it has run."""
     session = request.session
-    named = {"version": record.version} | ({} if document is None else {"document": document})
+    named: dict[str, Any] = {} if document is None else {"document": document}
+    if version is not None:
+        statement += " WHERE @version = :version"
+        named["version"] = version
 
     def run_statement(thread: StatementThread) -> int:
-        return execute_command(
-            session.client.raw, thread, session.database, f"{statement} WHERE @version = :version", named_values=named
-        ).count
+        return execute_command(session.client.raw, thread, session.database, statement, named_values=named).count
 
     request.changed = await request.run_in_thread(run_statement) > 0
     return request.changed

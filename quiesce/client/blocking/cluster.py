@@ -357,7 +357,7 @@ class Database(base.DatabaseBase):
         )
 
     def write(self, operations: Sequence[Operation], *, timeout: Duration | None = None) -> WriteResult:
-        """Apply operations of `create`, `update`, `delete` and `expect` as one transaction: all of them, or none.
+        """Apply operations such as `create`, `create_edge`, `update` and `delete` as one transaction: all or none.
 
         Up to 1,024 writes may run at the same time; further writes wait. The cluster decides the order of concurrent
         writes.
@@ -385,7 +385,8 @@ class Database(base.DatabaseBase):
 
         The function gets the fields of the record as a dict, and returns all new fields. If another client changes the
         record in the meantime, the client reads it again, and calls the function again. So the function must not have
-        effects of its own. Nothing is written if it returns None or leaves the fields as they are.
+        effects of its own. Nothing is written if it returns None or leaves the fields as they are. As with `update`,
+        a vertex keeps its edges, and an edge keeps its ends.
 
         Args:
             rid: the record.
@@ -677,22 +678,24 @@ class Database(base.DatabaseBase):
             self._async_client.create_index(class_name, fields, unique=unique, name=name, timeout=timeout)
         )
 
-    def drop_class(self, name: str) -> None:
+    def drop_class(self, name: str, *, unsafe: bool = False) -> None:
         """Remove a class with all its records and indexes. Links to these records remain.
 
         Args:
             name: the name of the class.
+            unsafe: also drop a class that contains vertices or edges. This can leave edges with one end.
 
         Raises:
             UnknownClass: there is no such class.
             InvalidSchemaChange: the class has sub-classes.
+            UnfitValue: the class contains vertices or edges. Delete them first.
             OutcomeUnknown: the answer was lost. The class may be removed some seconds later.
 
         Example:
             >>> shop.create_class("Draft")
             >>> shop.drop_class("Draft")
         """
-        self._thread.run(self._async_client.drop_class(name))
+        self._thread.run(self._async_client.drop_class(name, unsafe=unsafe))
 
     def drop_index(self, name: str) -> None:
         """Remove an index. The records stay.

@@ -179,7 +179,7 @@ class Transaction:
         `expected_version`. It also checks `expect` and `expect_free_key`, against the state without this transaction.
 
         Args:
-            operations: results of `create`, `update`, `delete`, `expect` and `expect_free_key`.
+            operations: results of `create`, `create_edge`, `update`, `delete`, `expect` and `expect_free_key`.
 
         Returns:
             The id and the version of each operation's record. Versions change only at the commit. A new record has a
@@ -368,7 +368,7 @@ class AsyncTransaction:
         `expected_version`. It also checks `expect` and `expect_free_key`, against the state without this transaction.
 
         Args:
-            operations: results of `create`, `update`, `delete`, `expect` and `expect_free_key`.
+            operations: results of `create`, `create_edge`, `update`, `delete`, `expect` and `expect_free_key`.
 
         Returns:
             The id and the version of each operation's record. Versions change only at the commit. A new record has a

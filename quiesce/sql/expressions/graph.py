@@ -1,4 +1,4 @@
-"""The graph: functions that follow edges, such as out() and inE(), and consistent changes of edges and vertices.
+"""The graph: functions that follow edges, such as out() and inE().
 
 A vertex lists its outgoing edges in `out_<class of the edge>`, and its incoming edges in `in_<class of the edge>`. An
 edge is a record with the links `out` and `in`. A lightweight edge has no record: the bag links directly to the other
@@ -7,18 +7,13 @@ vertex. A field such as `in_stock` is an ordinary field if it holds no links, or
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from quiesce.errors import BatchTooLarge, UnfitValue, UnknownRecord
-from quiesce.limits import BATCH_BYTES
 from quiesce.records import RID, Document, LinkBag, LinkList, LinkSet
 from quiesce.records.schema import Schema
-from quiesce.sql.database_access import DatabaseView
 from quiesce.sql.expressions.conversion import is_collection, list_items
 from quiesce.sql.expressions.link_cache import LinkCache
-from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import ITEM_BYTES, RecordRow, check_computed_size
 from quiesce.unicode import to_lower_case
 
@@ -133,136 +128,3 @@ GRAPH_FUNCTIONS: dict[str, GraphFunction] = {
     "inv": _make_endpoints_function(["in"]),
     "bothv": _make_endpoints_function(["out", "in"]),
 }
-
-
-def list_edge_links(document: Document, schema: Schema) -> list[RID]:
-    """Return the edges of a vertex in both directions, and the other vertex of each lightweight edge."""
-    return [
-        link
-        for direction in ("out", "in")
-        for name in find_edge_fields(document, direction, (), schema)
-        for link in _list_links(document[name])
-    ]
-
-
-class GraphChange:
-    """The changes of edges and vertices for one write. Each vertex is read once and written once."""
-
-    def __init__(self, view: DatabaseView) -> None:
-        self._view = view
-        self._schema = view.schema
-        self._read_set: dict[RID, RecordRow | None] = {}
-        self._vertex_bytes = 0
-        # The links that each vertex gets, by the name of the field, and those that it loses, by direction.
-        self._added_links: defaultdict[RID, dict[str, list[RID]]] = defaultdict(dict)
-        self._removed_links: defaultdict[RID, dict[str, set[RID]]] = defaultdict(dict)
-        self._deleted: dict[RID, RecordRow] = {}
-        self._created: list[RecordRow] = []
-
-    def read_records(self, rids: Iterable[RID]) -> list[RecordRow]:
-        """Return the records that exist. Ids without a record are skipped.
-
-        Raises:
-            BatchTooLarge: the vertices that were read do not fit into one write. The others are not read.
-        """
-        unique_rids = list(dict.fromkeys(rids))
-        missing = [rid for rid in unique_rids if rid not in self._read_set]
-        self._read_set.update(dict.fromkeys(missing))
-        for stored in self._view.get(missing):
-            row = self._read_set[stored.rid] = RecordRow.from_record(stored, self._schema.time_zone)
-            self._vertex_bytes += row.size if self._is_instance_of(row, "V") else 0
-            if self._vertex_bytes > BATCH_BYTES:
-                raise BatchTooLarge(size=self._vertex_bytes, limit=BATCH_BYTES, unit="bytes of vertices")
-        return [record for rid in unique_rids if (record := self._read_set[rid]) is not None]
-
-    def build_writes(self) -> list[RecordWrite]:
-        """Return the writes: first the new edges, in order. They are refused if a record has changed since its read."""
-        changed_vertices = self.read_records(
-            rid for rid in (*self._added_links, *self._removed_links) if rid not in self._deleted
-        )
-        return [
-            *(RecordWrite.store(edge, edge.document) for edge in self._created),
-            *(RecordWrite.store(vertex, self._build_vertex_document(vertex)) for vertex in changed_vertices),
-            *map(RecordWrite.delete, self._deleted.values()),
-        ]
-
-    def _build_vertex_document(self, vertex: RecordRow) -> Document:
-        # The document of the row must not change, so each changed field gets a new collection.
-        document = Document(vertex.document)
-        for name, links in self._added_links.get(vertex.rid, {}).items():
-            bag = document.get(name)
-            # OrientDB before 1.7 stored edges in sets.
-            bag_type = type(bag) if isinstance(bag, list | set) else LinkBag
-            document[name] = bag_type([*(bag if isinstance(bag, list | set) else _list_links(bag)), *links])
-        for direction, removed_links in self._removed_links.get(vertex.rid, {}).items():
-            for name in find_edge_fields(document, direction, (), self._schema):
-                bag = document[name]
-                if not isinstance(bag, RID):
-                    document[name] = type(bag)(link for link in bag if link not in removed_links)
-                elif bag in removed_links:
-                    document[name] = LinkBag()
-        return document
-
-    def create_edge(self, edge: RecordRow) -> None:
-        """Add an edge with a temporary id, and list it in the vertices that its fields `out` and `in` name.
-
-        Raises:
-            UnknownRecord: one of the vertices does not exist.
-            UnfitValue: one of the records is not a vertex.
-        """
-        label = "" if edge.class_name == "E" else edge.class_name
-        for direction in ("out", "in"):
-            vertex, name = self._get_vertex(edge.get(direction)), f"{direction}_{label}"
-            added_links = self._added_links[vertex.rid]
-            if name not in added_links and vertex.get(name) is not None and not can_hold_edges(vertex.get(name)):
-                raise UnfitValue(
-                    detail=f"an edge of class `{edge.class_name}` needs the field `{name}` of {vertex.rid}, which "
-                    "holds another value"
-                )
-            added_links.setdefault(name, []).append(edge.rid)
-        self._created.append(edge)
-
-    def _get_vertex(self, rid: RID) -> RecordRow:
-        records = self.read_records([rid])
-        if not records:
-            raise UnknownRecord(rid=rid, database=self._schema.name)
-        if not self._is_instance_of(records[0], "V"):
-            raise UnfitValue(
-                detail=f"{rid} is of class `{records[0].class_name or 'none'}`, which is not a vertex class"
-            )
-        return records[0]
-
-    def delete_edges(self, edges: Sequence[RecordRow]) -> None:
-        """Delete edges, and remove them from the lists of both of their vertices."""
-        for edge in edges:
-            self._deleted[edge.rid] = edge
-            for direction in ("out", "in"):
-                if isinstance(end := edge.get(direction), RID):
-                    self._remove_link(end, direction, edge.rid)
-
-    def _remove_link(self, vertex: RID, direction: str, link: RID) -> None:
-        self._removed_links[vertex].setdefault(direction, set()).add(link)
-
-    def detach_vertex(self, vertex: RecordRow, links: Sequence[RID]) -> None:
-        """Delete those edges of a vertex that are among `links`, a part of its `list_edge_links`."""
-        self._read_set[vertex.rid] = vertex
-        records = self.read_records(links)
-        self.delete_edges([record for record in records if self._is_instance_of(record, "E")])
-        # A linked vertex is the other vertex of a lightweight edge. It also links to this vertex.
-        neighbor_rids = [record.rid for record in records if self._is_instance_of(record, "V")]
-        for direction in ("out", "in"):
-            for neighbor_rid in neighbor_rids:
-                self._remove_link(neighbor_rid, direction, vertex.rid)
-            for link in links:
-                self._remove_link(vertex.rid, direction, link)
-
-    def delete_vertices(self, vertices: Sequence[RecordRow]) -> None:
-        """Delete vertices and all of their edges."""
-        links = {vertex.rid: list_edge_links(vertex.document, self._schema) for vertex in vertices}
-        self.read_records(link for vertex_links in links.values() for link in vertex_links)
-        for vertex in vertices:
-            self.detach_vertex(vertex, links[vertex.rid])
-            self._deleted[vertex.rid] = vertex
-
-    def _is_instance_of(self, record: RecordRow, parent: str) -> bool:
-        return record.class_name is not None and self._schema.is_subclass(record.class_name, parent)

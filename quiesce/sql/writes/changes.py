@@ -6,7 +6,6 @@ writer, the batch is computed again. Inside a transaction the writes are only st
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -26,11 +25,11 @@ from quiesce.errors import (
 from quiesce.records import RID, Document, RecordKind
 from quiesce.records.changes import generate_statement_id
 from quiesce.records.schema import Schema
-from quiesce.records.temporary_ids import allocate_temporary_id
+from quiesce.records.temporary_ids import NO_TARGET, allocate_temporary_id
 from quiesce.sql.database_access import DatabaseAccess, DatabaseView
 from quiesce.sql.expressions.conversion import is_collection, list_items, to_rid
 from quiesce.sql.expressions.evaluation import EvaluationContext, compile_condition, compile_expression, read_clock_ms
-from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS, GraphChange, list_edge_links
+from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
 from quiesce.sql.expressions.stored_values import RowDecoder
 from quiesce.sql.reads.planner import plan_target
 from quiesce.sql.reads.queries import MemoryLimits, QueryExecutor
@@ -47,11 +46,21 @@ from quiesce.sql.syntax import (
     Field,
     Insert,
     RecordTarget,
+    SetFields,
     Truncate,
     Update,
+    UpdateAction,
     get_returning,
 )
 from quiesce.sql.writes.documents import build_new_document, build_updated_document
+from quiesce.sql.writes.graph import (
+    RemovedLinks,
+    check_ends_kept,
+    is_vertex,
+    list_edge_links,
+    names_edge_field,
+    plan_detachment,
+)
 from quiesce.sql.writes.returning import ReturnedRows
 from quiesce.sql.writes.upserts import KeyConflicts, plan_upsert
 from quiesce.unicode import to_lower_case
@@ -59,7 +68,7 @@ from quiesce.unicode import to_lower_case
 # Records in one batch. Other writers wait for it, so the size is far below the limit of a write.
 BATCH_RECORDS = 500
 BATCH_BYTES = 4 << 20
-# Edges of one vertex that one write deletes. With the vertices at their other ends, they must fit into the write.
+# Edges of one vertex that one write deletes. The node refuses so many if their other vertices are large.
 MAX_DETACHED_EDGES = 4_000
 
 
@@ -143,10 +152,6 @@ class _BatchedStatement:
     is_selected: Callable[[RecordRow], bool] = lambda _: True
 
     @property
-    def changes_neighbors(self) -> bool:
-        return isinstance(self.statement, Delete) and self.statement.kind != ""
-
-    @property
     def deletes_vertices(self) -> bool:
         return isinstance(self.statement, Delete) and self.statement.kind == "VERTEX"
 
@@ -182,8 +187,7 @@ class WriteExecutor:
         self._database = database
         self._progress = progress
         self._now_ms = read_clock_ms()
-        # The versions that this statement has added to vertices, by deleting their edges.
-        self._own_versions: Counter[RID] = Counter()
+        self._removed_links = RemovedLinks()
         # Only the cluster knows the work of a write, so these shrink after it has refused one.
         self._max_records, self._max_edges = BATCH_RECORDS, MAX_DETACHED_EDGES
         self._returned: ReturnedRows | None = None
@@ -225,7 +229,8 @@ class WriteExecutor:
                     *(build_new_document(class_name, (), content, context) for content in statement.content),
                 ]
             )
-        return self._create_records(documents, cluster, by_class=statement.cluster is None)
+        unsafe = _sets_edge_field(class_name, map(SetFields, statement.rows), schema)
+        return self._create_records(documents, cluster, by_class=statement.cluster is None, unsafe=unsafe)
 
     def create_vertex(self, statement: CreateVertex) -> list[RecordRow]:
         """Create a vertex."""
@@ -237,40 +242,35 @@ class WriteExecutor:
             document = context.links.compute_with_links(
                 lambda: build_new_document(class_name, statement.assignments, statement.content, context)
             )
-        return self._create_records([document], cluster, by_class=statement.cluster is None)
+        unsafe = _sets_edge_field(class_name, [SetFields(statement.assignments)], schema)
+        return self._create_records([document], cluster, by_class=statement.cluster is None, unsafe=unsafe)
 
-    def _create_records(self, documents: Sequence[Document], cluster: int, *, by_class: bool) -> list[RecordRow]:
+    def _create_records(
+        self, documents: Sequence[Document], cluster: int, *, by_class: bool, unsafe: bool = False
+    ) -> list[RecordRow]:
         records = [RecordRow(allocate_temporary_id(cluster), 0, document) for document in documents]
         writes = [
-            RecordWrite.store(record, record.document)._replace(class_name=record.class_name if by_class else None)
+            RecordWrite.store(record, record.document, unsafe=unsafe)._replace(
+                class_name=record.class_name if by_class else None
+            )
             for record in records
         ]
-        return self._write_new_records(records, writes)
-
-    def _write_new_records(self, records: list[RecordRow], writes: list[RecordWrite]) -> list[RecordRow]:
-        """Apply writes that begin with those of the new records. Return these records with their ids."""
         if not records:
             return []
         written = self._send_writes(records, writes)
         self._progress.applied, self._progress.batches = len(records), 1
         return [
             RecordRow(rid, version, record.document, size=len(write.body or b""))
-            for record, write, (rid, version) in zip(records, writes, written, strict=False)
+            for record, write, (rid, version) in zip(records, writes, written, strict=True)
         ]
 
     def create_edge(self, statement: CreateEdge) -> list[RecordRow]:
         """Create an edge from each source to each destination, in one write of at most BATCH_RECORDS edges."""
         with self._database.open_view() as view:
-            edges = _build_edges(statement, view, self._now_ms)
-            writes = _plan_edge_writes(edges, view)
-        for retry in range(MAX_CONFLICT_RETRIES):
-            try:
-                return self._write_new_records(edges, writes)
-            except CONFLICTS:
-                back_off_after_conflict(retry)
-            with self._database.open_view() as view:
-                writes = _plan_edge_writes(edges, view)
-        return self._write_new_records(edges, writes)
+            class_name = _resolve_graph_class(statement.class_name, "E", "edge", view.schema)
+            _, cluster = _resolve_class_and_cluster(class_name, None, view.schema)
+            edges = _build_edges(statement, class_name, QueryExecutor(view, now_ms=self._now_ms))
+        return self._create_records(edges, cluster, by_class=True)
 
     # --- changes
 
@@ -298,7 +298,8 @@ class WriteExecutor:
             _, cluster = _resolve_class_and_cluster(plan.class_name, None, view.schema)
             context = reader.context
             document = context.links.compute_with_links(lambda: plan.build_document(context))
-        return 1, self._create_records([document], cluster, by_class=True)
+        unsafe = _sets_edge_field(plan.class_name, statement.changes, view.schema)
+        return 1, self._create_records([document], cluster, by_class=True, unsafe=unsafe)
 
     def delete(self, statement: Delete) -> int:
         """Delete the records that match, and return their number.
@@ -309,7 +310,7 @@ class WriteExecutor:
         def plan_batch(records: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
             if not statement.unsafe:
                 _check_no_vertices_or_edges(records, reader.view.schema)
-            return _BatchPlan(list(map(RecordWrite.delete, records)))
+            return _BatchPlan([RecordWrite.delete(record, unsafe=statement.unsafe) for record in records])
 
         def plan_vertex_batch(records: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
             return _plan_vertex_deletion(records, reader, self._max_edges)
@@ -370,14 +371,14 @@ class WriteExecutor:
             plan = None
             try:
                 # Earlier writes of the statement may have changed the vertices of this batch.
-                if retry or (batched.changes_neighbors and self._progress.batches):
+                if retry or (batched.deletes_vertices and self._progress.batches):
                     with self._database.open_view() as current_view:
                         current_reader = _StatementReader(current_view, batched.statement, self._now_ms)
                         records = self._recheck_batch(batched, step, current_reader, must_match=is_vertex_detached)
                         plan = batched.plan_batch(records, current_reader)
                 else:
                     records, plan = step, batched.plan_batch(step, reader)
-                count += self._write_plan(batched, plan, records, is_last=is_last and len(step) == len(batch))
+                count += self._write_plan(plan, records, is_last=is_last and len(step) == len(batch))
             except CONFLICTS:
                 # Without a plan, the conflict is a vertex that no longer matches. A retry cannot change that.
                 if plan is None or retry == MAX_CONFLICT_RETRIES:
@@ -389,25 +390,21 @@ class WriteExecutor:
                 if not self._try_shrink_writes(batched, plan, len(step)):
                     raise
                 continue
+            if batched.deletes_vertices:
+                self._removed_links.add_writes(plan.writes, reader.view.schema)
             is_vertex_detached = bool(plan.detached_edges)
             if not is_vertex_detached:
                 batch, retry = [record for record in step if record.rid in plan.deferred_rids] + batch[len(step) :], 0
         return count
 
-    def _write_plan(
-        self, batched: _BatchedStatement, plan: _BatchPlan, records: list[RecordRow], *, is_last: bool
-    ) -> int:
+    def _write_plan(self, plan: _BatchPlan, records: list[RecordRow], *, is_last: bool) -> int:
         """Send the writes for some records, and return how many of these records are done."""
         if not plan.writes:
             return 0
         done = [] if plan.detached_edges else [record for record in records if record.rid not in plan.deferred_rids]
-        written = self._send_writes(done, plan.writes, continues=not is_last or len(done) < len(records))
+        self._send_writes(done, plan.writes, continues=not is_last or len(done) < len(records))
         self._progress.applied += plan.detached_edges or len(done)
         self._progress.batches += 1
-        if batched.changes_neighbors:
-            for write, (rid, version) in zip(plan.writes, written, strict=True):
-                if write.body is not None:
-                    self._own_versions[rid] += version - write.version
         return len(done)
 
     def _try_shrink_writes(self, batched: _BatchedStatement, refused: _BatchPlan | None, record_count: int) -> bool:
@@ -415,7 +412,8 @@ class WriteExecutor:
         if record_count > 1:
             self._max_records = record_count // 2
             return True
-        self._max_edges = min(self._max_edges, len(refused.writes) if refused else MAX_DETACHED_EDGES) // 2
+        link_count = sum(len(write.unlinked) for write in refused.writes) if refused else MAX_DETACHED_EDGES
+        self._max_edges = min(self._max_edges, link_count) // 2
         return batched.deletes_vertices and self._max_edges > 0
 
     def _recheck_batch(
@@ -427,22 +425,31 @@ class WriteExecutor:
             StaleVersion: with `must_match`, a record no longer matches.
         """
         decoder = RowDecoder(reader.view.schema)
-        matched_versions = {record.rid: record.version + self._own_versions[record.rid] for record in batch}
-        records = [decoder.decode_row(record) for record in reader.view.get(list(matched_versions))]
-        changed = [record for record in records if record.version != matched_versions[record.rid]]
+        matched = {record.rid: record for record in batch}
+        records = [decoder.decode_row(record) for record in reader.view.get(list(matched))]
+        changed = [
+            record
+            for record in records
+            if record.version != matched[record.rid].version
+            and not self._removed_links.explain_change(matched[record.rid], record, reader.view.schema)
+        ]
         matching_rids = reader.select_matching_rids(list(filter(batched.is_selected, changed)))
         rejected = {record.rid: record.version for record in changed if record.rid not in matching_rids}
         if must_match and rejected:
             rid, version = rejected.popitem()
-            raise StaleVersion(rid=rid, actual=version, expected=matched_versions[rid])
+            raise StaleVersion(rid=rid, actual=version, expected=matched[rid].version)
         return [record for record in records if record.rid not in rejected]
 
 
 def _plan_update(statement: Update, records: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
+    is_explicit = names_edge_field(statement.changes)
+
     def build_write(record: RecordRow) -> RecordWrite:
         if record.kind is RecordKind.BLOB:
             raise UnfitValue(detail=f"{record.rid} is a blob, and has no fields that UPDATE could change")
-        return RecordWrite.store(record, build_updated_document(record, statement.changes, reader.context))
+        document = build_updated_document(record, statement.changes, reader.context)
+        check_ends_kept(record, document, reader.view.schema)
+        return RecordWrite.store(record, document, unsafe=is_explicit and is_vertex(record.rid, reader.view.schema))
 
     writes: list[RecordWrite] = []
     size_bytes = 0
@@ -454,13 +461,9 @@ def _plan_update(statement: Update, records: list[RecordRow], reader: _Statement
     return _BatchPlan(writes, deferred_rids=frozenset(record.rid for record in records[len(writes) :]))
 
 
-def _build_edges(statement: CreateEdge, view: DatabaseView, now_ms: int) -> list[RecordRow]:
-    """Return the edges of CREATE EDGE, with temporary ids."""
-    class_name = _resolve_graph_class(statement.class_name, "E", "edge", view.schema)
-    _, cluster = _resolve_class_and_cluster(class_name, None, view.schema)
+def _build_edges(statement: CreateEdge, class_name: str, queries: QueryExecutor) -> list[Document]:
     if any(assignment.path in (Field("out"), Field("in")) for assignment in statement.assignments):
         raise UnfitValue(detail="SET cannot assign `out` or `in` of a new edge: FROM and TO give them")
-    queries = QueryExecutor(view, now_ms=now_ms)
     context = queries.build_context(statement)
     sources = _evaluate_edge_endpoints(statement.source, context, queries)
     destinations = _evaluate_edge_endpoints(statement.destination, context, queries)
@@ -470,40 +473,33 @@ def _build_edges(statement: CreateEdge, view: DatabaseView, now_ms: int) -> list
     def build_edge(ends: dict[str, RID]) -> RecordRow:
         # Each edge gets its own default values, such as a uuid. The ends come first, and CONTENT cannot replace them.
         fields = build_new_document(class_name, statement.assignments, statement.content, context)
-        return RecordRow(allocate_temporary_id(cluster), 0, Document({"@class": class_name, **ends} | fields | ends))
+        return RecordRow(NO_TARGET, 0, Document({"@class": class_name, **ends} | fields | ends))
 
     pairs = [{"out": source, "in": destination} for source in sources for destination in destinations]
-    return MemoryLimits().collect_rows(
+    edges = MemoryLimits().collect_rows(
         queries.add_computed_size(edge) for _, edge in queries.links.compute_for_each([pairs], build_edge)
     )
+    return [edge.document for edge in edges]
 
 
-def _plan_edge_writes(edges: list[RecordRow], view: DatabaseView) -> list[RecordWrite]:
-    change = GraphChange(view)
-    change.read_records(edge.get(direction) for edge in edges for direction in ("out", "in"))
-    for edge in edges:
-        change.create_edge(edge)
-    return change.build_writes()
+def _sets_edge_field(class_name: str | None, changes: Iterable[UpdateAction], schema: Schema) -> bool:
+    return names_edge_field(changes) and schema.is_subclass(class_name or "", "V")
 
 
 def _plan_edge_deletion(edges: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
     for edge in edges:
         _check_record_class(edge, "E", "edge", reader.view.schema)
-    change = GraphChange(reader.view)
-    change.delete_edges(edges)
-    return _BatchPlan(change.build_writes())
+    return _BatchPlan(list(map(RecordWrite.delete, edges)))
 
 
 def _plan_vertex_deletion(vertices: list[RecordRow], reader: _StatementReader, max_edges: int) -> _BatchPlan:
     schema = reader.view.schema
     for vertex in vertices:
         _check_record_class(vertex, "V", "vertex", schema)
-    change = GraphChange(reader.view)
-    if len(vertices) == 1 and len(links := list_edge_links(vertices[0].document, schema)) > max_edges:
-        change.detach_vertex(vertices[0], links[:max_edges])
-        return _BatchPlan(change.build_writes(), detached_edges=max_edges)
-    change.delete_vertices(vertices)
-    return _BatchPlan(change.build_writes())
+    links = {vertex.rid: list_edge_links(vertex.document, schema) for vertex in vertices}
+    if len(vertices) == 1 and len(links[rid := vertices[0].rid]) > max_edges:
+        return _BatchPlan(plan_detachment({rid: links[rid][:max_edges]}, reader.view), detached_edges=max_edges)
+    return _BatchPlan([*plan_detachment(links, reader.view), *map(RecordWrite.delete, vertices)])
 
 
 def _evaluate_edge_endpoints(expression: Expression, context: EvaluationContext, queries: QueryExecutor) -> list[RID]:
@@ -520,15 +516,21 @@ def _evaluate_edge_endpoints(expression: Expression, context: EvaluationContext,
 def _find_edge_rids(
     sources: list[RID] | None, destinations: list[RID] | None, class_name: str, queries: QueryExecutor, schema: Schema
 ) -> list[RID]:
-    """Return the edges of the sources, or of the destinations if there are no sources."""
-    if sources is not None:
-        graph_function, vertices = GRAPH_FUNCTIONS["oute"], sources
-    else:
-        graph_function, vertices = GRAPH_FUNCTIONS["ine"], destinations or []
-    edge_rids: list[RID] = queries.links.compute_with_links(
-        lambda: list(graph_function(vertices, [class_name], queries.links, schema))
-    )
-    return list(dict.fromkeys(edge_rids))
+    """Return candidates for the edges between vertices. At least one of the two sides is given."""
+
+    def list_edges(function_name: str, vertices: list[RID]) -> dict[RID, None]:
+        return queries.links.compute_with_links(
+            lambda: dict.fromkeys(GRAPH_FUNCTIONS[function_name](vertices, [class_name], queries.links, schema))
+        )
+
+    if sources is None:
+        return list(list_edges("ine", destinations or []))
+    outgoing = list_edges("oute", sources)
+    if destinations is None or len(outgoing) <= max(BATCH_RECORDS, len(destinations)):
+        return list(outgoing)
+    # Reading the destinations is cheaper than reading all edges of a popular source.
+    incoming = list_edges("ine", destinations)
+    return [rid for rid in outgoing if rid in incoming]
 
 
 def _require_record(row: SqlRow) -> RecordRow:

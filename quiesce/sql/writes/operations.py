@@ -6,22 +6,28 @@ never succeed fails early. The commit checks it again, and a failure there prove
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 
-from quiesce import reasons
+from quiesce import indexing, reasons
 from quiesce.errors import InvalidRequest, StaleVersion, UnknownRecord
-from quiesce.records import RID, RecordKind
+from quiesce.records import RID, Document, RecordKind, decode_document, encode_document
 from quiesce.records.temporary_ids import allocate_temporary_id, replace_temporary_ids
 from quiesce.sql.database_access import DatabaseView
 from quiesce.sql.record_writes import RecordWrite
-from quiesce.v1.record_pb2 import Create, Operation
+from quiesce.sql.writes.graph import is_edge, is_vertex
+from quiesce.sql.writes.staging import compute_index_keys, decode_exact_json
+from quiesce.v1.record_pb2 import Create, Operation, VertexKey
+
+# Keys in one request to the node.
+_LOOKUP_KEYS = 200
 
 
 class OperationPlan:
     """What a list of operations adds to a transaction.
 
     Attributes:
-        writes: the changes to stage.
+        writes: the changes to stage, except for edges with an end that is given by a key.
         expectations: the operations that the commit must send unchanged.
         results: the id and the current version of each operation's record.
 
@@ -39,10 +45,15 @@ class OperationPlan:
         records = view.get([rid for rid in targets if rid is not None])
         self._versions: dict[RID, int] = {}
         self._blobs: set[RID] = set()
+        self._graph_fields: dict[RID, Document] = {}
+        # New edges, each with the keys of its ends by direction.
+        self._keyed_edges: list[tuple[RecordWrite, dict[str, VertexKey]]] = []
         for record in records:
             self._versions[record.rid] = record.version
             if record.kind is RecordKind.BLOB:
                 self._blobs.add(record.rid)
+            elif is_vertex(record.rid, view.schema) or is_edge(record.rid, view.schema):
+                self._graph_fields[record.rid] = record.document()
         self._deleted: set[RID] = set()
         # The transaction's temporary ids, by the temporary ids that the caller has chosen.
         self._new_ids: dict[str, RID] = {}
@@ -52,6 +63,20 @@ class OperationPlan:
             write._replace(body=replace_temporary_ids(write.body, self._new_ids)) if write.body else write
             for write in self.writes
         ]
+
+    def resolve_keyed_edges(self, view: DatabaseView) -> list[RecordWrite]:
+        """Return the writes of the edges whose ends are given by keys. Raises UnknownVertexKey, UnknownIndex."""
+        keys_by_index: defaultdict[str, set[bytes]] = defaultdict(set)
+        for _, keys in self._keyed_edges:
+            for key in keys.values():
+                keys_by_index[key.index_name].add(key.key)
+        vertices = {name: _find_vertices(view, name, sorted(keys)) for name, keys in keys_by_index.items()}
+        writes = []
+        for write, keys in self._keyed_edges:
+            ends = {direction: vertices[key.index_name][key.key] for direction, key in keys.items()}
+            fields = decode_document(replace_temporary_ids(write.body or b"", self._new_ids), where="a new edge")
+            writes.append(write._replace(body=encode_document(ends | fields)))
+        return writes
 
     def _add_operation(self, operation: Operation, rid: RID | None) -> tuple[RID, int]:
         if operation.HasField("create"):
@@ -76,7 +101,10 @@ class OperationPlan:
             self._deleted.add(rid)
         elif rid in self._blobs:
             raise _build_unsupported_error(f"update the blob {rid}")
-        self.writes.append(RecordWrite(rid, version, None if is_delete else operation.update.body))
+        body = None if is_delete else operation.update.body
+        self.writes.append(
+            RecordWrite(rid, version, body, unsafe=change.unsafe, read_fields=self._graph_fields.get(rid))
+        )
         return version
 
     def _add_create(self, create: Create) -> RID:
@@ -94,7 +122,16 @@ class OperationPlan:
             raise InvalidRequest(detail=f"two new records have the temporary id {create.temporary_id}")
         if create.temporary_id:
             self._new_ids[create.temporary_id] = rid
-        self.writes.append(RecordWrite(rid, 0, create.body))
+        write = RecordWrite(rid, 0, create.body, unsafe=create.unsafe)
+        keys = {direction: key for direction, key in (("out", create.out_key), ("in", create.in_key)) if key.index_name}
+        if not keys:
+            self.writes.append(write)
+        elif is_edge(rid, self._schema):
+            self._keyed_edges.append((write, keys))
+        else:
+            raise InvalidRequest(
+                detail=f"class `{create.class_name}` is not an edge class, so its records have no ends"
+            )
         return rid
 
     def _check_version(self, rid: RID, expected_version: int | None) -> int:
@@ -104,6 +141,33 @@ class OperationPlan:
         if expected_version not in (None, version):
             raise StaleVersion(rid=rid, actual=version, expected=expected_version)
         return version
+
+
+def _find_vertices(view: DatabaseView, index_name: str, keys: Sequence[bytes]) -> dict[bytes, RID]:
+    """Return the record of each key, which is a JSON array, in a unique index."""
+    definition = view.schema.get_index(index_name)
+    if not definition.type.upper().startswith("UNIQUE"):
+        raise InvalidRequest(detail=f"index `{index_name}` is not unique, so its keys cannot identify vertices")
+    index = indexing.plan_index(0, definition)
+    values = [decode_exact_json(key) for key in keys]
+    if any(len(key_values) != len(index.fields) for key_values in values):
+        raise InvalidRequest(detail=f"a key of index `{index_name}` needs one value for each of its fields")
+    try:
+        entries = [index.prefix + indexing.encode_key(index.fields, key_values) for key_values in values]
+    except indexing.InvalidKeyValue as error:
+        raise InvalidRequest(detail=f"a key does not fit index `{index_name}`: {error}") from None
+    rids_by_entry = {
+        entry: record.rid
+        for start in range(0, len(values), _LOOKUP_KEYS)
+        for record in view.look_up(index_name, values[start : start + _LOOKUP_KEYS]) or ()
+        for entry in compute_index_keys(record.body, index)
+    }
+    vertices = {}
+    for key, entry in zip(keys, entries, strict=True):
+        if entry not in rids_by_entry:
+            raise reasons.unknown_vertex_key(key=key.decode()[:100], index=index_name)
+        vertices[key] = rids_by_entry[entry]
+    return vertices
 
 
 def _find_target(operation: Operation) -> RID | None:

@@ -50,6 +50,14 @@ def test_data_frame_survives_a_round_trip(environment: dict[str, str]) -> None:
     assert output.split() == ["station", "celsius", "Bergen", "4.5", "Oslo", "-1.5"]
 
 
+def test_graph_is_loaded_from_csv_files_again_and_again(environment: dict[str, str]) -> None:
+    for _ in range(2):
+        assert run_example("load_graph.py", environment).splitlines() == [
+            "Loaded 4 airports and 6 routes.",
+            "From Oslo: Bergen, Lisbon, Rome",
+        ]
+
+
 @pytest.mark.parametrize("optimization", ["", "2"], ids=["default", "without-docstrings"])
 def test_process_pool_delivers_results_and_errors(environment: dict[str, str], optimization: str) -> None:
     output = run_example("process_pool.py", environment | {"PYTHONOPTIMIZE": optimization})

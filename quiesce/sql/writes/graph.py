@@ -1,0 +1,141 @@
+"""The writes that delete vertices, and the explicit writes to edge fields.
+
+The node adds and removes the links of an edge when the edge is created or deleted. It refuses to delete a vertex that
+still has edges, so the graph is whole after each write, whatever other clients do in the meantime.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from quiesce import reasons
+from quiesce.records import RID, Document, encode_document
+from quiesce.records.schema import Schema
+from quiesce.records.temporary_ids import is_allocated_id
+from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
+from quiesce.sql.database_access import DatabaseView
+from quiesce.sql.expressions.graph import find_edge_fields
+from quiesce.sql.record_writes import RecordWrite
+from quiesce.sql.rows import RecordRow
+from quiesce.sql.syntax import (
+    Expression,
+    Field,
+    Increment,
+    MemberAccess,
+    RemoveFields,
+    SetFields,
+    Subscript,
+    UpdateAction,
+)
+
+DIRECTIONS = ("out", "in")
+EDGE_FIELD_PREFIXES = ("out_", "in_")
+
+
+def is_vertex(rid: RID, schema: Schema) -> bool:
+    """Return whether an id lies in a record cluster of a vertex class."""
+    return rid.cluster in schema.owners and schema.is_subclass(schema.owners[rid.cluster].name, "V")
+
+
+def is_edge(rid: RID, schema: Schema) -> bool:
+    """Return whether an id lies in a record cluster of an edge class."""
+    return rid.cluster in schema.owners and schema.is_subclass(schema.owners[rid.cluster].name, "E")
+
+
+def get_ends(edge: Mapping[str, Any]) -> dict[str, RID]:
+    """Return the vertices of an edge by direction. A broken edge has fewer than two."""
+    return {direction: end for direction in DIRECTIONS if isinstance(end := edge.get(direction), RID)}
+
+
+def list_field_links(value: Any) -> list[RID]:
+    """Return the links in the value of an edge field, without nulls and OrientDB's link to nothing, `#-1:-1`."""
+    links = [value] if isinstance(value, RID) else value or ()
+    return [link for link in links if link is not None and _can_have_target(link)]
+
+
+def _can_have_target(link: RID) -> bool:
+    return 0 <= link.cluster <= MAX_CLUSTER_ID and (0 <= link.position <= MAX_POSITION or is_allocated_id(link))
+
+
+def select_edge_fields(vertex: Document, schema: Schema) -> dict[str, Any]:
+    """Return the edge fields of a vertex in both directions."""
+    return {name: vertex[name] for direction in DIRECTIONS for name in find_edge_fields(vertex, direction, (), schema)}
+
+
+def list_edge_links(vertex: Document, schema: Schema) -> list[RID]:
+    """Return the edges of a vertex in both directions, and the other vertex of each lightweight edge."""
+    return [link for value in select_edge_fields(vertex, schema).values() for link in list_field_links(value)]
+
+
+def names_edge_field(changes: Iterable[UpdateAction]) -> bool:
+    """Return whether SET, INCREMENT or REMOVE names a field such as `out_Knows`, which is then stored as given.
+
+    CONTENT and MERGE do not count, because their documents are often copies of a vertex that was read earlier.
+    """
+    paths: list[Expression] = []
+    for change in changes:
+        if isinstance(change, SetFields | Increment):
+            paths += [assignment.path for assignment in change.assignments]
+        elif isinstance(change, RemoveFields):
+            paths += [path for path, _ in change.removals]
+    return any(map(_leads_into_edge_field, paths))
+
+
+def _leads_into_edge_field(path: Expression) -> bool:
+    while isinstance(path, MemberAccess | Subscript):
+        path = path.base
+    return isinstance(path, Field) and path.name.startswith(EDGE_FIELD_PREFIXES)
+
+
+def check_ends_kept(record: RecordRow, updated: Document, schema: Schema) -> None:
+    """Refuse an UPDATE that removes an end of an edge, because the node would keep it silently. Raises InvalidEdge."""
+    for direction in get_ends(record.document):
+        if direction not in updated and is_edge(record.rid, schema):
+            raise reasons.invalid_edge(direction=direction, class_name=record.class_name, detail="it cannot be removed")
+
+
+def plan_detachment(links_by_vertex: Mapping[RID, Sequence[RID]], view: DatabaseView) -> list[RecordWrite]:
+    """Return the writes that remove links from vertices, and delete the edges among them. No vertex is read."""
+    schema = view.schema
+    edge_rids = dict.fromkeys(link for links in links_by_vertex.values() for link in links if is_edge(link, schema))
+    writes = [
+        RecordWrite(edge.rid, edge.version, None, read_fields=Document(get_ends(edge.document())))
+        for edge in view.get(list(edge_rids))
+    ]
+    # The deleted edges are named too, because a broken edge may not lead back to the vertex that lists it.
+    return writes + [RecordWrite.unlink(vertex, links) for vertex, links in links_by_vertex.items() if links]
+
+
+class RemovedLinks:
+    """Counts the links that a statement has removed from each vertex.
+
+    These removals raise the versions of vertices that the statement has yet to delete. It must not mistake them for
+    changes by other writers, because a condition such as `out().size() > 0` refers to the state before the statement.
+    """
+
+    def __init__(self) -> None:
+        self._counts: Counter[RID] = Counter()
+
+    def add_writes(self, writes: Sequence[RecordWrite], schema: Schema) -> None:
+        """Count the removals of one write that was applied."""
+        removals: set[tuple[RID, RID]] = set()
+        for write in writes:
+            removals.update((write.rid, link) for link in write.unlinked)
+            removals.update((link, write.rid) for link in write.unlinked if is_vertex(link, schema))
+            if is_edge(write.rid, schema):
+                removals.update((end, write.rid) for end in get_ends(write.read_fields or {}).values())
+        self._counts.update(vertex for vertex, _ in removals)
+
+    def explain_change(self, old: RecordRow, new: RecordRow, schema: Schema) -> bool:
+        """Return whether the removals account for the whole difference between two states of a record."""
+        if old.rid not in self._counts:
+            return False
+        old_links = set(list_edge_links(old.document, schema))
+        new_links = set(list_edge_links(new.document, schema))
+        if not new_links <= old_links or len(old_links - new_links) > self._counts[old.rid]:
+            return False
+        # Encoded, because NaN does not equal itself.
+        no_edges = dict.fromkeys(select_edge_fields(old.document, schema))
+        return encode_document(old.document | no_edges) == encode_document(new.document | no_edges)

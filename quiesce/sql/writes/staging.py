@@ -1,0 +1,337 @@
+"""Turns the writes of a transaction into the records that its own reads see.
+
+The commit sends only the edges, and the node adds and removes their links. That is why two transactions can add edges
+to one vertex without a conflict. Until the commit, the link changes are kept beside the vertex, and applied when it is
+read. The checks here only make a wrong statement fail early: the node repeats them at the commit.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Container, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from decimal import Decimal
+from functools import cached_property
+from typing import Any
+
+import msgspec
+
+from quiesce import indexing, reasons
+from quiesce.errors import BatchTooLarge, InvalidDocument, InvalidRequest, UnknownRecord
+from quiesce.limits import BATCH_BYTES
+from quiesce.records import RID, Document, LinkBag, RawRecord, RecordKind, encode_document
+from quiesce.sql.database_access import DatabaseView
+from quiesce.sql.expressions.graph import can_hold_edges
+from quiesce.sql.record_writes import RecordWrite
+from quiesce.sql.writes.graph import (
+    DIRECTIONS,
+    EDGE_FIELD_PREFIXES,
+    get_ends,
+    is_edge,
+    is_vertex,
+    list_field_links,
+    select_edge_fields,
+)
+
+# Decodes values as the nodes do for the keys of an index.
+decode_exact_json = msgspec.json.Decoder(float_hook=Decimal).decode
+# Stands for keys that cannot be computed before the commit, such as a temporary id. Every lookup finds such a record.
+ANY_KEY = b""
+
+
+def compute_index_keys(body: bytes, index: indexing.IndexPlan) -> frozenset[bytes]:
+    """Return the keys of a document in an index of its class, or ANY_KEY."""
+    fields = decode_exact_json(body)
+    values = tuple(fields.get(name) for name in index.names)
+    positions = {name: position for position, name in enumerate(index.names)}
+    try:
+        return frozenset(indexing.build_index_entries(index, values, positions, b"", ""))
+    except InvalidDocument:
+        return frozenset([ANY_KEY])
+
+
+@dataclass(slots=True)
+class PendingLinks:
+    """The links that the commit will add to one vertex, or remove from it."""
+
+    # The name of the edge field by direction and edge, in the order of creation.
+    added: dict[tuple[str, RID], str] = field(default_factory=dict)
+    # Pairs of a direction and a link.
+    removed: set[tuple[str, RID]] = field(default_factory=set)
+
+    def apply_to(self, vertex: Document) -> bool:
+        """Change the edge fields of a vertex in place, and return whether any has changed."""
+        added_links: defaultdict[str, list[RID]] = defaultdict(list)
+        for (_, edge), name in self.added.items():
+            added_links[name].append(edge)
+        has_removed = bool(self.removed) and _remove_links(vertex, self.removed)
+        for name, edges in added_links.items():
+            value = vertex.get(name)
+            # If the field holds anything else, the node refuses the commit.
+            if value is None or isinstance(value, RID):
+                vertex[name] = LinkBag([*list_field_links(value), *edges])
+            elif can_hold_edges(value):
+                vertex[name] = type(value)([*value, *edges])
+        return has_removed or bool(added_links)
+
+
+def _remove_links(vertex: Document, removed: Container[tuple[str, RID]]) -> bool:
+    has_removed = False
+    for name, value in vertex.items():
+        if name.startswith(EDGE_FIELD_PREFIXES) and can_hold_edges(value):
+            direction = name.partition("_")[0]
+            links = LinkBag([value]) if isinstance(value, RID) else value
+            remaining = [link for link in links if (direction, link) not in removed]
+            if len(remaining) < len(links):
+                vertex[name] = type(links)(remaining)
+                has_removed = True
+    return has_removed
+
+
+@dataclass(frozen=True)
+class StagedRecord:
+    """A record after the changes of a transaction. Its version is still the one in the view, or 0 if it is new."""
+
+    # The record without `links`.
+    base: RawRecord
+    deleted: bool = False
+    unsafe: bool = False
+    # False for a vertex of which only links change. The commit neither sends it nor expects its version.
+    is_written: bool = True
+    # For a vertex: its link changes, and the links that the commit must remove with an operation of their own.
+    links: PendingLinks | None = None
+    unlinked: tuple[RID, ...] = ()
+    # For an edge: the vertices that list it in the view, and after the commit, by direction.
+    stored_ends: Mapping[str, RID] = field(default_factory=dict)
+    linked_ends: Mapping[str, RID] = field(default_factory=dict)
+    _index_keys: dict[int, frozenset[bytes]] = field(default_factory=dict, init=False)
+
+    @cached_property
+    def record(self) -> RawRecord:
+        """The record as the transaction reads it. A large vertex is decoded only if this is needed."""
+        if self.links is None:
+            return self.base
+        vertex = self.base.document()
+        return replace(self.base, body=encode_document(vertex)) if self.links.apply_to(vertex) else self.base
+
+    def compute_index_keys(self, index: indexing.IndexPlan) -> frozenset[bytes]:
+        """Return the keys of the record in an index of its class, or ANY_KEY."""
+        if self.deleted:
+            return frozenset()
+        if index.id not in self._index_keys:
+            covers_links = any(name.startswith(EDGE_FIELD_PREFIXES) for name in index.names)
+            record = self.record if covers_links else self.base
+            self._index_keys[index.id] = compute_index_keys(record.body, index)
+        return self._index_keys[index.id]
+
+
+class WriteStager:
+    """Computes the effect of one write on the records of a transaction, without changing them.
+
+    Args:
+        view: the view of the transaction, without its changes.
+        staged_records: the records that it has changed so far.
+    """
+
+    def __init__(self, view: DatabaseView, staged_records: Mapping[RID, StagedRecord]) -> None:
+        self._view = view
+        self._schema = view.schema
+        self._changed: dict[RID, StagedRecord] = {}
+        self._earlier = staged_records
+        # The link changes of the vertices in this write. They are copies, because savepoints keep the earlier ones.
+        self._links: dict[RID, PendingLinks] = {}
+
+    def stage_writes(self, writes: Sequence[RecordWrite]) -> dict[RID, StagedRecord]:
+        """Return the new state of each record that the writes affect.
+
+        Raises:
+            UnknownRecord, InvalidEdge, EdgeFieldChanged, VertexHasEdges: the writes would break the graph.
+            BatchTooLarge: the vertices of the edges do not fit into a transaction.
+        """
+        vertex_deletions = []
+        for write in writes:
+            if write.unlinked:
+                self._unlink(write.rid, write.unlinked)
+            elif is_edge(write.rid, self._schema):
+                self._stage_edge(write)
+            elif not is_vertex(write.rid, self._schema):
+                self._changed[write.rid] = _build_staged_record(write)
+            elif write.body is None:
+                vertex_deletions.append(write)
+            else:
+                self._stage_vertex(write)
+        # As in the node, links change at the end, so that the order of the writes does not matter.
+        self._read_vertices(self._links)
+        self._attach_links({write.rid: write.unlinked for write in writes if write.unlinked})
+        for write in vertex_deletions:
+            self._delete_vertex(write)
+        return self._changed
+
+    def _find_staged(self, rid: RID) -> StagedRecord | None:
+        return self._changed.get(rid) or self._earlier.get(rid)
+
+    # --- edges
+
+    def _stage_edge(self, write: RecordWrite) -> None:
+        previous = self._find_staged(write.rid)
+        old_fields = previous.base.document() if previous else write.read_fields or Document()
+        stored_ends = previous.stored_ends if previous else get_ends(old_fields)
+        staged = _build_staged_record(write)
+        ends: Mapping[str, RID] = {}
+        if not staged.deleted:
+            edge = staged.base.document()
+            if not write.unsafe:
+                for name in DIRECTIONS:
+                    if name in edge or name in old_fields:
+                        edge[name] = _parse_links(edge.get(name, old_fields.get(name)))
+                staged = _build_staged_record(write._replace(body=encode_document(edge)))
+                self._check_new_ends(edge, old_fields)
+            ends = get_ends(edge)
+            if previous and previous.unsafe != write.unsafe:
+                # The commit has only one operation for the edge.
+                if ends != get_ends(old_fields):
+                    raise reasons.invalid_transaction(
+                        detail=f"the ends of edge {write.rid} cannot change if only some of its writes are `unsafe`"
+                    )
+                staged = replace(staged, unsafe=previous.unsafe)
+        staged = replace(staged, stored_ends=stored_ends, linked_ends=stored_ends if staged.unsafe else ends)
+        self._move_links(staged, previous.linked_ends if previous else stored_ends)
+        self._changed[write.rid] = staged
+
+    def _check_new_ends(self, edge: Document, old_fields: Document) -> None:
+        for direction in DIRECTIONS:
+            end = edge.get(direction)
+            if old_fields and end == old_fields.get(direction):
+                continue
+            if not isinstance(end, RID):
+                raise reasons.invalid_edge(direction=direction, class_name=edge.class_name, detail="it is not a link")
+            if not is_vertex(end, self._schema):
+                detail = f"{end} is not a vertex"
+                raise reasons.invalid_edge(direction=direction, class_name=edge.class_name, detail=detail)
+
+    def _move_links(self, edge: StagedRecord, old_ends: Mapping[str, RID]) -> None:
+        rid = edge.base.rid
+        class_name = self._schema.owners[rid.cluster].name
+        label = "" if class_name == "E" else class_name
+        for direction in DIRECTIONS:
+            old_end = old_ends.get(direction)
+            new_end = edge.linked_ends.get(direction)
+            stored_end = edge.stored_ends.get(direction)
+            if old_end == new_end:
+                continue
+            if old_end is not None and old_end == stored_end:
+                self._edit_links(old_end).removed.add((direction, rid))
+            elif old_end is not None:
+                self._edit_links(old_end).added.pop((direction, rid), None)
+            if new_end is not None and new_end == stored_end:
+                self._edit_links(new_end).removed.discard((direction, rid))
+            elif new_end is not None:
+                self._edit_links(new_end).added[direction, rid] = f"{direction}_{label}"
+
+    def _unlink(self, vertex: RID, links: Sequence[RID]) -> None:
+        for link in links:
+            for direction in DIRECTIONS:
+                self._edit_links(vertex).removed.add((direction, link))
+                if is_vertex(link, self._schema):
+                    self._edit_links(link).removed.add((direction, vertex))
+
+    def _edit_links(self, vertex: RID) -> PendingLinks:
+        if vertex not in self._links:
+            staged = self._earlier.get(vertex)
+            earlier = staged.links if staged and staged.links else PendingLinks()
+            self._links[vertex] = PendingLinks(earlier.added.copy(), earlier.removed.copy())
+        return self._links[vertex]
+
+    # --- vertices
+
+    def _read_vertices(self, rids: Iterable[RID]) -> None:
+        size_bytes = 0
+        missing = [rid for rid in rids if is_vertex(rid, self._schema) and self._find_staged(rid) is None]
+        for vertex in self._view.get(missing):
+            size_bytes += len(vertex.body)
+            if size_bytes > BATCH_BYTES:
+                raise BatchTooLarge(size=size_bytes, limit=BATCH_BYTES, unit="bytes in one transaction")
+            if vertex.kind is RecordKind.DOCUMENT:
+                self._changed[vertex.rid] = StagedRecord(vertex, is_written=False)
+
+    def _attach_links(self, unlinked: Mapping[RID, tuple[RID, ...]]) -> None:
+        for rid, links in self._links.items():
+            vertex = self._find_staged(rid)
+            if vertex is not None and not vertex.deleted:
+                self._changed[rid] = replace(vertex, links=links, unlinked=vertex.unlinked + unlinked.get(rid, ()))
+            elif links.added:
+                raise UnknownRecord(rid=rid, database=self._schema.name)
+
+    def _stage_vertex(self, write: RecordWrite) -> None:
+        previous = self._find_staged(write.rid)
+        staged = _build_staged_record(write)
+        vertex = staged.base.document()
+        links = previous.links if previous and previous.links else PendingLinks()
+        old_fields = previous.base.document() if previous else write.read_fields or Document()
+        if any(name.startswith(EDGE_FIELD_PREFIXES) for name in (*vertex, *old_fields)):
+            if not write.unsafe:
+                self._keep_edge_fields(write.rid, vertex, old_fields, links)
+            # The node adds the new links at the commit, and creates their fields.
+            _remove_links(vertex, links.added)
+            for name in set(links.added.values()) - old_fields.keys():
+                if vertex.get(name) == []:
+                    del vertex[name]
+            staged = _build_staged_record(write._replace(body=encode_document(vertex)))
+        if previous:
+            staged = replace(previous, base=staged.base, is_written=True, unsafe=previous.unsafe or write.unsafe)
+        self._changed[write.rid] = staged
+
+    def _keep_edge_fields(self, rid: RID, vertex: Document, old_fields: Document, links: PendingLinks) -> None:
+        """Give a vertex its edge fields from before the link changes. Raises EdgeFieldChanged."""
+        # The caller may have read the vertex before or after any of this transaction's own edges.
+        own_links = {link for _, link in (*links.added, *links.removed)}
+
+        def list_other_links(value: Any) -> list[RID]:
+            return sorted(link for link in list_field_links(value) if link not in own_links)
+
+        stored = self._select_protected_fields(old_fields)
+        for name in stored | self._select_protected_fields(vertex):
+            value = _parse_links(vertex.get(name, stored.get(name)))
+            given_links = list_other_links(value) if can_hold_edges(value) else []
+            if given_links != list_other_links(stored.get(name)):
+                raise reasons.edge_field_changed(field=name, where="a new vertex" if rid.position < 0 else rid)
+            if stored.get(name) or name not in vertex:
+                vertex[name] = stored[name]
+
+    def _select_protected_fields(self, vertex: Document) -> dict[str, Any]:
+        """Return the edge fields that the node protects. A link such as `in_reply_to` is an ordinary field."""
+        return {
+            name: value
+            for name, value in select_edge_fields(vertex, self._schema).items()
+            if isinstance(value, LinkBag) or (value and self._schema.names_edge_class(name))
+        }
+
+    def _delete_vertex(self, write: RecordWrite) -> None:
+        previous = self._find_staged(write.rid)
+        if write.unsafe:
+            # The node cannot add an edge to a vertex that the same commit deletes.
+            blocking_fields = list(previous.links.added.values()) if previous and previous.links else []
+        else:
+            vertex = previous.record.document() if previous else write.read_fields or Document()
+            edge_fields = self._select_protected_fields(vertex)
+            blocking_fields = [name for name, value in edge_fields.items() if list_field_links(value)]
+        if blocking_fields:
+            raise reasons.vertex_has_edges(rid=write.rid, field=blocking_fields[0])
+        staged = _build_staged_record(write)
+        if previous:
+            staged = replace(staged, unsafe=previous.unsafe or write.unsafe, unlinked=previous.unlinked)
+        self._changed[write.rid] = staged
+
+
+def _parse_links(value: Any) -> Any:
+    """Turn the ids that plain JSON has made strings back into links, as the node does."""
+    if type(value) is str:
+        with suppress(InvalidRequest):
+            return RID(value)
+    return list(map(_parse_links, value)) if type(value) is list else value
+
+
+def _build_staged_record(write: RecordWrite) -> StagedRecord:
+    record = RawRecord(write.rid, write.version, RecordKind.DOCUMENT, write.body or b"")
+    return StagedRecord(record, deleted=write.body is None, unsafe=write.unsafe)

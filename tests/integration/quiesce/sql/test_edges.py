@@ -1,0 +1,199 @@
+"""Statements and transactions keep both ends of each edge, and edges at one vertex do not conflict."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import pytest
+
+from quiesce import RID, Key, create, create_edge, delete, update
+from quiesce.errors import (
+    EdgeFieldChanged,
+    InvalidEdge,
+    InvalidRequest,
+    StaleVersion,
+    UnfitValue,
+    UnknownRecord,
+    UnknownVertexKey,
+    VertexHasEdges,
+)
+from quiesce.records import LinkBag
+from quiesce.sql.parsing.parser import parse_statement
+from quiesce.sql.scripts import ScriptSession
+from quiesce.sql.writes import changes
+from tests.support.cleanup import call_after_test
+from tests.support.cluster.database import SqlDatabase, run_before_next_write
+
+ADA, BOB, CY = (RID(6, position) for position in range(3))
+EDGE = RID(7, 0)
+NEIGHBORS = "select name, note, out().name.asSet() as targets, in().size() as sources from Person order by name"
+
+
+def create_graph() -> SqlDatabase:
+    """Return three people, of whom Ada knows Bob."""
+    graph = SqlDatabase()
+    [edge] = graph.run(
+        "create class Person extends V",
+        "create class Knows extends E",
+        "create property Person.name STRING",
+        "create index Person.name on Person (name) unique",
+        "insert into Person (name) values ('Ada'), ('Bob'), ('Cy')",
+        f"create edge Knows from {ADA} to {BOB}",
+    )
+    assert edge["@rid"] == EDGE
+    return graph
+
+
+@pytest.fixture
+def graph() -> SqlDatabase:
+    return create_graph()
+
+
+def check_edges(graph: SqlDatabase) -> list[tuple[str, str]]:
+    """Check that the vertices list exactly the existing edges, and return the names at the ends of each edge."""
+    records = graph.read_all()
+    edges = [record for record in records.values() if record["@class"] == "Knows"]
+    for direction in ("out", "in"):
+        listed = [(rid, link) for rid, record in records.items() for link in record.get(f"{direction}_Knows", ())]
+        assert sorted(listed) == sorted((edge[direction], edge.rid) for edge in edges)
+    return sorted((records[edge["out"]]["name"], records[edge["in"]]["name"]) for edge in edges)
+
+
+def execute(session: ScriptSession, *statements: str) -> list[dict[str, Any]]:
+    results = [session.execute(parse_statement(text)) for text in statements]
+    return [dict(row) for row in results[-1].rows]
+
+
+def begin(graph: SqlDatabase, *statements: str) -> ScriptSession:
+    session = ScriptSession(graph)
+    call_after_test(session.close)
+    execute(session, "begin", *statements)
+    return session
+
+
+def test_edge_statements_read_no_vertex(graph: SqlDatabase) -> None:
+    graph.answers.clear()
+    graph.run(f"create edge Knows from {ADA} to {CY}")
+    assert graph.answers["records"] == 0
+    graph.run(f"delete edge {EDGE}")
+    assert graph.answers["records"] == 1
+    assert check_edges(graph) == [("Ada", "Cy")]
+
+
+def test_edge_statements_do_not_conflict_with_other_edges(graph: SqlDatabase) -> None:
+    graph.before_sql_write = lambda: graph.write([create_edge(ADA, ADA, class_name="Knows")])
+    graph.run(f"create edge Knows from (select from Person where name = 'Ada') to {CY}")
+    graph.run(f"delete edge Knows from {ADA} to {BOB}")
+    assert check_edges(graph) == [("Ada", "Ada"), ("Ada", "Ada"), ("Ada", "Cy")]
+
+
+def test_transactions_see_their_own_edges_and_do_not_conflict(graph: SqlDatabase) -> None:
+    first = begin(graph, f"create edge Knows from {ADA} to {CY}")
+    second = begin(graph, f"create edge Knows from {ADA} to {ADA}", f"delete edge {EDGE}")
+    for session, names in ((first, ["Bob", "Cy"]), (second, ["Ada"])):
+        assert execute(session, f"select out().name as names from {ADA}") == [{"names": names}]
+        execute(session, "commit")
+    assert check_edges(graph) == [("Ada", "Ada"), ("Ada", "Cy")]
+
+
+@pytest.mark.parametrize("statement", [f"update {ADA} remove out_Knows", f"delete vertex {ADA}"])
+def test_transaction_cannot_drop_a_later_edge(graph: SqlDatabase, statement: str) -> None:
+    session = begin(graph, statement)
+    graph.run(f"create edge Knows from {ADA} to {CY}")
+    with pytest.raises(StaleVersion):
+        execute(session, "commit")
+    assert check_edges(graph) == [("Ada", "Bob"), ("Ada", "Cy")]
+
+
+def test_graph_is_whole_after_each_batch_of_a_deletion(graph: SqlDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(changes, "MAX_DETACHED_EDGES", 3)
+    graph.write([create_edge(CY, ADA, class_name="Knows")] * 10)
+    edge_counts = []
+
+    def add_edge() -> None:
+        edge_counts.append(len(check_edges(graph)))
+        if len(edge_counts) < 6:
+            graph.write([create_edge(BOB, ADA, class_name="Knows")])
+
+    graph.before_sql_write = add_edge
+    assert graph.run(f"delete vertex {ADA}") == 1
+    assert edge_counts[:5] == [11, 9, 7, 5, 3]
+    assert check_edges(graph) == []
+
+
+def test_vertex_that_gets_an_edge_is_not_deleted_as_isolated(graph: SqlDatabase) -> None:
+    run_before_next_write(graph, lambda: graph.run(f"create edge Knows from {ADA} to {CY}"))
+    assert graph.run("delete vertex Person where both().size() = 0") == 0
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_record_operations_keep_the_graph_whole(graph: SqlDatabase, *, in_transaction: bool) -> None:
+    session = begin(graph)
+    write = session.stage_operations if in_transaction else graph.write
+    for operation, error in [
+        (delete(ADA), VertexHasEdges),
+        (update(ADA, {"@class": "Person", "out_Knows": LinkBag()}), EdgeFieldChanged),
+        (create({"out_Knows": [EDGE]}, class_name="Person"), EdgeFieldChanged),
+        (create({"out": ADA}, class_name="Knows"), InvalidEdge),
+        (create_edge(ADA, EDGE, class_name="Knows"), InvalidEdge),
+        (create_edge(ADA, "#6:99", class_name="Knows"), UnknownRecord),
+        (create_edge(ADA, Key("Person.name", "Nobody"), class_name="Knows"), UnknownVertexKey),
+        (create_edge(ADA, Key("Person.name", "Bob"), class_name="Person"), InvalidRequest),
+    ]:
+        with pytest.raises(error):
+            write([create_edge(CY, CY, class_name="Knows"), operation])
+    new_vertex = create({"name": "Di", "in_reply_to": ADA}, class_name="Person")
+    write([new_vertex, create_edge(Key("Person.name", "Ada"), Key("Person.name", "Di"), class_name="Knows")])
+    write([update(ADA, {"@class": "Person", "name": "Eve"})])
+    write([delete(BOB), update(EDGE, {"@class": "Knows", "in": str(CY)})])
+    rows = execute(session, NEIGHBORS) if in_transaction else graph.query(NEIGHBORS)
+    execute(session, "commit")
+    assert graph.query(NEIGHBORS) == rows
+    assert check_edges(graph) == [("Eve", "Cy"), ("Eve", "Di")]
+
+
+def test_only_explicit_statements_break_the_graph(graph: SqlDatabase) -> None:
+    for statement, error in [
+        (f"update {ADA} merge {{'out_Knows': []}}", EdgeFieldChanged),
+        (f"update {CY} content {{'out_Knows': [{EDGE}]}}", EdgeFieldChanged),
+        (f"create vertex Person content {{'out_Knows': [{EDGE}]}}", EdgeFieldChanged),
+        (f"insert into Knows set out = {ADA}", InvalidEdge),
+        (f"update {EDGE} set out = null", InvalidEdge),
+        (f"update {EDGE} remove out", InvalidEdge),
+        (f"truncate record {EDGE}", UnfitValue),
+        ("drop cluster knows", UnfitValue),
+    ]:
+        with pytest.raises(error):
+            graph.run(statement)
+    assert check_edges(graph) == [("Ada", "Bob")]
+    graph.run(f"update {ADA} remove out_Knows", f"delete from {EDGE} unsafe")
+    assert graph.query("select bothE().size() as edges from Person") == [{"edges": 0}, {"edges": 1}, {"edges": 0}]
+    assert graph.run(f"delete vertex {BOB}") == 1
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_transaction_reads_and_commits_what_the_node_would_write(seed: int) -> None:
+    random = Random(seed)
+    inside = create_graph()
+    outside = create_graph()
+    for round_number in range(5):
+        session = begin(inside)
+        for number in range(8 * round_number, 8 * round_number + 8):
+            names = [row["name"] for row in outside.query(NEIGHBORS)]
+            source, target = (f"(select from Person where name = '{name}')" for name in random.choices(names, k=2))
+            statement = random.choice(
+                [
+                    *[f"create edge Knows from {source} to {target}"] * 4,
+                    f"delete vertex {source}" if len(names) > 3 else f"create vertex Person set name = 'P{number}'",
+                    f"delete edge Knows from {source} to {target}",
+                    f"update Knows set out = first({target}) where out in {source}",
+                    f"update {source} set note = {number}",
+                    f"update {source} set in_stock = {number}",
+                    f"update {source} content {{'name': 'P{number}'}}",
+                ]
+            )
+            outside.run(statement)
+            assert execute(session, statement, NEIGHBORS) == outside.query(NEIGHBORS), statement
+        execute(session, "commit")
+        assert check_edges(inside) == check_edges(outside)
