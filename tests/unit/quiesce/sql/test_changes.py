@@ -12,6 +12,7 @@ import pytest
 from quiesce.errors import (
     BatchTooLarge,
     DuplicateKey,
+    InvalidEdge,
     InvalidSchemaChange,
     PartlyApplied,
     StaleVersion,
@@ -195,7 +196,7 @@ def test_an_edge_does_not_overwrite_an_ordinary_field(memory: SqlDatabase, value
     memory.run("create class stock extends E")
     ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob", in_stock=value)
     before = read_person(memory, "Bob")
-    with pytest.raises(UnfitValue, match="in_stock"):
+    with pytest.raises(InvalidEdge, match="in_stock"):
         memory.run(f"create edge stock from {ada} to {bob}")
     assert (read_person(memory, "Bob"), read_person(memory, "Ada").get("out_stock")) == (before, None)
 
@@ -204,10 +205,10 @@ def test_an_edge_needs_vertices(memory: SqlDatabase) -> None:
     ada = create_person(memory, "Ada")
     with pytest.raises(UnknownRecord):
         memory.run(f"create edge Knows from {ada} to #6:99")
-    with pytest.raises(UnfitValue):
+    with pytest.raises(InvalidEdge):
         memory.run(f"create edge Person from {ada} to {ada}")
     edge = memory.run(f"create edge Knows from {ada} to {ada}")[0]["@rid"]
-    with pytest.raises(UnfitValue):
+    with pytest.raises(InvalidEdge):
         memory.run(f"create edge Knows from {ada} to {edge}")
     with pytest.raises(UnfitValue):
         memory.run(f"delete vertex {edge}")
