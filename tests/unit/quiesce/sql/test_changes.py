@@ -205,7 +205,7 @@ def test_an_edge_needs_vertices(memory: SqlDatabase) -> None:
     ada = create_person(memory, "Ada")
     with pytest.raises(UnknownRecord):
         memory.run(f"create edge Knows from {ada} to #6:99")
-    with pytest.raises(InvalidEdge):
+    with pytest.raises(UnfitValue):
         memory.run(f"create edge Person from {ada} to {ada}")
     edge = memory.run(f"create edge Knows from {ada} to {ada}")[0]["@rid"]
     with pytest.raises(InvalidEdge):
