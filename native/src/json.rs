@@ -84,24 +84,33 @@ pub fn decode_string(json: &[u8]) -> Option<Cow<'_, str>> {
     if !json.contains(&b'\\') {
         return Some(Cow::Borrowed(rest));
     }
-    // An escape may be half of a surrogate pair.
-    let mut units = Vec::with_capacity(rest.len());
-    while let Some((plain, escape)) = rest.split_once('\\') {
-        units.extend(plain.encode_utf16());
-        let letter = *escape.as_bytes().first()?;
-        units.push(match letter {
-            b'u' => u16::try_from(code_unit(escape.as_bytes(), 1)?).ok()?,
-            b'b' => 0x08,
-            b't' => 0x09,
-            b'n' => 0x0a,
-            b'f' => 0x0c,
-            b'r' => 0x0d,
-            _ => letter.into(),
-        });
-        rest = escape.get(if letter == b'u' { 5 } else { 1 }..)?;
+    let mut text = String::with_capacity(rest.len());
+    while let Some(at) = rest.bytes().position(|byte| byte == b'\\') {
+        let end = skip_escape(rest.as_bytes(), at)?;
+        text.push_str(&rest[..at]);
+        text.push(decode_escape(&rest.as_bytes()[at..end])?);
+        rest = &rest[end..];
     }
-    units.extend(rest.encode_utf16());
-    String::from_utf16(&units).ok().map(Cow::Owned)
+    text.push_str(rest);
+    Some(Cow::Owned(text))
+}
+
+/// Decodes one escape, or the two escapes of a surrogate pair.
+fn decode_escape(escape: &[u8]) -> Option<char> {
+    match *escape.get(1)? {
+        b'u' => {
+            let units = escape.chunks(6).filter_map(|unit| code_unit(unit, 2));
+            char::decode_utf16(units.map(|unit| unit as u16))
+                .next()?
+                .ok()
+        }
+        b'b' => Some('\x08'),
+        b't' => Some('\t'),
+        b'n' => Some('\n'),
+        b'f' => Some('\x0c'),
+        b'r' => Some('\r'),
+        letter => Some(letter.into()),
+    }
 }
 
 /// Appends a text as a JSON string.

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from decimal import Decimal
 from functools import lru_cache
-from itertools import islice
+from itertools import groupby, islice
+from operator import itemgetter
 from typing import Any
 
 import msgspec
@@ -40,16 +41,15 @@ def encode_updated_fields(schema: CompiledSchema, write_set: WriteSet, budget: W
     """Return an encoded `Change` that has only `updated_fields`."""
     names_by_class: dict[str, set[str]] = {}
     incomplete_classes, values_left = set(), HISTORY_COMPARED_VALUES
+    for cluster, name in _iterate_linked_fields(write_set.link_changes):
+        class_name, _ = schema.cluster_labels[cluster]
+        if not _add_name(names_by_class.setdefault(class_name, set()), name):
+            incomplete_classes.add(class_name)
     for key, old in write_set.previous.items():
-        if old is None or (new := write_set.records.get(key)) is None:
+        if old is None or key in write_set.link_changes or (new := write_set.records.get(key)) is None:
             continue
         class_name, is_hidden = schema.cluster_labels[keys.RECORD.unpack(key)[1]]
         if is_hidden or class_name in incomplete_classes:
-            continue
-        if (link_change := write_set.link_changes.get(key)) is not None:
-            names = names_by_class.setdefault(class_name, set())
-            if not all(_add_name(names, links.name) for links in LinkChange.FromString(link_change).fields):
-                incomplete_classes.add(class_name)
             continue
         (_, old_kind, old_body), (_, new_kind, new_body) = keys.split_record(old), keys.split_record(new)
         if old_kind == new_kind == RECORD_KIND_DOCUMENT and old_body != new_body:
@@ -63,6 +63,16 @@ def encode_updated_fields(schema: CompiledSchema, write_set: WriteSet, budget: W
         _encode_class(class_name, frozenset(names), class_name in incomplete_classes)
         for class_name, names in sorted(names_by_class.items())
     )
+
+
+def _iterate_linked_fields(link_changes: dict[bytes, bytes]) -> Iterator[tuple[int, str]]:
+    """Yield the record cluster and the name of the edge fields that have gained or lost links."""
+    for cluster_key, record_keys in groupby(link_changes, itemgetter(slice(keys.CLUSTER.size))):
+        _, cluster = keys.CLUSTER.unpack(cluster_key)
+        # Joined messages are one message, which is decoded much faster than the thousands of a bulk load.
+        joined = LinkChange.FromString(b"".join(link_changes[key] for key in record_keys))
+        for name in dict.fromkeys(links.name for links in joined.fields):
+            yield cluster, name
 
 
 # An application repeats a few kinds of updates, and building the message takes longer than comparing small records.

@@ -200,6 +200,14 @@ def format_rid(cluster: int, position: int) -> str:
     return f"#{cluster}:{position}"
 
 
+def get_record_kind(value: bytes) -> int:
+    """Return the kind of a stored record without copying its body. Raises DamagedStore like `split_record`."""
+    try:
+        return value[RECORD_HEADER.size - 1]
+    except IndexError:
+        raise DamagedStore(path="records", detail=f"a record of {len(value)} bytes has no header") from None
+
+
 def split_record(value: bytes) -> tuple[int, int, bytes]:
     """Return version, kind and body of a stored record.
 

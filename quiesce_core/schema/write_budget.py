@@ -60,7 +60,7 @@ _DECIMAL_KEY_FIELD, _DECIMAL_KEY_TYPES = 3_000, ("DECIMAL", "ANY")
 _LIST_ITEM, _MAP_ITEM = 300, 900
 _EXPECTED_KEY_FIELD = 15_000
 # A vertex or an edge that is searched for links or edited, in addition to the price of reading it.
-_GRAPH_RECORD = 8_000
+_GRAPH_RECORD = 12_000
 _GRAPH_BYTE = 12
 _LINK_CHANGE_BYTE = 20
 # A field of a vertex whose name is looked up among the edge classes.

@@ -17,11 +17,16 @@ pub struct Link {
 impl Link {
     /// Parses a JSON value such as `"#12:3"`.
     pub fn parse(json: &[u8]) -> Option<Self> {
-        let text = decode_string(json)?;
-        let (cluster, position) = text.strip_prefix('#')?.split_once(':')?;
+        let unquoted = json.strip_prefix(b"\"")?.strip_suffix(b"\"")?;
+        // Links hardly ever have escapes, and the deletion of an edge parses all links of a vertex.
+        Self::parse_text(unquoted).or_else(|| Self::parse_text(decode_string(json)?.as_bytes()))
+    }
+
+    fn parse_text(text: &[u8]) -> Option<Self> {
+        let mut numbers = text.strip_prefix(b"#")?.splitn(2, |byte| *byte == b':');
         Some(Self {
-            cluster: parse_number(cluster, 10)?,
-            position: parse_number(position, 19)?,
+            cluster: parse_number(numbers.next()?, 10)?,
+            position: parse_number(numbers.next()?, 19)?,
         })
     }
 
@@ -53,11 +58,19 @@ impl fmt::Display for Link {
 }
 
 /// Accepts the same digits as the class RID of the client.
-fn parse_number(text: &str, max_digits: usize) -> Option<i64> {
-    if text.starts_with('+') || text.trim_start_matches('-').len() > max_digits {
+fn parse_number(text: &[u8], max_digits: usize) -> Option<i64> {
+    let (sign, digits) = text
+        .strip_prefix(b"-")
+        .map_or((1, text), |digits| (-1, digits));
+    if digits.is_empty() || digits.len() > max_digits {
         return None;
     }
-    text.parse().ok()
+    let magnitude = digits.iter().try_fold(0, |number: u64, digit| {
+        digit
+            .is_ascii_digit()
+            .then(|| number * 10 + u64::from(digit - b'0'))
+    })?;
+    Some(sign * i64::try_from(magnitude).ok()?)
 }
 
 /// Returns the span of each item of a JSON array. Any other value is its own single item.

@@ -16,6 +16,9 @@ pub const LINK_LIST: u8 = b'z';
 pub const LINK_SET: u8 = b'n';
 pub const EMBEDDED_SET: u8 = b'e';
 
+/// Most documents have only a few selected fields, and comparing names is faster than hashing them.
+const UNINDEXED_FIELDS: usize = 4;
+
 pub struct Field<'body> {
     pub name: Cow<'body, str>,
     /// The JSON of the value, and its offset in the body.
@@ -100,7 +103,25 @@ impl<'body> Outline<'body> {
     }
 
     pub fn get(&self, name: &str) -> Option<&Field<'body>> {
-        self.indexes.get(name).map(|index| &self.fields[*index])
+        self.find_index(name).map(|index| &self.fields[index])
+    }
+
+    fn find_index(&self, name: &str) -> Option<usize> {
+        let mut first_fields = self.fields.iter().take(UNINDEXED_FIELDS);
+        first_fields
+            .position(|field| field.name == name)
+            .or_else(|| self.indexes.get(name).copied())
+    }
+
+    fn insert(&mut self, field: Field<'body>) {
+        if let Some(index) = self.find_index(&field.name) {
+            self.fields[index] = field;
+            return;
+        }
+        if self.fields.len() >= UNINDEXED_FIELDS {
+            self.indexes.insert(field.name.clone(), self.fields.len());
+        }
+        self.fields.push(field);
     }
 
     /// Returns the offset after the value of the field.
@@ -119,10 +140,6 @@ impl<'body> Outline<'body> {
                 value_span: offset..end,
             });
         } else if is_selected(&name) {
-            let index = *self
-                .indexes
-                .entry(name.clone())
-                .or_insert(self.fields.len());
             let field = Field {
                 name,
                 text,
@@ -130,10 +147,7 @@ impl<'body> Outline<'body> {
                 type_code: None,
                 is_compact_link_array: compact_end.is_some(),
             };
-            match self.fields.get_mut(index) {
-                Some(earlier) => *earlier = field,
-                None => self.fields.push(field),
-            }
+            self.insert(field);
         }
         Some(end)
     }
@@ -142,8 +156,8 @@ impl<'body> Outline<'body> {
         let Some(types) = &self.types else { return };
         let entries = types.entries.split(',');
         for (name, code) in entries.filter_map(|entry| entry.rsplit_once('=')) {
-            if let Some(index) = self.indexes.get(name) {
-                self.fields[*index].type_code = code.bytes().next().filter(|_| code.len() == 1);
+            if let Some(index) = self.find_index(name) {
+                self.fields[index].type_code = code.bytes().next().filter(|_| code.len() == 1);
             }
         }
     }

@@ -119,7 +119,7 @@ class WriteDraft:
 
     def choose_next_version(self, cluster: int, position: int, version: int, min_version: int = 0) -> int:
         """Return the version that a change gives to a record that has `version`."""
-        next_version = max(version + 1, min_version)
+        next_version = version + 1 if version >= min_version else min_version
         if self.version_floors:
             next_version = max(next_version, self._get_version_floor(cluster, position))
         if next_version > keys.MAX_VERSION:

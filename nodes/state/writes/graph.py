@@ -10,11 +10,14 @@ See docs/decisions/0198-the-node-links-edges.md.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
+from itertools import groupby
+from operator import itemgetter
 
 from nodes.state.writes.draft import WriteDraft
 from nodes.store import keys
 from nodes.store.index_entries import parse_lookup_key
-from nodes.store.keys import ENTRY_RID, RECORD_HEADER, split_record
+from nodes.store.keys import ENTRY_RID, PAGE_SHIFT, RECORD_HEADER
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, QuiesceError, UnknownRecord
 from quiesce.indexing import IndexPlan, plan_index
@@ -37,6 +40,7 @@ from quiesce_core.schema.constraints import Constraint
 _Ends = tuple[bytes | None, bytes | None]
 _NO_ENDS: _Ends = (None, None)
 _DIRECTIONS = ("out", "in")
+_get_packed_cluster = itemgetter(slice(2))
 _HEADER_BYTES = RECORD_HEADER.size
 _DATABASE_BYTES = keys.DATABASE.size
 # Errors shorten longer field names, because sessions store the errors.
@@ -205,8 +209,8 @@ class GraphWriter:
         for vertex, body in self._deleted_vertex_bodies.items():
             self._check_deleted_vertex(vertex, body)
         # The store reads and writes faster in the order of its keys.
-        for vertex in sorted({*self._added, *self._removed}):
-            self._edit_vertex(vertex)
+        for packed_cluster, vertices in groupby(sorted({*self._added, *self._removed}), _get_packed_cluster):
+            self._edit_vertices(int.from_bytes(packed_cluster), vertices)
         for vertex in self._unchecked_vertices:
             self._check_link_constraints(vertex)
         for unlink, written in self._unlinks:
@@ -237,41 +241,50 @@ class GraphWriter:
         if name := new_field_name or find_used_edge_field(body, self._names_edge_class):
             raise reasons.vertex_has_edges(rid=_format_id(vertex), field=name[:_NAME_CHARACTERS])
 
-    def _edit_vertex(self, vertex: bytes) -> None:
+    def _edit_vertices(self, cluster: int, vertices: Iterable[bytes]) -> None:
+        """Edit vertices of one record cluster. This loop determines the speed of a bulk load."""
         draft = self._draft
-        write_set = draft.write_set
-        key = self._key_prefix + vertex
-        cluster, position = ENTRY_RID.unpack(vertex)
-        added = self._added.get(vertex, ())
+        records = draft.write_set.records
         plan = self._find_plan(cluster)
-        if plan is None or not plan.is_vertex or (value := self._read_document(key)) is None:
-            if added:
-                raise self._build_no_vertex_error(vertex, plan)
-            # The edge was broken before, which must not prevent its deletion.
-            return
-        version, kind = RECORD_HEADER.unpack_from(value)
-        # Otherwise an operation has written the vertex, and the response has its version already.
-        changes_only_links = key not in write_set.records
-        if changes_only_links:
-            version = draft.choose_next_version(cluster, position, version)
-        header = RECORD_HEADER.pack(version, kind)
+        changed_pages: dict[int, int] = {}
+        new_versions = []
+        for vertex in vertices:
+            key = self._key_prefix + vertex
+            if plan is None or not plan.is_vertex or (value := self._read_document(key)) is None:
+                if self._added.get(vertex):
+                    raise self._build_no_vertex_error(vertex, plan)
+                # The edge was broken before, which must not prevent its deletion.
+                continue
+            if key in records:
+                # An operation has written the vertex, and the response contains its version already.
+                if edited := self._edit_links(plan, vertex, value, value[:_HEADER_BYTES]):
+                    records[key] = edited[0]
+                continue
+            position = ENTRY_RID.unpack(vertex)[1]
+            version = draft.choose_next_version(cluster, position, RECORD_HEADER.unpack_from(value)[0])
+            if edited := self._edit_links(plan, vertex, value, RECORD_HEADER.pack(version, RECORD_KIND_DOCUMENT)):
+                records[key], draft.write_set.link_changes[key] = edited
+                changed_pages[position >> PAGE_SHIFT] = position
+                new_versions.append(version)
+        for position in changed_pages.values():
+            draft.mark_page_changed(cluster, position)
+        draft.note_version(cluster, max(new_versions, default=0))
+
+    def _edit_links(self, plan: ClassPlan, vertex: bytes, value: bytes, header: bytes) -> tuple[bytes, bytes] | None:
+        """Return the new value of a vertex and the encoded `LinkChange`, or None if its links stay the same."""
+        added = self._added.get(vertex, ())
         try:
             edited = change_links(value, header, added, self._removed.get(vertex, ()), plan.link_types)
         except EdgeFieldConflict as conflict:
             raise reasons.edge_field_occupied(field=_get_field_name(conflict), rid=_format_id(vertex)) from None
-        if edited is None:
-            return
-        new_value, change = edited
-        draft.budget.pay_for_link_change(len(change))
-        if added:
-            _check_vertex_size(vertex, len(new_value) - _HEADER_BYTES)
-        if plan.checks_edge_fields:
-            self._check_and_index_links(plan, vertex, value, new_value, LinkChange.FromString(change))
-        write_set.records[key] = new_value
-        if changes_only_links:
-            write_set.link_changes[key] = change
-            draft.mark_page_changed(cluster, position)
-            draft.note_version(cluster, version)
+        if edited is not None:
+            new_value, change = edited
+            self._draft.budget.pay_for_link_change(len(change))
+            if added:
+                _check_vertex_size(vertex, len(new_value) - _HEADER_BYTES)
+            if plan.checks_edge_fields:
+                self._check_and_index_links(plan, vertex, value, new_value, LinkChange.FromString(change))
+        return edited
 
     def _check_and_index_links(
         self, plan: ClassPlan, vertex: bytes, old_value: bytes, new_value: bytes, change: LinkChange
@@ -312,10 +325,7 @@ class GraphWriter:
         """Return the stored value of a document, with its header. None: there is no record, or it is a blob."""
         value = self._draft.write_set.get_record(key)
         self._draft.budget.pay_for_graph_record(len(value or b""))
-        # Splitting only the header avoids a copy of a large body.
-        if value is None or split_record(value[:_HEADER_BYTES])[1] != RECORD_KIND_DOCUMENT:
-            return None
-        return value
+        return value if value is not None and keys.get_record_kind(value) == RECORD_KIND_DOCUMENT else None
 
     def _build_no_vertex_error(self, rid: bytes, plan: ClassPlan | None) -> QuiesceError:
         if self._draft.write_set.get_record(self._key_prefix + rid) is None:
