@@ -766,6 +766,7 @@ class Put(_message.Message):
     BODY_FIELD_NUMBER: _builtins.int
     EXPECTED_VERSION_FIELD_NUMBER: _builtins.int
     MIN_VERSION_FIELD_NUMBER: _builtins.int
+    MERGE_FIELD_NUMBER: _builtins.int
     cluster: _builtins.int
     position: _builtins.int
     """Must be below the next position of the record cluster."""
@@ -777,6 +778,12 @@ class Put(_message.Message):
     """The record gets at least this version. An absent one also gets a version above all that the cluster has written in
     its record cluster. The cluster does not know the versions from before its restore.
     """
+    @_builtins.property
+    def merge(self) -> Global___VertexMerge:
+        """If set, the record must be an existing vertex, and `expected_version` must be 0. An empty `body` changes only links.
+        Any other body is applied like an Update, so the vertex keeps its edge fields.
+        """
+
     def __init__(
         self,
         *,
@@ -786,14 +793,75 @@ class Put(_message.Message):
         body: _builtins.bytes = ...,
         expected_version: _builtins.int = ...,
         min_version: _builtins.int = ...,
+        merge: Global___VertexMerge | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["merge", b"merge"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "cluster", b"cluster", "expected_version", b"expected_version", "kind", b"kind", "min_version", b"min_version", "position", b"position"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "cluster", b"cluster", "expected_version", b"expected_version", "kind", b"kind", "merge", b"merge", "min_version", b"min_version", "position", b"position"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Put: _TypeAlias = Put  # noqa: Y015
+
+@_typing.final
+class VertexMerge(_message.Message):
+    """Changes a vertex without expecting its version, which may never be stable while clients add edges to it. No other
+    record is changed or checked.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Link(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        FIELD_FIELD_NUMBER: _builtins.int
+        TARGET_FIELD_NUMBER: _builtins.int
+        field: _builtins.str
+        """The name of an edge field, such as "out_Knows"."""
+        @_builtins.property
+        def target(self) -> Global___RecordId: ...
+        def __init__(
+            self,
+            *,
+            field: _builtins.str = ...,
+            target: Global___RecordId | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["field", b"field", "target", b"target"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    REMOVED_FIELD_NUMBER: _builtins.int
+    ADDED_FIELD_NUMBER: _builtins.int
+    EXPECTED_BODY_FIELD_NUMBER: _builtins.int
+    expected_body: _builtins.bytes
+    """Required with `Put.body`: the stored document without its edge fields, with the same bytes for each value. If the
+    vertex has other fields or values now, the batch is refused with STALE_VERSION.
+    """
+    @_builtins.property
+    def removed(self) -> _containers.RepeatedCompositeFieldContainer[Global___VertexMerge.Link]:
+        """These links are removed from all edge fields of the same direction."""
+
+    @_builtins.property
+    def added(self) -> _containers.RepeatedCompositeFieldContainer[Global___VertexMerge.Link]:
+        """Then these links are appended."""
+
+    def __init__(
+        self,
+        *,
+        removed: _abc.Iterable[Global___VertexMerge.Link] | None = ...,
+        added: _abc.Iterable[Global___VertexMerge.Link] | None = ...,
+        expected_body: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added", b"added", "expected_body", b"expected_body", "removed", b"removed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VertexMerge: _TypeAlias = VertexMerge  # noqa: Y015
 
 @_typing.final
 class Operation(_message.Message):

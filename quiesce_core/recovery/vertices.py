@@ -16,6 +16,7 @@ from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.sql.expressions.graph import can_hold_edges
 from quiesce.sql.reads.queries import find_links
 from quiesce.unicode import to_lower_case
+from quiesce.v1.record_pb2 import VertexMerge
 from quiesce_core.recovery.fields import FieldDifference, compare_fields, join_fields, split_body
 
 OPPOSITE_DIRECTIONS = {"out": "in", "in": "out"}
@@ -120,6 +121,10 @@ class MutableVertex:
             self.bags.update(other.bags)
             self.bag_types = {**other.bag_types, **self.bag_types}
 
+    def encode_without_bags(self) -> bytes:
+        """Return a body with only the other fields."""
+        return join_fields({name: field for name, field in split_body(self._body).items() if name not in self.bags})
+
     def encode(self, model: MutableVertex | None) -> bytes:
         """Return the body. Changed bags get the types and the order of `model`, and further links come last.
 
@@ -139,6 +144,26 @@ class MutableVertex:
             changed_bags[name] = _build_bag(model.bag_types.get(name) or self.bag_types.get(name), links)
         removed_names = {name for name in changed_bags if not self.bags[name] and name not in model.bag_types}
         return _replace_bags(self._body, changed_bags, removed_names) if changed_bags else self._body
+
+
+def build_link_merge(before: MutableVertex, after: MutableVertex) -> VertexMerge | None:
+    """Return the merge that makes the same changes to the bags. None: it cannot add parallel lightweight edges."""
+    changed_links = {
+        (name, target)
+        for name in before.bags.keys() | after.bags.keys()
+        for target, _ in before.bags.get(name, Counter()).items() ^ after.bags.get(name, Counter()).items()
+    }
+    merge = VertexMerge()
+    for name, target in sorted(changed_links):
+        # Removing a link before adding it gives the same result if another client has added it meanwhile.
+        merge.removed.add(field=name, target=target.to_proto())
+        direction = name.partition("_")[0]
+        for bag_name, bag in after.bags.items():
+            if bag_name.startswith(direction) and target in bag:
+                if bag[target] > 1:
+                    return None
+                merge.added.add(field=bag_name, target=target.to_proto())
+    return merge
 
 
 def _list_bag_links(value: Any) -> list[RID]:

@@ -3,6 +3,9 @@
 Both run the same planner on the same tasks, so a dry run equals what is then done. Each write is planned from records
 that were read just before it, and expects their versions. If another client was faster, the write is planned again,
 and smaller unless the recovery is atomic. If the nodes refuse it for a new reason, the rest needs a new draft.
+
+A popular vertex may get new edges faster than a write can be planned. So once a vertex has changed between two
+attempts, the nodes merge the planned difference into it, and its version is not expected: see docs/decisions/0199.
 """
 
 from __future__ import annotations
@@ -21,7 +24,9 @@ from quiesce.errors import (
     ChangesTrimmed,
     ConstraintViolated,
     DuplicateKey,
+    EdgeFieldChanged,
     InvalidDocument,
+    InvalidEdge,
     QuiesceError,
     ReadTooLarge,
     StaleVersion,
@@ -31,13 +36,14 @@ from quiesce.errors import (
     suppress_errors,
 )
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, RECOVERY_STEP_RECORDS
-from quiesce.records import RID, RawRecord, RecordKind, delete, expect
+from quiesce.records import RID, LinkBag, RawRecord, RecordKind, delete, expect
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1 import record_pb2
 from quiesce.v1.recovery_pb2 import ON_CONFLICT_OVERWRITE, RECORD_ACTION_CONFLICT, RECORD_ACTION_RELINK
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.planning import PartTask, PlanRules, WritePlan, list_ids_to_read, plan_write
+from quiesce_core.recovery.vertices import MutableVertex, build_link_merge
 from quiesce_core.recovery.worksheet import Worksheet, batch_items, measure_task_bytes
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.write_budget import WriteBudget
@@ -143,6 +149,9 @@ class PartWriter:
         self._attempt = attempt
         self._version_jump = version_jump
         self.has_begun = False
+        # The versions of the vertices in the last write, if it has failed.
+        self._attempted_versions: dict[RID, int] = {}
+        self._busy_vertices: set[RID] = set()
 
     async def draft_changes(self) -> None:
         """Replace the draft, and mark the tasks that need a write. After `write_changes`, draft only what is left."""
@@ -239,7 +248,11 @@ class PartWriter:
     async def _apply_plan(self, plan: WritePlan, version_floor: int) -> None:
         if not plan.changes:
             return
-        operations = [expect(record.rid, version=record.version) for record in plan.expected]
+        self._note_busy_vertices(plan)
+        operations = [
+            expect(record.rid, version=None if record.rid in self._busy_vertices else record.version)
+            for record in plan.expected
+        ]
         for rid, action, before, after in plan.changes:
             if after is None:
                 # The plan contains the changes of the vertices too, so the node must not add its own.
@@ -258,17 +271,52 @@ class PartWriter:
                     0 if action == RECORD_ACTION_RELINK else version_floor,
                 ),
             )
+            if before is not None and rid in self._busy_vertices:
+                self._convert_to_merge(put, before, after, only_links=action == RECORD_ACTION_RELINK)
             operations.append(record_pb2.Operation(put=put))
         hit_failpoint("recovery.part.write.before")
         try:
             await self._live.write(operations)
         except QuiesceError as error:
             if not is_error(
-                error, DuplicateKey, ConstraintViolated, InvalidDocument, UnknownClass, reasons.unknown_record_cluster
+                error,
+                DuplicateKey,
+                ConstraintViolated,
+                InvalidDocument,
+                InvalidEdge,
+                EdgeFieldChanged,
+                UnknownClass,
+                reasons.unknown_record_cluster,
             ):
                 raise
             raise DraftOutdatedError from None
+        self._attempted_versions.clear()
         hit_failpoint("recovery.part.write.after")
+
+    def _note_busy_vertices(self, plan: WritePlan) -> None:
+        records = (*plan.expected, *filter(None, (change.before for change in plan.changes)))
+        versions = {record.rid: record.version for record in records if self._rules.graph.is_vertex(record)}
+        self._busy_vertices.update(
+            rid for rid, version in versions.items() if self._attempted_versions.get(rid, version) != version
+        )
+        self._attempted_versions = versions
+
+    def _convert_to_merge(self, put: record_pb2.Put, before: RawRecord, after: RawRecord, *, only_links: bool) -> None:
+        """Let a put keep the edges that its vertex gains or loses meanwhile, if a merge can express the change."""
+        graph = self._rules.graph
+        old = MutableVertex(before, graph)
+        new = MutableVertex(after, graph)
+        plan = self._live.schema.get_cluster_plan(before.rid.cluster)
+        # The nodes do not know the classes that were dropped, so they recognize their edge fields only by the type.
+        has_known_bags = all(
+            bag_type is LinkBag or self._live.schema.names_edge_class(name) for name, bag_type in old.bag_types.items()
+        )
+        if plan is None or not plan.is_vertex or not has_known_bags or (merge := build_link_merge(old, new)) is None:
+            return
+        put.expected_version = 0
+        put.merge.CopyFrom(merge)
+        put.merge.expected_body = b"" if only_links else old.encode_without_bags()
+        put.body = b"" if only_links else new.encode_without_bags()
 
     async def _plan_write(self, tasks: Sequence[PartTask], *, on_draft: bool) -> WritePlan:
         """Read the records for some tasks, and plan their write. With `on_draft`, earlier drafts count as written.

@@ -62,6 +62,7 @@ _EXPECTED_KEY_FIELD = 15_000
 # A vertex or an edge that is searched for links or edited, in addition to the price of reading it.
 _GRAPH_RECORD = 8_000
 _GRAPH_BYTE = 12
+_MERGED_LINK = 4_000
 _LINK_CHANGE_BYTE = 20
 # A field of a vertex whose name is looked up among the edge classes.
 _EDGE_LABEL = 1_000
@@ -198,6 +199,16 @@ class WriteBudget:
         """Pay for the links of an Unlink. Each counts as an operation, because it may change another vertex."""
         self._operations += links
         self._pay(links * _OPERATION)
+
+    def pay_for_merged_links(self, links: int) -> None:
+        """Pay for the links of a VertexMerge."""
+        self._pay(links * _MERGED_LINK)
+
+    def pay_for_field_comparison(self, bodies: bytes) -> None:
+        """Pay for splitting documents into their fields and type entries. The links in a bag are not decoded."""
+        # A link follows a comma directly. A field whose name begins like a link still has a colon after that name.
+        name_ends = sum(bodies.count(bytes([before]) + b":") for before in b'" \t\r\n')
+        self._pay((bodies.count(b",") - bodies.count(b',"#') + name_ends) * _COMPARED_VALUE + len(bodies) * _GRAPH_BYTE)
 
     def pay_for_edge_label(self, field_name: str) -> None:
         """Pay for finding out whether a field is named after an edge class."""

@@ -168,6 +168,8 @@ class _WriteApplier:
             self.bulk_load_records(operation.fill)
         elif kind == "unlink":
             self.graph.unlink(operation.unlink, self.response.written.add())
+        elif kind == "put" and operation.put.HasField("merge"):
+            self.merge_vertex(operation.put)
         elif kind == "put":
             self.put_record(operation.put)
         else:
@@ -207,6 +209,24 @@ class _WriteApplier:
         self._insert_record(plan, cluster, position, version, put.kind, put.body, stored_before=True)
         write_set.counters[schema.id, cluster] = (next_position, count + 1)
         self.draft.note_version(cluster, version)
+
+    def merge_vertex(self, put: Put) -> None:
+        """Change some links of a vertex, and optionally its other fields, whatever edges it has gained or lost."""
+        cluster, position = put.cluster, put.position
+        rid = format_rid(cluster, position)
+        _, version, kind, old_body = self.draft.read_existing_record(cluster, position, None)
+        plan = self.draft.get_cluster_plan(cluster)
+        if plan is None or not plan.is_vertex or kind != _DOCUMENT or put.expected_version:
+            raise InvalidRequest(detail=f"the merge into {rid} needs a vertex, and cannot expect a version")
+        if put.body:
+            validate_strictly_and_read_class(put.merge.expected_body, rid)
+            if not self.graph.has_same_fields(put.merge.expected_body, old_body):
+                raise StaleVersion(rid=rid, actual=version, expected=0)
+            update = Update(cluster=cluster, position=position, body=put.body)
+            self.update_record(update, stored_before=True, min_version=put.min_version)
+        else:
+            self.response.written.add(cluster=cluster, position=position, version=version, kind=kind)
+        self.graph.merge_links(put.merge, self.response.written[-1])
 
     def _insert_record(
         self,

@@ -11,6 +11,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 
+import msgspec
+
 from nodes.state.writes.draft import WriteDraft
 from nodes.store import keys
 from nodes.store.index_entries import parse_lookup_key
@@ -21,7 +23,7 @@ from quiesce.indexing import IndexPlan, plan_index
 from quiesce.limits import RECORD_BYTES
 from quiesce.records.encoding import FORBIDDEN_NAME_CHARACTERS
 from quiesce.v1.change_pb2 import LinkChange
-from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Create, Record, Unlink, VertexKey
+from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Create, Record, Unlink, VertexKey, VertexMerge
 from quiesce_core._native import (
     EdgeFieldConflict,
     change_links,
@@ -41,6 +43,8 @@ _HEADER_BYTES = RECORD_HEADER.size
 _DATABASE_BYTES = keys.DATABASE.size
 # Errors shorten longer field names, because sessions store the errors.
 _NAME_CHARACTERS = 200
+_EDGE_PREFIXES = ("out_", "in_")
+_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class GraphWriter:
@@ -55,8 +59,9 @@ class GraphWriter:
         self._removed: defaultdict[bytes, list[tuple[str, bytes]]] = defaultdict(list)
         self._deleted_vertex_bodies: dict[bytes, bytes] = {}
         self._unchecked_vertices: list[bytes] = []
-        # Each Unlink with its record in the response.
-        self._unlinks: list[tuple[Unlink, Record]] = []
+        self._unlinks: list[Unlink] = []
+        # The records in the response whose versions are known only after `finish`.
+        self._written_vertices: list[Record] = []
         self._cluster_plans: dict[int, ClassPlan | None] = {}
         self._index_plans: dict[str, IndexPlan] = {}
         # By index name and JSON key: the key of the index entry, and the record that had it before this write.
@@ -133,7 +138,33 @@ class GraphWriter:
         written.MergeFrom(
             Record(cluster=unlink.cluster, position=unlink.position, version=version, kind=RECORD_KIND_DOCUMENT)
         )
-        self._unlinks.append((unlink, written))
+        self._unlinks.append(unlink)
+        self._written_vertices.append(written)
+
+    def merge_links(self, merge: VertexMerge, written: Record) -> None:
+        """Note the links that a recovery removes from the vertex `written`, and the links that it adds."""
+        vertex = ENTRY_RID.pack(written.cluster, written.position)
+        self._draft.budget.pay_for_merged_links(len(merge.removed) + len(merge.added))
+        for link in (*merge.removed, *merge.added):
+            if not link.field.startswith(_EDGE_PREFIXES) or not FORBIDDEN_NAME_CHARACTERS.isdisjoint(link.field):
+                raise InvalidRequest(detail=f"`{link.field[:_NAME_CHARACTERS]}` is not the name of an edge field")
+        for link in merge.removed:
+            direction = link.field.partition("_")[0]
+            self._removed[vertex].append((direction, ENTRY_RID.pack(link.target.cluster, link.target.position)))
+        for link in merge.added:
+            edge_class = link.field.partition("_")[2]
+            self._added[vertex][link.field, ENTRY_RID.pack(link.target.cluster, link.target.position)] = edge_class
+        self._written_vertices.append(written)
+
+    def has_same_fields(self, expected_body: bytes, stored_body: bytes) -> bool:
+        """Return whether a stored vertex equals a document, apart from the edge fields that the document omits."""
+        self._draft.budget.pay_for_graph_record(len(stored_body))
+        self._draft.budget.pay_for_field_comparison(expected_body + stored_body)
+        try:
+            completed_body = keep_edge_fields(expected_body, stored_body, self._names_edge_class)
+            return _split_fields(completed_body) == _split_fields(stored_body)
+        except (EdgeFieldConflict, msgspec.MsgspecError):
+            return False
 
     def _prepare_new_body(self, plan: ClassPlan, rid: bytes, body: bytes, keyed_ends: _Ends) -> bytes:
         if plan.is_vertex and (name := find_used_edge_field(body, self._names_edge_class)) is not None:
@@ -200,7 +231,7 @@ class GraphWriter:
 
     def finish(self) -> None:
         """Edit the vertices whose links have changed, and check the new and the deleted vertices."""
-        for unlink, _ in self._unlinks:
+        for unlink in self._unlinks:
             self._resolve_unlink(unlink)
         for vertex, body in self._deleted_vertex_bodies.items():
             self._check_deleted_vertex(vertex, body)
@@ -209,8 +240,8 @@ class GraphWriter:
             self._edit_vertex(vertex)
         for vertex in self._unchecked_vertices:
             self._check_link_constraints(vertex)
-        for unlink, written in self._unlinks:
-            key = self._key_prefix + ENTRY_RID.pack(unlink.cluster, unlink.position)
+        for written in self._written_vertices:
+            key = self._key_prefix + ENTRY_RID.pack(written.cluster, written.position)
             if (value := self._draft.write_set.records.get(key)) is not None:
                 written.version = RECORD_HEADER.unpack_from(value)[0]
 
@@ -326,6 +357,15 @@ class GraphWriter:
             class_name=edge_class,
             detail=f"{_format_id(rid)} is of class `{plan.name if plan else 'none'}`, which is not a vertex class",
         )
+
+
+def _split_fields(body: bytes) -> tuple[dict[str, msgspec.Raw], set[str]]:
+    """Return the values of a vertex as JSON, and the entries of `@fieldTypes` that adding an edge cannot change."""
+    fields = _decode_fields(body)
+    entries = (msgspec.json.decode(fields.get("@fieldTypes", b"null"), type=str | None) or "").split(",")
+    values = {name: value for name, value in fields.items() if not name.startswith("@")}
+    types = {entry for entry in entries if entry.partition("=")[0] in values and not entry.startswith(_EDGE_PREFIXES)}
+    return values, types
 
 
 def _complete_edge(body: bytes, default_ends: _Ends) -> tuple[bytes, _Ends]:
