@@ -245,7 +245,9 @@ def _validate_operation(operation_index: int, operation: record_pb2.Operation) -
                 raise InvalidRequest(detail=f"operation {operation_index}: the kind of record is missing")
             return list(map(len, operation.fill.bodies))
         case "put":
-            return _validate_put(f"operation {operation_index}", operation.put)
+            # The state machine checks the kind, and the links of a merge after it has charged for them.
+            validate_rid(f"operation {operation_index}", operation.put.cluster, operation.put.position)
+            return len(operation.put.body), len(operation.put.merge.expected_body)
         case _:
             raise InvalidRequest(detail=f"operation {operation_index}: it is empty or of an unknown kind")
 
@@ -264,16 +266,6 @@ def _validate_create(operation_index: int, create: record_pb2.Create) -> int:
             "an example is #12:-2"
         )
     return len(create.body) + len(create.out_key.key) + len(create.in_key.key)
-
-
-def _validate_put(location: str, put: record_pb2.Put) -> tuple[int, int]:
-    """Check a put, and return the sizes of its contents in bytes. The state machine checks the kind."""
-    validate_rid(location, put.cluster, put.position)
-    if len(put.merge.removed) + len(put.merge.added) > BATCH_OPERATIONS:
-        raise InvalidRequest(detail=f"{location}: a merge can change at most {BATCH_OPERATIONS:,} links")
-    for link in (*put.merge.removed, *put.merge.added):
-        validate_rid(location, link.target.cluster, link.target.position)
-    return len(put.body), put.merge.ByteSize()
 
 
 def validate_rid(location: str, cluster: int, position: int) -> None:

@@ -217,6 +217,9 @@ class PartWriter:
                 try:
                     await self._write_tasks(list(chain.from_iterable(step)), atomic=atomic)
                 except BatchTooLarge:
+                    if atomic and self._busy_vertices:
+                        detail = f"{min(self._busy_vertices)} has changed, and merging needs more than one write"
+                        raise reasons.atomic_write_contended(detail=detail) from None
                     if len(step) == 1:
                         raise
                     max_groups = len(step) // 2

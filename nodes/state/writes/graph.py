@@ -22,6 +22,7 @@ from quiesce.errors import InvalidRequest, QuiesceError, UnknownRecord
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.limits import RECORD_BYTES
 from quiesce.records.encoding import FORBIDDEN_NAME_CHARACTERS
+from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.change_pb2 import LinkChange
 from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Create, Record, Unlink, VertexKey, VertexMerge
 from quiesce_core._native import (
@@ -148,6 +149,8 @@ class GraphWriter:
         for link in (*merge.removed, *merge.added):
             if not link.field.startswith(_EDGE_PREFIXES) or not FORBIDDEN_NAME_CHARACTERS.isdisjoint(link.field):
                 raise InvalidRequest(detail=f"`{link.field[:_NAME_CHARACTERS]}` is not the name of an edge field")
+            if link.target.cluster > MAX_CLUSTER_ID or link.target.position > MAX_POSITION:
+                raise InvalidRequest(detail=f"#{link.target.cluster}:{link.target.position} is not a valid record id")
         for link in merge.removed:
             direction = link.field.partition("_")[0]
             self._removed[vertex].append((direction, ENTRY_RID.pack(link.target.cluster, link.target.position)))

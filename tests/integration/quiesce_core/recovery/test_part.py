@@ -336,14 +336,15 @@ def test_an_edge_is_not_put_back_if_its_end_has_just_gone(site: Site) -> None:
     assert keep_counts(site.recover(point, ADA_KNOWS_BOB)) == PartReport(selected=1, omitted=1, atomic=True)
 
 
-@pytest.mark.parametrize("accident", [f"UPDATE {BOB} INCREMENT age = 1", "CREATE VERTEX Person SET name = 'Ada'"])
+@pytest.mark.parametrize("accident", [f"UPDATE {CY} INCREMENT age = 1", "CREATE VERTEX Person SET name = 'Ada'"])
 def test_other_clients_can_make_it_give_up(site: Site, monkeypatch: pytest.MonkeyPatch, accident: str) -> None:
     point = site.back_up()
     site.sql(f"DELETE VERTEX {ADA}")
+    site.sql(f"UPDATE {CY} SET age = 0")
     site.before_write = lambda: site.sql(accident)
     contended = (reasons.recovery_contended, reasons.atomic_write_contended)
     with raises_error(reasons.records_conflict) if "Ada" in accident else raises_error(*contended) as error:
-        site.recover(point, ADA)
+        site.recover(point, ADA) if "Ada" in accident else site.recover(point, ADA, CY, on_conflict="overwrite")
     assert ("Ada" in str(error.value), site.get([ADA])) == (False, [])
 
 
