@@ -41,6 +41,7 @@ from quiesce_core.snapshot.manifest import Manifest
 _DEFAULT_LIMIT = 20
 _NAMED_GAPS = 10
 _MAX_BODY_BYTES = 8 << 10
+_MAX_COMPARED_VERTEX_BYTES = 1 << 10
 
 
 def open_only_chain(repository: Repository, cluster: str) -> ArchiveChain:
@@ -310,6 +311,8 @@ def _follow_record(
             continue
         if columns is not None and _relinks_large_vertex(columns, row):
             replay.apply_row(columns, row)
+            if columns.link_changes[row].previous_size <= _MAX_BODY_BYTES:
+                _add_small_body(message, replay.build_record())
             yield _describe_link_change(message, columns, row)
             continue
         previous = None if is_hidden else replay.build_record()
@@ -334,7 +337,7 @@ def _find_row(change: Change, rid: RID) -> tuple[ClusterChange | None, int]:
 
 
 def _relinks_large_vertex(columns: ClusterChange, row: int) -> bool:
-    return is_link_change(columns, row) and columns.link_changes[row].previous_size > _MAX_BODY_BYTES
+    return is_link_change(columns, row) and columns.link_changes[row].previous_size > _MAX_COMPARED_VERTEX_BYTES
 
 
 def _describe_link_change(message: RecordVersion, columns: ClusterChange, row: int) -> RecordVersion:
@@ -360,6 +363,10 @@ def _describe_version(
     if record is not None:
         message.version = record.version
         add_field_changes(message, compare_fields(previous, record))
-        if record.kind is RecordKind.DOCUMENT and len(record.body) <= _MAX_BODY_BYTES:
-            message.body = record.body.decode(errors="replace")
+        _add_small_body(message, record)
     return message
+
+
+def _add_small_body(message: RecordVersion, record: RawRecord | None) -> None:
+    if record is not None and record.kind is RecordKind.DOCUMENT and len(record.body) <= _MAX_BODY_BYTES:
+        message.body = record.body.decode(errors="replace")

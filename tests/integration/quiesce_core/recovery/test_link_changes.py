@@ -71,7 +71,8 @@ def test_link_change_of_another_body_is_refused(site: ArchivedSite, monkeypatch:
     after_first = site.position
     add_edges(site)
     monkeypatch.setattr(
-        "tests.support.core.archived_site.read_changes", lambda store, _: read_changes(store, after_first)
+        "tests.support.core.archived_site.read_changes",
+        lambda store, after: read_changes(store, max(after, after_first)),
     )
     site.flush()
     database = RecoveryPoint(site.repository, snapshot, until=site.position).open_database(NAME)
