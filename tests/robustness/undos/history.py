@@ -139,7 +139,9 @@ class History:
             text = f"write { {key: draft.target[key] for key in changed} }"
             changed |= find_differences(build_bags(old), bags)
             operations = [
-                update(record.rid, _replace_links(record, draft.target[record.rid], bags.get(record.rid, {})))
+                update(
+                    record.rid, _replace_links(record, draft.target[record.rid], bags.get(record.rid, {})), unsafe=True
+                )
                 for record in self.backend.read_all()
                 if record.rid in changed
             ]

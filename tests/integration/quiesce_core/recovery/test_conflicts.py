@@ -302,7 +302,7 @@ def test_a_changed_edge_that_goes_with_its_vertex_is_not_listed(site: ArchivedSi
 
 def test_a_recovered_lightweight_edge_is_not_added_again(site: ArchivedSite) -> None:
     loop = {**site.read(CY), "out_": LinkBag([CY]), "in_": LinkBag([CY])}
-    site.write([update(CY, loop)])
+    site.write([update(CY, loop, unsafe=True)])
     point, expected = site.back_up(), read_documents(site)
     wrong = site.run(f"DELETE VERTEX {CY}")
     site.recover(point, CY)
@@ -313,7 +313,9 @@ def test_a_recovered_lightweight_edge_is_not_added_again(site: ArchivedSite) -> 
 def test_an_edge_that_an_earlier_undo_has_moved_back_is_no_conflict(site: ArchivedSite) -> None:
     edge, bag = site.read(ADA_KNOWS_BOB), LinkBag([ADA_KNOWS_BOB])
     changes: dict[RID, dict[str, Any]] = {edge.rid: {"in": CY}, BOB: {"in_Knows": LinkBag([])}, CY: {"in_Knows": bag}}
-    move = site.run(lambda: site.write([update(rid, {**site.read(rid), **fields}) for rid, fields in changes.items()]))
+    move = site.run(
+        lambda: site.write([update(rid, {**site.read(rid), **fields}, unsafe=True) for rid, fields in changes.items()])
+    )
     deletion = site.run("DELETE EDGE Knows")
     site.undo([move, deletion])
     assert not site.undo(deletion).records

@@ -85,7 +85,7 @@ def test_an_overwritten_vertex_keeps_its_newer_edges(site: Site) -> None:
 def test_an_end_keeps_the_bytes_of_its_other_fields(site: Site) -> None:
     site.write([update(BOB, b'{"@class":"Person","name":"Bob","a b":0.1000000000000000000001}')])
     point = site.back_up()
-    site.write([delete(ADA_KNOWS_BOB)])
+    site.write([delete(ADA_KNOWS_BOB, unsafe=True)])
     site.recover(point, ADA_KNOWS_BOB)
     assert site.read(BOB).body == (
         b'{"@class":"Person","name":"Bob","a b":0.1000000000000000000001,'
@@ -223,7 +223,7 @@ def test_a_repeated_recovery_of_a_dropped_class_adds_the_newer_edges(
 def test_lightweight_edges_come_back_at_both_ends(site: Site) -> None:
     for rid, bag, target in ((ADA, "out_Knows", CY), (CY, "in_Knows", ADA)):
         document = site.read(rid).document()
-        site.write([update(rid, {**document, bag: LinkBag([*document.get(bag, ()), target, target])})])
+        site.write([update(rid, {**document, bag: LinkBag([*document.get(bag, ()), target, target])}, unsafe=True)])
     point, old = site.back_up(), read_documents(site)
     site.sql(f"DELETE VERTEX {ADA}")
     site.recover(point, ADA)
@@ -330,8 +330,8 @@ def test_a_write_is_planned_again_after_another_client_was_faster(site: Site) ->
 
 def test_an_edge_is_not_put_back_if_its_end_has_just_gone(site: Site) -> None:
     point = site.back_up()
-    site.write([delete(ADA_KNOWS_BOB)])
-    accidents = [delete(BOB)]
+    site.write([delete(ADA_KNOWS_BOB, unsafe=True)])
+    accidents = [delete(BOB, unsafe=True)]
     site.before_write = lambda: accidents and site.write([accidents.pop()])
     assert keep_counts(site.recover(point, ADA_KNOWS_BOB)) == PartReport(selected=1, omitted=1, atomic=True)
 

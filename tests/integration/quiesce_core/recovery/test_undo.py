@@ -104,7 +104,7 @@ def test_types_blobs_and_foreign_spellings_come_back(site: ArchivedSite) -> None
         "UPDATE #6:0 REMOVE out_Knows",
         "UPDATE #6:0 SET out_Knows = 5",
         "DELETE FROM #6:0 UNSAFE",
-        "UPDATE #7:0 SET in = #6:2",
+        "UPDATE #6:1 SET in_Knows = []",
     ],
 )
 def test_a_statement_that_has_broken_the_graph_is_undone(site: ArchivedSite, accident: str) -> None:
@@ -122,7 +122,7 @@ def test_a_vertex_that_has_replaced_another_gives_back_its_edges_and_its_key(
     before, twin = read_documents(site), RID(6, 3)
     operations = [
         delete(BOB),
-        create({"name": "Bob", "in_Knows": LinkBag([ADA_KNOWS_BOB])}, class_name="Person"),
+        create({"name": "Bob"}, class_name="Person"),
         update(ADA_KNOWS_BOB, {**before[ADA_KNOWS_BOB], "in": twin}),
         update(CY, {**before[CY], "age": 0}),
     ]
@@ -341,7 +341,7 @@ def test_refused_field_of_a_vertex_does_not_keep_its_created_edge(site: Archived
 
 def test_lightweight_edge_is_undone_again_after_its_undo_was_undone(site: ArchivedSite) -> None:
     loop = {**site.read(CY), "out_": LinkBag([CY]), "in_": LinkBag([CY])}
-    wrong = site.run(lambda: site.write([update(CY, loop)]))
+    wrong = site.run(lambda: site.write([update(CY, loop, unsafe=True)]))
     site.undo([site.undo(wrong).statement_id, site.run(f"UPDATE {ADA} SET age = 1")])
     assert count_links(site.read(CY))
     site.undo(wrong)
