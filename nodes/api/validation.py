@@ -224,10 +224,10 @@ def _validate_operation(operation_index: int, operation: record_pb2.Operation) -
             return (_validate_create(operation_index, operation.create),)
         case "update":
             validate_rid(f"operation {operation_index}", operation.update.cluster, operation.update.position)
-            return (len(operation.update.body),)
+            return len(operation.update.body), len(operation.update.expected_body)
         case "delete":
             validate_rid(f"operation {operation_index}", operation.delete.cluster, operation.delete.position)
-            return ()
+            return (len(operation.delete.expected_body),)
         case "unlink":
             validate_rid(f"operation {operation_index}", operation.unlink.cluster, operation.unlink.position)
             for link in operation.unlink.links:

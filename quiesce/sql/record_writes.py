@@ -35,6 +35,9 @@ class RecordWrite(NamedTuple):
     unlinked: tuple[RID, ...] = ()
     # The fields before the write. With them, a transaction need not read a vertex or an edge again.
     read_fields: Document | None = None
+    # For a vertex whose edges may change meanwhile: its other fields, which must be unchanged instead of its version.
+    # If the vertex is deleted, the node deletes its edges.
+    expected_body: bytes = b""
 
     @classmethod
     def store(cls, record: RecordRow, document: Document, *, unsafe: bool = False) -> RecordWrite:
@@ -89,9 +92,14 @@ def _build_operation(write: RecordWrite, *, is_linked: bool) -> Operation:
         links = [link.to_proto() for link in write.unlinked if link.position >= 0]
         return Operation(unlink=Unlink(cluster=rid.cluster, position=rid.position, links=links))
     if write.body is None:
-        return delete(rid, expected_version=write.version, unsafe=write.unsafe)
+        operation = delete(rid, expected_version=write.version, unsafe=write.unsafe)
+        operation.delete.expected_body = write.expected_body
+        operation.delete.with_edges = bool(write.expected_body)
+        return operation
     if rid.position >= 0:
-        return update(rid, write.body, expected_version=write.version, unsafe=write.unsafe)
+        operation = update(rid, write.body, expected_version=write.version, unsafe=write.unsafe)
+        operation.update.expected_body = write.expected_body
+        return operation
     return create(
         write.body,
         class_name=write.class_name,

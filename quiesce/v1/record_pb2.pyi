@@ -530,6 +530,7 @@ class Update(_message.Message):
     EXPECTED_VERSION_FIELD_NUMBER: _builtins.int
     BODY_FIELD_NUMBER: _builtins.int
     UNSAFE_FIELD_NUMBER: _builtins.int
+    EXPECTED_BODY_FIELD_NUMBER: _builtins.int
     cluster: _builtins.int
     position: _builtins.int
     expected_version: _builtins.int
@@ -537,6 +538,11 @@ class Update(_message.Message):
     body: _builtins.bytes
     unsafe: _builtins.bool
     """Store a vertex or an edge exactly as given, and change no other record. This can leave an edge with one end."""
+    expected_body: _builtins.bytes
+    """For a vertex that gets edges faster than a client can read and write it: the document that was read, without its
+    edge fields, and with the same bytes for each value. If these fields are unchanged, a version other than
+    `expected_version` is accepted too. It has no effect with `unsafe`.
+    """
     def __init__(
         self,
         *,
@@ -545,10 +551,11 @@ class Update(_message.Message):
         expected_version: _builtins.int | None = ...,
         body: _builtins.bytes = ...,
         unsafe: _builtins.bool = ...,
+        expected_body: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version", "expected_version", b"expected_version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version", "body", b"body", "cluster", b"cluster", "expected_version", b"expected_version", "position", b"position", "unsafe", b"unsafe"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version", "body", b"body", "cluster", b"cluster", "expected_body", b"expected_body", "expected_version", b"expected_version", "position", b"position", "unsafe", b"unsafe"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_version: _TypeAlias = _typing.Literal["expected_version"]  # noqa: Y015
     _WhichOneofArgType__expected_version: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version"]  # noqa: Y015
@@ -570,11 +577,19 @@ class Delete(_message.Message):
     POSITION_FIELD_NUMBER: _builtins.int
     EXPECTED_VERSION_FIELD_NUMBER: _builtins.int
     UNSAFE_FIELD_NUMBER: _builtins.int
+    EXPECTED_BODY_FIELD_NUMBER: _builtins.int
+    WITH_EDGES_FIELD_NUMBER: _builtins.int
     cluster: _builtins.int
     position: _builtins.int
     expected_version: _builtins.int
     unsafe: _builtins.bool
     """Delete a vertex or an edge without checking or changing any other record. This can leave an edge with one end."""
+    expected_body: _builtins.bytes
+    """As in Update."""
+    with_edges: _builtins.bool
+    """Also delete the edge records that the vertex listed before the batch. Each link counts as an operation, so a vertex
+    with thousands of edges is refused with BATCH_TOO_LARGE. It has no effect with `unsafe`.
+    """
     def __init__(
         self,
         *,
@@ -582,10 +597,12 @@ class Delete(_message.Message):
         position: _builtins.int = ...,
         expected_version: _builtins.int | None = ...,
         unsafe: _builtins.bool = ...,
+        expected_body: _builtins.bytes = ...,
+        with_edges: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version", "expected_version", b"expected_version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version", "cluster", b"cluster", "expected_version", b"expected_version", "position", b"position", "unsafe", b"unsafe"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version", "cluster", b"cluster", "expected_body", b"expected_body", "expected_version", b"expected_version", "position", b"position", "unsafe", b"unsafe", "with_edges", b"with_edges"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_version: _TypeAlias = _typing.Literal["expected_version"]  # noqa: Y015
     _WhichOneofArgType__expected_version: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version"]  # noqa: Y015

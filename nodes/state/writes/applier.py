@@ -316,10 +316,27 @@ class _WriteApplier:
             existing_keys.add(key)
         return existing_keys
 
+    def _read_expected_record(self, change: Update | Delete) -> tuple[bytes, int, int, bytes]:
+        """Return key, version, kind and body of the record to change, if it is as the operation expects."""
+        expected_version = change.expected_version if change.HasField("expected_version") else None
+        if not change.expected_body or change.unsafe:
+            return self.draft.read_existing_record(change.cluster, change.position, expected_version)
+        key, version, kind, body = self.draft.read_existing_record(change.cluster, change.position, None)
+        rid = format_rid(change.cluster, change.position)
+        plan = self.draft.get_cluster_plan(change.cluster)
+        if plan is None or not plan.is_vertex or kind != _DOCUMENT:
+            raise InvalidRequest(detail=f"`expected_body` needs a vertex, which {rid} is not")
+        if version != expected_version:
+            # The comparison counts as an operation, because the budget does not limit a write with only one.
+            self.budget.pay_for_request(1, 0)
+            validate_strictly_and_read_class(change.expected_body, rid)
+            if not self.graph.has_same_fields(change.expected_body, body):
+                raise StaleVersion(rid=rid, actual=version, expected=change.expected_version)
+        return key, version, kind, body
+
     def update_record(self, update: Update, *, stored_before: bool = False, min_version: int = 0) -> None:
         cluster, position = update.cluster, update.position
-        expected_version = update.expected_version if update.HasField("expected_version") else None
-        key, version, kind, old_body = self.draft.read_existing_record(cluster, position, expected_version)
+        key, version, kind, old_body = self._read_expected_record(update)
         body = self._resolve_links(update.body, kind)
         if kind == _DOCUMENT:
             location = format_rid(cluster, position)
@@ -347,8 +364,7 @@ class _WriteApplier:
 
     def delete_record(self, delete: Delete) -> None:
         cluster, position = delete.cluster, delete.position
-        expected_version = delete.expected_version if delete.HasField("expected_version") else None
-        key, version, kind, old_body = self.draft.read_existing_record(cluster, position, expected_version)
+        key, version, kind, old_body = self._read_expected_record(delete)
         plan = self.draft.get_cluster_plan(cluster)
         if kind == _DOCUMENT and plan is not None and plan.indexes and plan.read_fields is not None:
             values = self.budget.read_values(plan.read_fields, old_body)
@@ -361,6 +377,11 @@ class _WriteApplier:
         self.draft.mark_page_changed(cluster, position)
         self.draft.note_version(cluster, version)
         self.response.written.add(cluster=cluster, position=position, version=version, kind=kind)
+        if delete.with_edges and kind == _DOCUMENT and plan is not None and plan.is_vertex and not delete.unsafe:
+            for edge_cluster, edge_position in self.graph.find_edges(ENTRY_RID.pack(cluster, position), old_body):
+                self.delete_record(Delete(cluster=edge_cluster, position=edge_position))
+                # The response has one record for each operation of the request.
+                del self.response.written[-1]
 
     def check_precondition(self, expect: Expect) -> None:
         """Check the conditions of a batch on the state before it. Earlier operations of the batch do not count."""

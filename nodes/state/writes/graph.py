@@ -9,7 +9,9 @@ See docs/decisions/0198-the-node-links-edges.md.
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
+from collections.abc import Iterator
 
 import msgspec
 
@@ -45,6 +47,7 @@ _DATABASE_BYTES = keys.DATABASE.size
 # Errors shorten longer field names, because sessions store the errors.
 _NAME_CHARACTERS = 200
 _EDGE_PREFIXES = ("out_", "in_")
+_QUOTED_LINK = re.compile(rb'"#([0-9]{1,5}):([0-9]{1,19})"')
 _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -168,6 +171,18 @@ class GraphWriter:
             return _split_fields(completed_body) == _split_fields(stored_body)
         except (EdgeFieldConflict, msgspec.MsgspecError):
             return False
+
+    def find_edges(self, vertex: bytes, body: bytes) -> Iterator[tuple[int, int]]:
+        """Yield the ids of the existing edges that a vertex links to, and that start or end at it."""
+        self._draft.budget.pay_for_unlink(body.count(b'"#'))
+        for match in _QUOTED_LINK.finditer(body):
+            cluster = int(match[1])
+            position = int(match[2])
+            plan = self._find_plan(cluster)
+            if plan is not None and plan.vertex_fields:
+                value = self._read_document(self._key_prefix + ENTRY_RID.pack(cluster, position))
+                if value is not None and vertex in read_edge_ends(value[_HEADER_BYTES:]):
+                    yield cluster, position
 
     def _prepare_new_body(self, plan: ClassPlan, rid: bytes, body: bytes, keyed_ends: _Ends) -> bytes:
         if plan.is_vertex and (name := find_used_edge_field(body, self._names_edge_class)) is not None:

@@ -52,6 +52,7 @@ from quiesce.sql.syntax import (
     UpdateAction,
     get_returning,
 )
+from quiesce.sql.writes.busy_vertices import allow_edge_changes, depends_on_edges
 from quiesce.sql.writes.documents import build_new_document, build_updated_document
 from quiesce.sql.writes.graph import (
     RemovedLinks,
@@ -376,6 +377,8 @@ class WriteExecutor:
                         current_reader = _StatementReader(current_view, batched.statement, self._now_ms)
                         records = self._recheck_batch(batched, step, current_reader, must_match=is_vertex_detached)
                         plan = batched.plan_batch(records, current_reader)
+                        if retry and not depends_on_edges(batched.statement):
+                            plan = plan._replace(writes=allow_edge_changes(plan.writes, current_view))
                 else:
                     records, plan = step, batched.plan_batch(step, reader)
                 count += self._write_plan(plan, records, is_last=is_last and len(step) == len(batch))

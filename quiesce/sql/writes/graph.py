@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from quiesce import reasons
-from quiesce.records import RID, Document, encode_document
+from quiesce.records import RID, Document, LinkBag, LinkList, LinkSet, encode_document
 from quiesce.records.schema import Schema
 from quiesce.records.temporary_ids import is_allocated_id
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
@@ -62,6 +62,16 @@ def _can_have_target(link: RID) -> bool:
 def select_edge_fields(vertex: Document, schema: Schema) -> dict[str, Any]:
     """Return the edge fields of a vertex in both directions."""
     return {name: vertex[name] for direction in DIRECTIONS for name in find_edge_fields(vertex, direction, (), schema)}
+
+
+def select_protected_fields(vertex: Document, schema: Schema) -> dict[str, Any]:
+    """Return the edge fields that the node keeps in an update. A link such as `in_reply_to` is an ordinary field."""
+    return {
+        name: value
+        for name, value in select_edge_fields(vertex, schema).items()
+        if isinstance(value, LinkBag)
+        or ((value or isinstance(value, LinkList | LinkSet)) and schema.names_edge_class(name))
+    }
 
 
 def list_edge_links(vertex: Document, schema: Schema) -> list[RID]:

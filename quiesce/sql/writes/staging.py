@@ -31,7 +31,7 @@ from quiesce.sql.writes.graph import (
     is_edge,
     is_vertex,
     list_field_links,
-    select_edge_fields,
+    select_protected_fields,
 )
 
 # Decodes values as the nodes do for the keys of an index.
@@ -290,22 +290,14 @@ class WriteStager:
         def list_other_links(value: Any) -> list[RID]:
             return sorted(link for link in list_field_links(value) if link not in own_links)
 
-        stored = self._select_protected_fields(old_fields)
-        for name in stored | self._select_protected_fields(vertex):
+        stored = select_protected_fields(old_fields, self._schema)
+        for name in stored | select_protected_fields(vertex, self._schema):
             value = _parse_links(vertex.get(name, stored.get(name)))
             given_links = list_other_links(value) if can_hold_edges(value) else []
             if given_links != list_other_links(stored.get(name)):
                 raise reasons.edge_field_changed(field=name, where="a new vertex" if rid.position < 0 else rid)
             if stored.get(name) or name not in vertex:
                 vertex[name] = stored[name]
-
-    def _select_protected_fields(self, vertex: Document) -> dict[str, Any]:
-        """Return the edge fields that the node protects. A link such as `in_reply_to` is an ordinary field."""
-        return {
-            name: value
-            for name, value in select_edge_fields(vertex, self._schema).items()
-            if isinstance(value, LinkBag) or (value and self._schema.names_edge_class(name))
-        }
 
     def _delete_vertex(self, write: RecordWrite) -> None:
         previous = self._find_staged(write.rid)
@@ -314,7 +306,7 @@ class WriteStager:
             blocking_fields = list(previous.links.added.values()) if previous and previous.links else []
         else:
             vertex = previous.record.document() if previous else write.read_fields or Document()
-            edge_fields = self._select_protected_fields(vertex)
+            edge_fields = select_protected_fields(vertex, self._schema)
             blocking_fields = [name for name, value in edge_fields.items() if list_field_links(value)]
         if blocking_fields:
             raise reasons.vertex_has_edges(rid=write.rid, field=blocking_fields[0])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from random import Random
 from typing import Any
 
@@ -23,7 +24,7 @@ from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.scripts import ScriptSession
 from quiesce.sql.writes import changes
 from tests.support.cleanup import call_after_test
-from tests.support.cluster.database import SqlDatabase, run_before_next_write
+from tests.support.cluster.database import NAME, SqlDatabase
 
 ADA, BOB, CY = (RID(6, position) for position in range(3))
 EDGE = RID(7, 0)
@@ -113,8 +114,7 @@ def test_graph_is_whole_after_each_batch_of_a_deletion(graph: SqlDatabase, monke
 
     def add_edge() -> None:
         edge_counts.append(len(check_edges(graph)))
-        if len(edge_counts) < 6:
-            graph.write([create_edge(BOB, ADA, class_name="Knows")])
+        graph.write([create_edge(BOB, ADA, class_name="Knows")])
 
     graph.before_sql_write = add_edge
     assert graph.run(f"delete vertex {ADA}") == 1
@@ -122,9 +122,24 @@ def test_graph_is_whole_after_each_batch_of_a_deletion(graph: SqlDatabase, monke
     assert check_edges(graph) == []
 
 
-def test_vertex_that_gets_an_edge_is_not_deleted_as_isolated(graph: SqlDatabase) -> None:
-    run_before_next_write(graph, lambda: graph.run(f"create edge Knows from {ADA} to {CY}"))
-    assert graph.run("delete vertex Person where both().size() = 0") == 0
+def test_update_of_a_busy_vertex_loses_neither_edges_nor_other_updates(graph: SqlDatabase) -> None:
+    other_updates = [update(ADA, {"@class": "Person", "name": "Ada", "note": note}) for note in (20, 10)]
+
+    def interfere() -> None:
+        graph.write([create_edge(CY, ADA, class_name="Knows")])
+        if other_updates:
+            graph.write([other_updates.pop()])
+
+    graph.before_sql_write = interfere
+    graph.run("update Person set note = note + 1 where name = 'Ada'")
+    assert graph.read_all()[ADA]["note"] == 21
+    assert check_edges(graph) == [("Ada", "Bob"), *[("Cy", "Ada")] * 3]
+
+
+@pytest.mark.parametrize("edge_count", ["in().size()", "in_Knows.size()", "@version - 1"])
+def test_condition_on_edges_is_checked_at_each_attempt(graph: SqlDatabase, edge_count: str) -> None:
+    graph.before_sql_write = lambda: graph.write([create_edge(ADA, BOB, class_name="Knows")])
+    assert graph.run(f"delete vertex {BOB} where {edge_count} < 4") == 0
 
 
 @pytest.mark.parametrize("in_transaction", [False, True])
@@ -197,3 +212,17 @@ def test_transaction_reads_and_commits_what_the_node_would_write(seed: int) -> N
             assert execute(session, statement, NEIGHBORS) == outside.query(NEIGHBORS), statement
         execute(session, "commit")
         assert check_edges(inside) == check_edges(outside)
+
+
+def test_change_keeps_edges_and_drop_class_needs_unsafe(graph: SqlDatabase) -> None:
+    async def check() -> None:
+        async with graph.cluster.connect(has_faults=False) as client:
+            people = client.database(NAME)
+            changed = await people.change(ADA, lambda _: {"name": "Eve"})
+            assert (changed["name"], changed["out_Knows"]) == ("Eve", [EDGE])
+            with pytest.raises(UnfitValue, match="unsafe=True"):
+                await people.drop_class("Knows")
+            await people.drop_class("Knows", unsafe=True)
+
+    asyncio.run(check())
+    assert graph.run("delete vertex Person") == 3

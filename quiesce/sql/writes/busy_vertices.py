@@ -1,0 +1,72 @@
+"""Lets UPDATE and DELETE VERTEX finish at a vertex that keeps getting edges.
+
+New edges never conflict, but each raises the version of its vertices. A write that expects the version of a popular
+vertex could therefore fail at every attempt. After the first conflict, a statement that does not depend on the edges
+asks the node to compare the other fields instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+
+import msgspec
+
+from quiesce.records import RawRecord, decode_document, encode_document
+from quiesce.records.schema import Schema
+from quiesce.sql.database_access import DatabaseView
+from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
+from quiesce.sql.record_writes import RecordWrite
+from quiesce.sql.syntax import Delete, Field, FunctionCall, MemberAccess, MethodCall, Returning, Star, Update
+from quiesce.sql.variables import walk_syntax_tree
+from quiesce.sql.writes.graph import EDGE_FIELD_PREFIXES, get_ends, is_edge, is_vertex, select_protected_fields
+from quiesce.unicode import to_lower_case
+
+_split_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+def depends_on_edges(statement: Update | Delete) -> bool:
+    """Return whether a new edge at a record could change the effect or the result of a statement."""
+    return any(map(_may_read_edges, walk_syntax_tree(statement)))
+
+
+def _may_read_edges(node: object) -> bool:
+    if isinstance(node, Field | MemberAccess):
+        return node.name.startswith((*EDGE_FIELD_PREFIXES, "@", "$")) and node.name not in ("@rid", "@class")
+    if isinstance(node, FunctionCall | MethodCall):
+        return to_lower_case(node.name) in GRAPH_FUNCTIONS
+    return isinstance(node, Star) or (isinstance(node, Returning) and not node.projections)
+
+
+def allow_edge_changes(writes: Sequence[RecordWrite], view: DatabaseView) -> list[RecordWrite]:
+    """Return writes with the same effect that also succeed if the edges of their vertices have changed since `view`."""
+    schema = view.schema
+    vertex_writes = {
+        write.rid: write for write in writes if is_vertex(write.rid, schema) and not write.unlinked and not write.unsafe
+    }
+    deleted_rids = {rid for rid, write in vertex_writes.items() if write.body is None}
+
+    def is_deleted_by_node(write: RecordWrite) -> bool:
+        return is_edge(write.rid, schema) and not deleted_rids.isdisjoint(get_ends(write.read_fields or {}).values())
+
+    return [
+        *(write for write in writes if write is not vertex_writes.get(write.rid) and not is_deleted_by_node(write)),
+        *(_expect_other_fields(vertex_writes[vertex.rid], vertex, schema) for vertex in view.get(list(vertex_writes))),
+    ]
+
+
+def _expect_other_fields(write: RecordWrite, vertex: RawRecord, schema: Schema) -> RecordWrite:
+    edge_fields = select_protected_fields(write.read_fields or vertex.document(), schema)
+    body = write.body
+    if body is not None:
+        document = decode_document(body, where=vertex.rid)
+        for name, links in edge_fields.items():
+            # A field that the statement has changed stays in the body, so that the node refuses it.
+            if document.get(name) == links:
+                del document[name]
+        body = encode_document(document)
+    return write._replace(body=body, expected_body=_remove_fields(vertex.body, edge_fields))
+
+
+def _remove_fields(body: bytes, names: Container[str]) -> bytes:
+    """Return a body without some fields. The other values keep their bytes, because the node compares them."""
+    return msgspec.json.encode({name: value for name, value in _split_fields(body).items() if name not in names})
