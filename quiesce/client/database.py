@@ -602,7 +602,7 @@ class AsyncDatabase:
         if not unsafe:
             current = Schema(await self._raw.get_definition(self.name))
             remedy = "delete them first, or pass `unsafe=True`"
-            current.check_no_graph_records(current.get_class(name).cluster_ids, remedy)
+            current.check_no_graph_records(name, remedy)
         await self._raw.alter_schema(self.name, [SchemaChange(drop_class=name)])
 
     async def drop_index(self, name: str) -> None:

@@ -194,19 +194,18 @@ class Schema:
         existing_ids = self.clusters.keys() & cluster_ids
         return sum(self.clusters[cluster_id].records + self._count_changes[cluster_id] for cluster_id in existing_ids)
 
-    def check_no_graph_records(self, cluster_ids: Iterable[int], remedy: str) -> None:
-        """Check that record clusters can be dropped without breaking the graph.
+    def check_no_graph_records(self, class_name: str, remedy: str) -> None:
+        """Check that a class can be dropped without breaking the graph.
 
         Raises:
-            UnfitValue: one of them contains vertices or edges.
+            UnfitValue: it contains vertices or edges.
         """
-        for cluster_id in cluster_ids:
-            owner = self.owners.get(cluster_id)
-            for parent, elements in (("V", "vertices"), ("E", "edges")):
-                if owner is not None and self.is_subclass(owner.name, parent) and self.count_records([cluster_id]):
-                    raise UnfitValue(
-                        detail=f"class `{owner.name}` holds {elements}, to which links would be left: {remedy}"
-                    )
+        definition = self.get_class(class_name)
+        for parent, elements in (("V", "vertices"), ("E", "edges")):
+            if self.is_subclass(class_name, parent) and self.count_records(definition.cluster_ids):
+                raise UnfitValue(
+                    detail=f"class `{definition.name}` holds {elements}, to which links would be left: {remedy}"
+                )
 
     def adjust_record_counts(self, count_changes: Mapping[int, int]) -> Schema:
         """Return a schema in which `count_records` adds these numbers, which are given by record cluster."""

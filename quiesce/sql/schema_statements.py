@@ -195,9 +195,7 @@ def plan_schema_changes(statement: SchemaStatement, schema: Schema) -> list[Sche
         case DropCluster(name, if_exists):
             if if_exists and not schema.find_cluster(name):
                 return []
-            cluster = schema.get_cluster(name)
-            schema.check_no_graph_records([cluster.id], "delete them first, or run TRUNCATE CLUSTER with UNSAFE")
-            return [SchemaChange(drop_cluster=cluster.name)]
+            return [SchemaChange(drop_cluster=schema.get_cluster(name).name)]
         case CreateIndex():
             return _plan_create_index(statement, schema)
         case DropIndex(name, if_exists):
@@ -224,7 +222,7 @@ def _plan_drop_class(statement: DropClass, schema: Schema) -> list[SchemaChange]
         return []
     definition = schema.get_class(statement.name)
     if not statement.unsafe:
-        schema.check_no_graph_records(definition.cluster_ids, "delete them first, or say UNSAFE")
+        schema.check_no_graph_records(definition.name, "delete them first, or say UNSAFE")
     return [SchemaChange(drop_class=definition.name)]
 
 

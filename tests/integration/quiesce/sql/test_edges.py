@@ -10,6 +10,7 @@ import pytest
 
 from quiesce import RID, Key, create, create_edge, delete, update
 from quiesce.errors import (
+    BatchTooLarge,
     EdgeFieldChanged,
     InvalidEdge,
     InvalidRequest,
@@ -122,6 +123,14 @@ def test_graph_is_whole_after_each_batch_of_a_deletion(graph: SqlDatabase, monke
     assert check_edges(graph) == []
 
 
+def test_node_refuses_to_delete_too_many_edges_with_their_vertex(graph: SqlDatabase) -> None:
+    graph.write([update(CY, {"@class": "Person", "out_Knows": LinkBag([EDGE] * 50_000)}, unsafe=True)])
+    operation = delete(CY)
+    operation.delete.with_edges = True
+    with pytest.raises(BatchTooLarge):
+        graph.write([operation])
+
+
 def test_update_of_a_busy_vertex_loses_neither_edges_nor_other_updates(graph: SqlDatabase) -> None:
     other_updates = [update(ADA, {"@class": "Person", "name": "Ada", "note": note}) for note in (20, 10)]
 
@@ -177,7 +186,7 @@ def test_only_explicit_statements_break_the_graph(graph: SqlDatabase) -> None:
         (f"update {EDGE} set out = null", InvalidEdge),
         (f"update {EDGE} remove out", InvalidEdge),
         (f"truncate record {EDGE}", UnfitValue),
-        ("drop cluster knows", UnfitValue),
+        ("drop class Knows", UnfitValue),
     ]:
         with pytest.raises(error):
             graph.run(statement)

@@ -349,7 +349,7 @@ def test_conflict_retries_are_limited(memory: SqlDatabase, monkeypatch: pytest.M
     def other() -> None:
         if not quiet:
             quiet.append(1)
-            memory.run("update Person set seen = 1")
+            memory.run("update Person set seen = ifnull(seen, 0) + 1")
             quiet.clear()
 
     memory.before_sql_write = other
