@@ -268,7 +268,7 @@ chart: ## Write the Helm chart to dist/; needs Helm, for example from `make tool
 package: deb sbom ## Write the wheels, the Debian package and the SBOM to dist/
 
 .PHONY: bench
-bench: tools ## Measure beside etcd, PostgreSQL and restic for about 85 minutes, and write docs/benchmarks/results.md; needs Go and root. CASES="requests" for a part
+bench: tools ## Measure beside etcd, PostgreSQL, OrientDB and restic for about 90 minutes, and write docs/benchmarks/results.md; needs Go, Java and root. CASES="requests" for a part
 	@$(BIN)/python scripts/install_tools.py bench
 	@$(BIN)/python -m benchmarks --publish $(CASES)
 

@@ -11,6 +11,7 @@ from benchmarks import (
     backup_speed,
     command_startup,
     drain,
+    graphs,
     index_build,
     links,
     orientdb_cases,
@@ -270,11 +271,56 @@ _SQL = Case(
         *_compare_index_statements("ORDER BY a key, LIMIT 10", "order"),
         *_compare_index_statements("Prefix of a key, 100 rows", "prefix"),
         *_compare_index_statements("Two keys with OR", "or"),
-        _compare_statements("Scan with a condition", "small scan"),
-        _compare_statements("GROUP BY", "small group"),
         _compare_statements("Two hops to 100 ends", "small hops"),
-        _compare_statements("CREATE EDGE between small vertices", "small edge"),
-        _compare_statements("CREATE EDGE from a vertex with edges to a tenth of all", "small hub"),
+    ],
+)
+
+
+def _list_failure_rows(writer_count: int) -> list[Row]:
+    text = f"Successful CREATE EDGE with {writer_count} writers at one vertex"
+    fact = f"{writer_count} writers created_edges"
+    return [
+        Row(text, f"quiesce {fact}", f"{writer_count} writers sent_edges", "sent", 1, is_rate=True),
+        _compare_rates(text, fact, "orientdb"),
+    ]
+
+
+def _compare_bulk_loads(ends: str) -> Row:
+    text = f"Edges loaded in bulk, with their ends given by {ends}"
+    return Row(text, f"bulk edges by {ends} rate", "bulk records rate", "plain records", 1 / 3, is_rate=True)
+
+
+_HUB_EDGE = "One more edge at a vertex with {hub_edges} edges"
+_ONE_VERTEX = f"Edges from {graphs.THREADS} threads to one vertex"
+_CHANGE_LOG = "Change log for {logged_edges} single edges to one vertex"
+_NEIGHBOURS = f"The first {graphs.FIRST_NEIGHBOURS} of {{hub_neighbours}} neighbours"
+_GRAPHS = Case(
+    "graphs",
+    "Graphs and scans",
+    graphs.measure,
+    minutes=4,
+    peers=["orientdb"],
+    rows=[
+        Row(_HUB_EDGE, "quiesce hub_edge_ms", "quiesce first_edge_ms", "vertex without edges", 1 / 2),
+        _compare_costs(_HUB_EDGE, "hub_edge_ms", "orientdb"),
+        _compare_costs("The first edge of a vertex", "first_edge_ms", "orientdb"),
+        Row(
+            _ONE_VERTEX,
+            "quiesce one_vertex_rate",
+            "quiesce different_vertices_rate",
+            "different vertices",
+            0.8,
+            is_rate=True,
+        ),
+        _compare_rates(_ONE_VERTEX, "one_vertex_rate", "orientdb"),
+        *(row for writer_count in graphs.WRITER_COUNTS for row in _list_failure_rows(writer_count)),
+        Row(_CHANGE_LOG, "change log added_bytes", "change log goal_bytes", "limit", 1),
+        Row(_NEIGHBOURS, "quiesce many_neighbours_ms", "quiesce few_neighbours_ms", "small vertex", 1 / 3),
+        _compare_costs(_NEIGHBOURS, "many_neighbours_ms", "orientdb"),
+        _compare_costs("Processor time of a scan with a condition", "scan processor_ms", "orientdb", 1 / 1.5),
+        _compare_costs("Processor time of GROUP BY", "group processor_ms", "orientdb", 1 / 2),
+        _compare_bulk_loads("id"),
+        _compare_bulk_loads("key"),
     ],
 )
 
@@ -315,6 +361,7 @@ CASES = [
     _FAST_LINK,
     _INTERRUPTIONS,
     _REQUESTS,
+    _GRAPHS,
     _STARTUP,
     _STANDBY,
     _INDEX_BUILD,

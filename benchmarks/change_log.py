@@ -43,7 +43,6 @@ async def _write_batches(system: QuiesceSystem) -> Run:
 
 
 async def _add_edges_to_one_vertex(system: QuiesceSystem) -> Run:
-    """Each edge rewrites the vertex with all its edges, so the bytes grow with the square of their number."""
     hub, other = [(await system.client.database(DATABASE).command("CREATE VERTEX V")).records[0].rid for _ in range(2)]
     statement = f"CREATE EDGE E FROM {hub} TO {other}"
     return await closed_loop(

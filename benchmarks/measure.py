@@ -51,12 +51,21 @@ class Plan:
     slow_link_mb: int = 60
     fast_link_mb: int = 1_000
     interrupted_mb: int = 2_000
+    # The edges of the vertex that gets more edges, and of the vertex whose neighbours are read.
+    hub_edges: int = 40_000
+    hub_neighbours: int = 20_000
+    # The edges of one round, from concurrent writers and in bulk.
+    concurrent_edges: int = 320
+    bulk_edges: int = 10_000
+    # The single edges whose bytes in the change log are counted.
+    logged_edges: int = 10_000
 
 
 # Shows that the cases run. Its figures mean nothing.
 TRIAL = Plan(
     records=4_000, small_records=1_000, drain_records=4_000, rounds=2, long_rounds=2, load_s=1, cycles=2,
     series_backups=2, series_records=3_000, slow_link_mb=1, fast_link_mb=20, interrupted_mb=100,
+    hub_edges=400, hub_neighbours=200, concurrent_edges=32, bulk_edges=200, logged_edges=100,
 )  # fmt: skip
 
 

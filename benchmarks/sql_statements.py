@@ -1,4 +1,4 @@
-"""Ten kinds of statements over HTTP, in processor time: `quiesce web` with three nodes, and OrientDB's server."""
+"""Queries over HTTP, in processor time: `quiesce web` with three nodes, and OrientDB's server."""
 
 # ruff: noqa: S608
 
@@ -8,8 +8,8 @@ import base64
 import http.client
 import json
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
@@ -21,19 +21,21 @@ from scripts.harness.orientdb.http_servers import PASSWORD, run_orientdb_server,
 
 _TIMEOUT_S = 300
 _LOAD_BATCH_RECORDS = 2_000
-_EDGES_PER_STATEMENT = 500
 # Each of the first vertices has ten edges to others of them.
 _LINKED_VERTICES = 100
-# The vertices after them get single edges. The one after those has an edge to a tenth of all vertices.
-_HUB = 400
 # Until Java has compiled its code, OrientDB gets faster from round to round.
 _WARM_UP_ROUNDS = 25
+
+
+class RequestFailed(Exception):
+    """A server has answered with an error."""
 
 
 class HttpSqlServer:
     """One system. Its connection and its sessions stay open, as those of an application do."""
 
     def __init__(self, port: int, pids: Sequence[int]) -> None:
+        self.port = port
         self.pids = pids
         self._connection = http.client.HTTPConnection("127.0.0.1", port, timeout=_TIMEOUT_S)
         self._cookies: dict[str, str] = {}
@@ -52,7 +54,7 @@ class HttpSqlServer:
         response = self._connection.getresponse()
         content = response.read()
         if response.status != http.client.OK:
-            raise RuntimeError(f"{body[:200]}: {response.status} {content[:500]!r}")
+            raise RequestFailed(f"{body[:200]}: {response.status} {content[:500]!r}")
         if verb == "command" and (cookie := response.headers["Set-Cookie"]):
             self._cookies[database] = cookie.partition(";")[0]
         return json.loads(content)
@@ -68,9 +70,9 @@ class HttpSqlServer:
 
 
 class StatementKind(NamedTuple):
-    """A row of the table. `build` returns the text for a running number, the number of records, and some record ids."""
+    """A row of the table. `build` returns the text for a running number and the number of records."""
 
-    build: Callable[[int, int, Sequence[str]], str]
+    build: Callable[[int, int], str]
     # Statements in each round, if the small database has 100,000 records.
     repeats: int
 
@@ -81,29 +83,24 @@ def _pick_id(number: int, records: int) -> int:
 
 INDEX_KINDS = {
     "range": StatementKind(
-        lambda n, size, _: f"SELECT id FROM P WHERE id BETWEEN {_pick_id(n, size)} AND {_pick_id(n, size) + 99}", 200
+        lambda n, size: f"SELECT id FROM P WHERE id BETWEEN {_pick_id(n, size)} AND {_pick_id(n, size) + 99}", 200
     ),
     "order": StatementKind(lambda *_: "SELECT score FROM P ORDER BY score DESC LIMIT 10", 200),
-    "prefix": StatementKind(lambda n, size, _: f"SELECT id FROM P WHERE a = {n % (size // 100)}", 200),
-    "or": StatementKind(lambda n, size, _: f"SELECT id FROM P WHERE id = {_pick_id(n, size)} OR id = 777", 200),
+    "prefix": StatementKind(lambda n, size: f"SELECT id FROM P WHERE a = {n % (size // 100)}", 200),
+    "or": StatementKind(lambda n, size: f"SELECT id FROM P WHERE id = {_pick_id(n, size)} OR id = 777", 200),
 }
 KINDS = {
-    "point": StatementKind(lambda n, size, _: f"SELECT name FROM P WHERE id = {_pick_id(n, size)}", 200),
+    "point": StatementKind(lambda n, size: f"SELECT name FROM P WHERE id = {_pick_id(n, size)}", 200),
     **INDEX_KINDS,
-    "scan": StatementKind(lambda *_: "SELECT count(*) AS n FROM P WHERE x = 5", 1),
-    "group": StatementKind(lambda *_: "SELECT g, count(*) AS n, sum(x) AS total FROM P GROUP BY g", 1),
     "hops": StatementKind(
         lambda n, *_: f"SELECT out('K').out('K').size() AS n FROM P WHERE id = {n % _LINKED_VERTICES}", 100
     ),
-    "edge": StatementKind(lambda n, _, rids: f"CREATE EDGE H FROM {rids[100 + n % 150]} TO {rids[250 + n % 150]}", 40),
-    "hub": StatementKind(lambda n, _, rids: f"CREATE EDGE H FROM {rids[_HUB]} TO {rids[250 + n % 150]}", 20),
 }
 
 
-async def measure(plan: Plan, directory: Path) -> Findings:
-    """Run all kinds on the small database, and those that indexes answer on the large one too."""
-    findings = Findings()
-    databases = {"small": (plan.small_records, KINDS), "large": (plan.records, INDEX_KINDS)}
+@contextmanager
+def run_servers(plan: Plan, directory: Path) -> Iterator[tuple[Cluster, dict[str, HttpSqlServer]]]:
+    """Provide a cluster, and the servers by the name of their system. The first of their `pids` answers HTTP."""
     with ExitStack() as cleanup:
         cluster = cleanup.enter_context(Cluster(directory / "quiesce"))
         port, web_pid = cleanup.enter_context(run_web_server(cluster, directory))
@@ -111,12 +108,20 @@ async def measure(plan: Plan, directory: Path) -> Findings:
         if "orientdb" in plan.peers:
             port, pid = cleanup.enter_context(run_orientdb_server(directory / "orientdb", heap_mb=1_024))
             servers["orientdb"] = HttpSqlServer(port, [pid])
-        rids = {}
-        for system, server in servers.items():
+        for server in servers.values():
             cleanup.enter_context(closing(server))
+        yield cluster, servers
+
+
+async def measure(plan: Plan, directory: Path) -> Findings:
+    """Run all kinds on the small database, and those that indexes answer on the large one too."""
+    findings = Findings()
+    databases = {"small": (plan.small_records, KINDS), "large": (plan.records, INDEX_KINDS)}
+    with run_servers(plan, directory) as (_, servers):
+        for server in servers.values():
             for database, (records, _) in databases.items():
-                _load_vertices(server, database, records)
-            rids[system] = _load_edges(server, "small", plan.small_records)
+                load_vertices(server, database, records)
+            _load_edges(server, "small")
         if "orientdb" in servers:
             _warm_up(servers["orientdb"], plan.small_records)
         # The first round is not counted. It fills the caches.
@@ -127,11 +132,11 @@ async def measure(plan: Plan, directory: Path) -> Findings:
                     numbers = range(round_number * count, (round_number + 1) * count)
                     answers = []
                     for system, server in servers.items():
-                        texts = [kind.build(number, records, rids[system]) for number in numbers]
+                        texts = [kind.build(number, records) for number in numbers]
                         profiles = plan.profiles if system == "quiesce" and round_number == plan.rounds else None
                         target = profiles / f"sql.{database}.{name}.profile" if profiles else None
-                        with profiled(web_pid, target):
-                            processor_ms, rows = _time_statements(server, database, texts)
+                        with profiled(server.pids[0], target):
+                            processor_ms, rows = time_statements(server, database, texts)
                         answers.append(rows)
                         if round_number:
                             findings.add(f"{system} {database} {name}", processor_ms=processor_ms)
@@ -149,10 +154,10 @@ def _warm_up(server: HttpSqlServer, small_records: int) -> None:
     """Repeat the queries that an index answers, so that the peer is measured at its best."""
     for number in range(_WARM_UP_ROUNDS * _count_statements(KINDS["point"], small_records)):
         for name in ("point", *INDEX_KINDS):
-            server.run("small", KINDS[name].build(number, small_records, ()))
+            server.run("small", KINDS[name].build(number, small_records))
 
 
-def _time_statements(server: HttpSqlServer, database: str, texts: Sequence[str]) -> tuple[float, object]:
+def time_statements(server: HttpSqlServer, database: str, texts: Sequence[str]) -> tuple[float, object]:
     """Return the processor time of one statement in milliseconds, and the last answer in a comparable form."""
     # A server ends connections and sessions that were idle.
     server.close()
@@ -162,15 +167,16 @@ def _time_statements(server: HttpSqlServer, database: str, texts: Sequence[str])
         rows = server.run(database, text)
     processor_ms = (server.read_processor_s() - began_s) * 1_000 / len(texts)
     columns = (sorted(item for item in row.items() if item[0][0] != "@") for row in rows)
-    return processor_ms, sorted(columns) if texts[-1].startswith("SELECT") else len(rows)
+    return processor_ms, sorted(columns)
 
 
-def _load_vertices(server: HttpSqlServer, database: str, records: int) -> None:
+def load_vertices(server: HttpSqlServer, database: str, records: int) -> None:
+    """Create a database with the edge class K, and with indexed vertices of class P."""
     random = Random(1)
     server.close()
     server.post("database", database, "/plocal", "")
     for statement in (
-        *("CREATE CLASS P EXTENDS V", "CREATE CLASS K EXTENDS E", "CREATE CLASS H EXTENDS E"),
+        *("CREATE CLASS P EXTENDS V", "CREATE CLASS K EXTENDS E"),
         *(f"CREATE PROPERTY P.{name} INTEGER" for name in ("id", "score", "a", "b")),
         *("CREATE INDEX P.id UNIQUE", "CREATE INDEX P.score NOTUNIQUE", "CREATE INDEX P.ab ON P (a, b) NOTUNIQUE"),
     ):
@@ -186,13 +192,9 @@ def _load_vertices(server: HttpSqlServer, database: str, records: int) -> None:
         server.post("batch", database, "", json.dumps({"transaction": True, "operations": operations}))
 
 
-def _load_edges(server: HttpSqlServer, database: str, records: int) -> list[str]:
-    """Create the edges, and return the record ids of the first vertices."""
-    random, end = Random(1), _HUB + records // 10
-    rids = [row["r"] for row in server.run(database, f"SELECT @rid AS r, id FROM P WHERE id < {end} ORDER BY id")]
-    for rid in rids[:_LINKED_VERTICES]:
-        server.run(database, f"CREATE EDGE K FROM {rid} TO [{', '.join(random.sample(rids[:_LINKED_VERTICES], 10))}]")
-    for first in range(_HUB + 1, end, _EDGES_PER_STATEMENT):
-        targets = ", ".join(rids[first : first + _EDGES_PER_STATEMENT])
-        server.run(database, f"CREATE EDGE H FROM {rids[_HUB]} TO [{targets}]")
-    return rids
+def _load_edges(server: HttpSqlServer, database: str) -> None:
+    random = Random(1)
+    rows = server.run(database, f"SELECT @rid AS r, id FROM P WHERE id < {_LINKED_VERTICES} ORDER BY id")
+    rids = [row["r"] for row in rows]
+    for rid in rids:
+        server.run(database, f"CREATE EDGE K FROM {rid} TO [{', '.join(random.sample(rids, 10))}]")
