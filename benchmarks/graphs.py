@@ -21,7 +21,7 @@ from random import Random
 from benchmarks.estimates import Estimate
 from benchmarks.measure import OPERATION_TIMEOUT_S, Findings, Plan, Run
 from benchmarks.sql_statements import HttpSqlServer, RequestFailed, load_vertices, run_servers, time_statements
-from quiesce import RID, Database, QuiesceError, create
+from quiesce import RID, Database, Key, QuiesceError, create, create_edge
 from quiesce.v1.record_pb2 import Operation
 from scripts.harness.archiving import turn_on
 from scripts.harness.cluster import Cluster
@@ -202,7 +202,8 @@ def _measure_bulk_loads(database: Database, rids: Sequence[RID], plan: Plan, fin
     database.create_class("Plain")
     builders: dict[str, Callable[[int, int], Operation]] = {
         "records": lambda source, target: create({"out": rids[source], "in": rids[target]}, class_name="Plain"),
-        "edges by id": lambda source, target: create({"out": rids[source], "in": rids[target]}, class_name="K"),
+        "edges by id": lambda source, target: create_edge(rids[source], rids[target], class_name="K"),
+        "edges by key": lambda source, target: create_edge(Key("P.id", source), Key("P.id", target), class_name="K"),
     }
     random = Random(1)
     # The large vertices are at the end of the list.
