@@ -104,7 +104,7 @@ class Graph:
         return self._run_concurrently(self._build_statements(edge_count, self._build_hub(_TREE_EDGES)), thread_count)
 
     def _run_concurrently(self, statements: Sequence[str], thread_count: int) -> Run:
-        # The clock starts when all threads have logged in, because OrientDB's check of a password is slow.
+        # The clock starts when all threads have logged in.
         start_times: list[float] = []
         connected = threading.Barrier(thread_count, lambda: start_times.append(time.perf_counter()))
 

@@ -4,9 +4,9 @@
 
 from __future__ import annotations
 
-import base64
 import http.client
 import json
+import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from benchmarks.measure import Findings, Plan
 from benchmarks.profile import profiled
 from scripts.harness.cluster import Cluster
-from scripts.harness.orientdb.http_servers import PASSWORD, run_orientdb_server, run_web_server
+from scripts.harness.orientdb.http_servers import ROOT_AUTHORIZATION, run_orientdb_server, run_web_server
 
 _TIMEOUT_S = 300
 _LOAD_BATCH_RECORDS = 2_000
@@ -47,10 +47,12 @@ class HttpSqlServer:
 
     def post(self, verb: str, database: str, rest: str, body: str) -> Any:
         """Send a request, and return its answer."""
-        headers = {"Authorization": f"Basic {base64.b64encode(f'root:{PASSWORD}'.encode()).decode()}"}
+        headers = dict(ROOT_AUTHORIZATION)
         if database in self._cookies:
             headers["Cookie"] = self._cookies[database]
         self._connection.request("POST", f"/{verb}/{database}{rest}", body.encode(), headers)
+        # If a server sends its answer in several parts, a delayed ACK could add 40 ms to the latency.
+        self._connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
         response = self._connection.getresponse()
         content = response.read()
         if response.status != http.client.OK:

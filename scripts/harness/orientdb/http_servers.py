@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import http.client
 import os
 import subprocess
@@ -15,6 +16,7 @@ from scripts.harness.orientdb.jars import fetch_jars
 from scripts.harness.waiting import until
 
 PASSWORD = "correct horse"  # noqa: S105
+ROOT_AUTHORIZATION = {"Authorization": f"Basic {base64.b64encode(f'root:{PASSWORD}'.encode()).decode()}"}
 
 _CONFIGURATION = """<?xml version="1.0" encoding="UTF-8" standalone="yes"?>
 <orient-server>
@@ -55,7 +57,9 @@ def run_orientdb_server(directory: Path, *, heap_mb: int = 512) -> Iterator[tupl
             stdout=log, stderr=log, env=environment, cwd=directory,
         )  # fmt: skip
     try:
-        until(lambda: _is_responding(port), _START_S, f"OrientDB's server listens: {directory / 'log'}")
+        # The server listens some seconds before it has created its user root.
+        description = f"OrientDB's server accepts root: {directory / 'log'}"
+        until(lambda: _is_responding(port, "/server", ROOT_AUTHORIZATION), _START_S, description, every_s=0.5)
         yield port, server.pid
     finally:
         server.kill()
@@ -69,14 +73,14 @@ def run_web_server(cluster: Cluster, directory: Path) -> Iterator[tuple[int, int
     web = Daemon(["web", "--cluster", cluster.addresses, "--listen", f"127.0.0.1:{port}"], directory / "web.log")
     web.start()
     try:
-        until(lambda: _is_responding(port), _START_S, "`quiesce web` listens")
+        until(lambda: _is_responding(port, "/ping", {}), _START_S, "`quiesce web` listens")
         yield port, web.pid
     finally:
         web.stop()
 
 
-def _is_responding(port: int) -> bool:
+def _is_responding(port: int, path: str, headers: dict[str, str]) -> bool:
     with suppress(OSError), closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
-        connection.request("GET", "/ping")
+        connection.request("GET", path, headers=headers)
         return connection.getresponse().status == http.client.OK
     return False

@@ -6,11 +6,9 @@ The model is the content of the store after each log entry, read without the cha
 import asyncio
 import contextlib
 import random
-import re
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -27,6 +25,7 @@ from quiesce.v1 import database_pb2 as db
 from quiesce.v1.change_pb2 import WatchRequest, WatchResponse
 from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.record_pb2 import ScanRequest
+from tests.support.client.watch_example import load_watch_example
 from tests.support.nodes import entries
 from tests.support.nodes.changes import LoggingReplica, trim
 from tests.support.nodes.records_node import FakeCallContext, FakeRecordsNode, InlineExecutor
@@ -133,19 +132,15 @@ def draw_commands(rng: random.Random, replica: LoggingReplica, records: dict[RID
     return [entries.write(rng.choice(operations))]
 
 
-def test_example_of_the_guide_keeps_a_right_copy(tmp_path: Path, project_root: Path) -> None:
-    guide = (project_root / "docs/guide/client.md").read_text()
-    [example] = re.findall(r"```python\n([^`]*def follow[^`]*)```", guide)
-    program: dict[str, Any] = {}
-    exec(example, program)  # noqa: S102
-    program["time"] = SimpleNamespace(sleep=lambda _: None)
+def test_example_of_the_guide_keeps_a_right_copy(tmp_path: Path) -> None:
+    follow = load_watch_example()
     rng, applied_kinds = random.Random(1), Counter[str | None]()
     with (
         contextlib.closing((replica := LoggingReplica(tmp_path)).state),
         asyncio.Runner(loop_factory=JumpingLoop) as runner,
     ):
         client = StoreClient(replica, runner.get_loop())
-        copies, model = program["follow"](client), {replica.position: client.read_records()}
+        copies, model = follow(client), {replica.position: client.read_records()}
         classes = client.read_classes()
         for step in range(5_000):
             if not EXHAUSTIVE and step >= 1_000 and applied_kinds.keys() >= KINDS:
