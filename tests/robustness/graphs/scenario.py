@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
@@ -12,9 +13,9 @@ from random import Random
 from typing import NamedTuple
 
 from quiesce import RID, Coordinator, Database, Record, create, errors
-from quiesce.records.changes import WatchToken
+from quiesce.records.changes import ChangePosition, WatchToken
 from scripts.harness.daemon import Daemon
-from scripts.harness.standby import wait_for_indexes, wait_for_standby
+from scripts.harness.standby import read_newest_status, wait_for_indexes, wait_for_standby
 from scripts.harness.waiting import until
 from tests.robustness.graphs.actions import EDGE_CLASSES, HUBS, MIN_VERTICES, ActionGenerator
 from tests.robustness.graphs.model import (
@@ -83,7 +84,7 @@ class CheckedDatabase:
         self._watch.close()
 
     def _log(self, text: str) -> None:
-        print(f"{self._database.name}: {text}")
+        print(f"{time.strftime('%T')} {self._database.name}: {text}")
 
     def _read_graph(self) -> Graph:
         """Return the stored graph, which must be whole, and must equal the copy of the watch."""
@@ -259,16 +260,16 @@ def run_scenario(site: Production, standby: Production, seed: int, round_count: 
                 for database in databases * _STEPS_BETWEEN_EVENTS:
                     database.run_actions()
                 event()
-            _compare_content_ids(site, standby, site.operator / f"restored-{round_number}")
+            _compare_content_ids(site, standby, databases, site.operator / f"restored-{round_number}")
 
 
-def _compare_content_ids(site: Production, standby: Production, directory: Path) -> None:
-    """The restore comes before the backup, so it must apply the archived changes of this round to an older snapshot."""
-    wait_for_site_archive(site)
-    options = ("--repository", site.repository, "--data", str(directory), "--nodes", "1")
-    site.run("restore", "--at", "end", *options, QUIESCE_KEY_FILE=str(site.kit))
-    content_id = site.run_json("policies", "run", POLICY, "--wait")["snapshot"]["content_id"]
-    assert compute_content_id(directory / "node-1") == content_id, "the restore differs from the backup"
+def _compare_content_ids(
+    site: Production, standby: Production, databases: list[CheckedDatabase], directory: Path
+) -> None:
+    """Take a backup, and compare it with the standby. After more writes, restore the position before the backup."""
+    position = ChangePosition.from_message(read_newest_status(site).change_log.last)
+    snapshot = site.run_json("policies", "run", POLICY, "--wait")["snapshot"]
+    content_id = snapshot["content_id"]
 
     wait_for_standby(site, standby)
     wait_for_indexes(standby)
@@ -276,3 +277,11 @@ def _compare_content_ids(site: Production, standby: Production, directory: Path)
     host.daemons["node"].stop()
     assert compute_content_id(host.data) == content_id, "the standby differs from the backup"
     standby.start(host.daemons["node"])
+
+    for database in databases:
+        database.run_actions()
+    wait_for_site_archive(site)
+    options = ("--repository", site.repository, "--data", str(directory), "--nodes", "1", "--output", "json")
+    output = site.run("restore", "--at", str(position), *options, QUIESCE_KEY_FILE=str(site.kit))
+    assert json.loads(output.splitlines()[-1])["snapshot_id"] != snapshot["id"], "the restore has applied no changes"
+    assert compute_content_id(directory / "node-1") == content_id, "the restore differs from the backup"

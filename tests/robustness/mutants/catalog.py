@@ -840,4 +840,25 @@ self.store.commit(self.pending.drain_to_batch(), state)
         where="quiesce_core.repository.storage.deletion:Deleter.defer_failure",
         changes={"not is_reachable(self._objects)": "True"},
     ),
+    Mutant(
+        "update-drops-edges",
+        breaks="replacing the fields of a vertex leaves its edges with one end",
+        kill="pytest tests/e2e/promises/test_graphs.py -k one_round",
+        where="nodes.state.writes.graph:GraphWriter.prepare_update",
+        changes={"keep_edge_fields(body, old_body, self._names_edge_class)": "body"},
+    ),
+    Mutant(
+        "moved-edge-stays-listed",
+        breaks="a vertex lists an edge that has moved to another vertex",
+        kill="pytest tests/e2e/promises/test_graphs.py -k one_round",
+        where="nodes.state.writes.graph:GraphWriter.prepare_update",
+        changes={"self._detach_edge(plan, rid, side, old_end)": "pass"},
+    ),
+    Mutant(
+        "link-change-hides-an-update",
+        breaks="the change log lacks the new fields of a vertex that gets an edge in the same write",
+        kill="pytest tests/e2e/promises/test_graphs.py -k one_round",
+        where="nodes.state.writes.graph:GraphWriter._edit_vertex",
+        changes={"key not in write_set.records": "write_set.previous.get(key, value) is not None"},
+    ),
 )
