@@ -8,6 +8,7 @@ cost of `quiesce web` would make a large vertex look more like a small one than 
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import threading
 import time
@@ -157,6 +158,7 @@ async def measure(plan: Plan, directory: Path) -> Findings:
         _measure_edges(graphs, plan, findings)
         _measure_failures(graphs, plan, findings)
         _measure_bulk_loads(database, rids, plan, findings)
+        await asyncio.to_thread(turn_on, cluster)
         _measure_change_log(cluster, graphs["quiesce"], plan, findings)
     return findings
 
@@ -218,7 +220,6 @@ def _measure_bulk_loads(database: Database, rids: Sequence[RID], plan: Plan, fin
 
 
 def _measure_change_log(cluster: Cluster, graph: Graph, plan: Plan, findings: Findings) -> None:
-    turn_on(cluster)
     before_bytes = read_newest_status(cluster).change_log.bytes
     created = graph.add_edges_to_one_vertex(plan.logged_edges, THREADS).amount
     findings.add(

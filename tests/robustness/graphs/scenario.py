@@ -84,7 +84,8 @@ class CheckedDatabase:
         self._watch.close()
 
     def _log(self, text: str) -> None:
-        print(f"{time.strftime('%T')} {self._database.name}: {text}")
+        # The line is one string with its end, so that the lines of threads do not mix.
+        print(f"{time.strftime('%T')} {self._database.name}: {text}\n", end="")
 
     def _read_graph(self) -> Graph:
         """Return the stored graph, which must be whole, and must equal the copy of the watch."""
