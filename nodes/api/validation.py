@@ -224,10 +224,10 @@ def _validate_operation(operation_index: int, operation: record_pb2.Operation) -
             return (_validate_create(operation_index, operation.create),)
         case "update":
             validate_rid(f"operation {operation_index}", operation.update.cluster, operation.update.position)
-            return (len(operation.update.body),)
+            return len(operation.update.body), len(operation.update.expected_body)
         case "delete":
             validate_rid(f"operation {operation_index}", operation.delete.cluster, operation.delete.position)
-            return ()
+            return (len(operation.delete.expected_body),)
         case "unlink":
             validate_rid(f"operation {operation_index}", operation.unlink.cluster, operation.unlink.position)
             for link in operation.unlink.links:
@@ -245,9 +245,9 @@ def _validate_operation(operation_index: int, operation: record_pb2.Operation) -
                 raise InvalidRequest(detail=f"operation {operation_index}: the kind of record is missing")
             return list(map(len, operation.fill.bodies))
         case "put":
-            # The state machine checks the kind.
+            # The state machine checks the kind, and the links of a merge after it has charged for them.
             validate_rid(f"operation {operation_index}", operation.put.cluster, operation.put.position)
-            return (len(operation.put.body),)
+            return len(operation.put.body), len(operation.put.merge.expected_body)
         case _:
             raise InvalidRequest(detail=f"operation {operation_index}: it is empty or of an unknown kind")
 
