@@ -31,6 +31,7 @@ from tests.robustness.graphs.model import (
     find_new_versions,
     find_serial_order,
     is_whole,
+    select_edges,
 )
 from tests.support.client.watch_example import load_watch_example
 from tests.support.e2e.production import DATABASES, POLICY, Production, wait_for_site_archive
@@ -137,10 +138,14 @@ class CheckedDatabase:
         assert order is not None, (
             f"no order explains the outcomes and the changes {graph.items() ^ self._model.items()}"
         )
+        # Several orders may fit, so only writes whose changes are the same in all of them can be undone.
+        # For example, either of two deleted vertices may have taken the edge between them.
+        deleted_vertices = self._model.keys() - select_edges(self._model).keys() - graph.keys()
         for changes in order:
-            # If two calls have changed one record, several orders may fit, and its value between them is not known.
             is_alone = all(other is changes or changes.keys().isdisjoint(other) for other in order)
-            self._change_model(changes, undoable_after=token if is_alone else None)
+            self._change_model(changes, undoable_after=token if is_alone and len(deleted_vertices) < 2 else None)
+        if any(call.outcome is Outcome.UNKNOWN for call in calls):
+            self._undo_candidates.clear()
 
     def _call(self, action: Action, *, has_fault: bool) -> Call:
         began_s = time.monotonic()
