@@ -327,6 +327,8 @@ def parse_lookup_key(index: IndexPlan, key_json: bytes) -> bytes:
             detail=f"index `{index.name}` has {len(index.fields)} fields, the key {len(values)} values"
         )
     try:
+        if index.encode_single is not None:
+            return index.prefix + index.encode_single(values[0])
         return index.prefix + encode_key(index.fields, values)
     except InvalidKeyValue as error:
         raise InvalidRequest(detail=f"index `{index.name}`: {error}") from None
