@@ -73,7 +73,7 @@ mod _native {
     #[pymodule_export]
     use super::graph::{
         change_links, complete_edge, find_used_edge_field, keep_edge_fields, read_edge_ends,
-        EdgeFieldConflict,
+        EdgeFieldConflict, UneditableBody,
     };
     #[pymodule_export]
     use super::index_keys::index_keys;

@@ -21,6 +21,8 @@ class PendingChanges:
         self.families: dict[str, Changes] = {name: {} for name in FAMILIES}
         # Total size of the changed index keys in bytes. A small log entry may change many of them.
         self.index_bytes = 0
+        # Total size of the records that replace stored ones. One small edge rewrites two vertices of any size.
+        self.rewritten_bytes = 0
         self.deleted_ranges: list[tuple[str, bytes, bytes]] = []
         # A batch that was filled elsewhere, for changes that are too large to be kept here.
         self.prefilled_batch: Batch | None = None
@@ -59,6 +61,7 @@ class PendingChanges:
     def drain_to_batch(self) -> Batch:
         """Return all changes as one batch, and clear them."""
         self.index_bytes = 0
+        self.rewritten_bytes = 0
         batch, self.prefilled_batch = self.prefilled_batch or self.engine.create_batch(), None
         if self._undo is not None:
             self._undo.clear()

@@ -34,6 +34,8 @@ from quiesce_core.schema.system import SYSTEM
 FLUSH_BYTES = 1 << 20
 # After this many bytes of index keys they are written too, even in the middle of an entry.
 FLUSH_INDEX_BYTES = 1 << 20
+# The same for rewritten records. It exceeds the largest record, so that the edges at one vertex share a write.
+FLUSH_REWRITTEN_BYTES = 16 << 20
 # After this many entries or bytes, the store is synced. After a power failure, a node applies about that much again.
 SYNC_ENTRIES = 65_536
 SYNC_BYTES = 16 << 20
@@ -259,7 +261,8 @@ class ReplicatedState:
                 self._has_lease() or (command.checkpoint.verify and self._should_checkpoint_for_verification())
             ):
                 self._log_position = outcome.log_position
-            if working.pending.index_bytes >= FLUSH_INDEX_BYTES:
+            pending = working.pending
+            if pending.index_bytes >= FLUSH_INDEX_BYTES or pending.rewritten_bytes >= FLUSH_REWRITTEN_BYTES:
                 working.flush(commands_done=number + 1)
         working.set_applied(entry.index, entry.term)
         if self._log_position is not None and self._get_lease_epoch() != self._log_position.epoch:

@@ -271,6 +271,10 @@ class WriteSet:
         pending.counters.update(self.counters)
         families = pending.families
         families[META].update(self.meta)
+        if self.previous:
+            # A record that is pending already is replaced, so all edges at one vertex still share one store write.
+            rewritten = (self.records.get(key) for key in self.previous if key not in families[RECORDS])
+            pending.rewritten_bytes += sum(map(len, filter(None, rewritten)))
         families[RECORDS].update(self.records)
         families[PAGES].update(self.pages)
         if self.indexes:

@@ -60,7 +60,7 @@ _DECIMAL_KEY_FIELD, _DECIMAL_KEY_TYPES = 3_000, ("DECIMAL", "ANY")
 _LIST_ITEM, _MAP_ITEM = 300, 900
 _EXPECTED_KEY_FIELD = 15_000
 # A vertex or an edge that is searched for links or edited, in addition to the price of reading it.
-_GRAPH_RECORD = 12_000
+_GRAPH_RECORD = 15_000
 _GRAPH_BYTE = 12
 _MERGED_LINK = 4_000
 _LINK_CHANGE_BYTE = 20
@@ -190,6 +190,10 @@ class WriteBudget:
     def pay_for_graph_record(self, body_bytes: int) -> None:
         """Pay for reading a vertex or an edge, and for one pass over its links."""
         self._pay(_GRAPH_RECORD + body_bytes * (_STORED_BYTE + _GRAPH_BYTE))
+
+    def pay_for_edge_field_check(self) -> None:
+        """Pay for a vertex whose changed links have a constraint or an index. It is as much work as an update."""
+        self._pay(_OPERATION)
 
     def pay_for_link_change(self, change_bytes: int) -> None:
         """Pay for the description of added and removed links. This also bounds its size in the change log."""

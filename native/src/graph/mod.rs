@@ -3,8 +3,8 @@
 //! nodes/state/writes/graph.py decides which records change. All replicas must store the same bytes,
 //! so another result of these functions needs a new cluster level.
 //!
-//! Record ids are packed as in index entries. Each function raises ValueError if a body is not a JSON
-//! object.
+//! Record ids are packed as in index entries. Each function raises UneditableBody if it cannot
+//! read a body.
 
 mod editor;
 mod link_change;
@@ -19,7 +19,7 @@ use pyo3::types::{PyBytes, PyDict, PyString};
 use editor::{apply_splices, Editor};
 use link_change::LinkEdits;
 use links::Link;
-use outline::{Field, Outline, LINK, LINK_BAG};
+use outline::{Field, Outline, LINK, LINK_BAG, MAX_FIELDS};
 
 type Bytes<'py> = Bound<'py, PyBytes>;
 /// The vertices `out` and `in` of an edge. None: the field is missing, or is not a record id.
@@ -31,6 +31,8 @@ pyo3::create_exception!(
     PyException,
     "A field of a vertex prevents an edit. The argument is the name of the field."
 );
+
+pyo3::create_exception!(_native, UneditableBody, PyException, "The body of a vertex or an edge cannot be read. The argument is the reason.");
 
 /// Returns the ends of an edge.
 #[pyfunction]
@@ -167,14 +169,14 @@ pub fn change_links<'py>(
 
 fn parse_edge(body: &[u8]) -> PyResult<Outline<'_>> {
     Outline::parse(body, |name| name == "out" || name == "in")
-        .ok_or_else(|| PyValueError::new_err("an edge is not a JSON object"))
+        .ok_or_else(|| UneditableBody::new_err("it is not strict JSON"))
 }
 
 fn parse_vertex(body: &[u8]) -> PyResult<Outline<'_>> {
     Outline::parse(body, |name| {
         name.starts_with("out_") || name.starts_with("in_")
     })
-    .ok_or_else(|| PyValueError::new_err("a vertex is not a JSON object"))
+    .ok_or_else(|| UneditableBody::new_err(format!("it has over {MAX_FIELDS} fields named out_* or in_*, or is not strict JSON")))
 }
 
 fn read_end<'py>(py: Python<'py>, edge: &Outline<'_>, name: &str) -> Option<Bytes<'py>> {

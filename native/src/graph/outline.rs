@@ -16,6 +16,8 @@ pub const LINK_LIST: u8 = b'z';
 pub const LINK_SET: u8 = b'n';
 pub const EMBEDDED_SET: u8 = b'e';
 
+/// Bounds the work of a single operation, which no budget limits. It allows 5,000 edge classes.
+pub const MAX_FIELDS: usize = 10_000;
 /// Most documents have only a few selected fields, and comparing names is faster than hashing them.
 const UNINDEXED_FIELDS: usize = 4;
 
@@ -84,7 +86,7 @@ pub struct Outline<'body> {
 }
 
 impl<'body> Outline<'body> {
-    /// Returns None if the body is not a JSON object.
+    /// Returns None if the body is not a JSON object, or has more than MAX_FIELDS selected fields.
     pub fn parse(body: &'body [u8], is_selected: fn(&str) -> bool) -> Option<Self> {
         let mut at = skip_byte(body, 0, b'{')?;
         let mut outline = Self {
@@ -149,7 +151,7 @@ impl<'body> Outline<'body> {
             };
             self.insert(field);
         }
-        Some(end)
+        (self.fields.len() <= MAX_FIELDS).then_some(end)
     }
 
     fn assign_type_codes(&mut self) {

@@ -36,7 +36,7 @@ from quiesce.v1.record_pb2 import (
     WriteRequest,
     WriteResponse,
 )
-from quiesce_core._native import created_records, doubtful_bodies, stored_records
+from quiesce_core._native import UneditableBody, created_records, doubtful_bodies, stored_records
 from quiesce_core.schema.bodies import validate_and_read_class, validate_strictly_and_read_class
 from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema
 from quiesce_core.schema.write_budget import WriteBudget
@@ -71,12 +71,16 @@ def apply_write_request(
     response.index = log_index
     draft = WriteDraft(write_set, schema, log_index, budget)
     graph = GraphWriter(draft)
-    if not _try_native_creates(draft, graph, request, encoded, response):
-        applier = _WriteApplier(draft, graph, response)
-        applier.assign_final_ids(request)
-        for operation in request.operations:
-            applier.apply(operation)
-    graph.finish()
+    try:
+        if not _try_native_creates(draft, graph, request, encoded, response):
+            applier = _WriteApplier(draft, graph, response)
+            applier.assign_final_ids(request)
+            for operation in request.operations:
+                applier.apply(operation)
+        graph.finish()
+    except UneditableBody as error:
+        detail = f"{error}. Only an `unsafe` operation can write or delete it"
+        raise InvalidDocument(where="a vertex or an edge", detail=detail) from None
     draft.finish()
 
 

@@ -342,6 +342,7 @@ class GraphWriter:
         names = {field.name for field in change.fields}
         if plan.read_fields is None or plan.field_positions.keys().isdisjoint(names):
             return
+        draft.budget.pay_for_edge_field_check()
         old_values = draft.budget.read_values(plan.read_fields, old_value[_HEADER_BYTES:])
         values = draft.budget.read_values(plan.read_fields, new_value[_HEADER_BYTES:])
         constraints = [constraint for constraint in plan.constraints if constraint.name in names]

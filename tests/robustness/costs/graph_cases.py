@@ -39,9 +39,19 @@ _CONTENTS: dict[str, Callable[[int], str]] = {
     "types": lambda size: '"in_x":0,"@fieldTypes":"{}"'.format(_join("=", size // 2)),
 }
 _CHOICES: dict[str, tuple[Any, ...]] = {
-    "command": ("create edge", "edge by key", "move edge", "delete edge", "unlink", "update vertex", "delete vertex"),
+    "command": (
+        "create edge",
+        "edge by key",
+        "move edge",
+        "delete edge",
+        "unlink",
+        "update vertex",
+        "delete vertex",
+        "delete with edges",
+        "compare vertex",
+    ),
     "content": tuple(_CONTENTS),
-    "size": (1, 1_000, 16_000, 500_000, _LARGEST),
+    "size": (1, 1_000, 16_000, 120_000, 240_000, 500_000, _LARGEST),
     "vertices": (1, 2, 4, 100, 2 * BATCH_OPERATIONS),
     "operations": (1, 2, 100, BATCH_OPERATIONS),
     "rule": ("none", "bounds", "index"),
@@ -118,6 +128,12 @@ class GraphCase:
                 return entries.update(_VERTICES, number % self.vertices, entries.body("V"))
             case "delete vertex":
                 return entries.delete(_VERTICES, number)
+            case "delete with edges":
+                return Operation(delete={"cluster": _VERTICES, "position": number, "with_edges": True})
+            case "compare vertex":
+                operation = entries.update(_VERTICES, number, entries.body("V"), version=2)
+                operation.update.expected_body = entries.body("V", k=str(number))
+                return operation
         operation = entries.create("E")
         for side, vertex_key in enumerate((operation.create.out_key, operation.create.in_key)):
             vertex_key.index_name = "V.k"
@@ -130,14 +146,16 @@ KNOWN_GRAPH_CASES = (
     GraphCase("edge by key"),
     GraphCase("move edge", rule="index"),
     GraphCase("create edge", size=_LARGEST),
-    GraphCase("create edge", "fields", _LARGEST),
+    GraphCase("create edge", "fields", 120_000),
     GraphCase("create edge", "types", _LARGEST),
     GraphCase("move edge", size=_LARGEST, operations=1, rule="bounds"),
     GraphCase("move edge", size=500_000, operations=1, rule="index"),
-    GraphCase("move edge", "single links", _LARGEST, operations=1),
+    GraphCase("move edge", "single links", 240_000),
     GraphCase("delete edge", "repeated links", _LARGEST),
+    GraphCase("delete with edges", size=120_000, vertices=1),
+    GraphCase("compare vertex", "bags", 240_000),
     GraphCase("unlink"),
     GraphCase("unlink", "escaped links", _LARGEST, operations=2),
-    GraphCase("update vertex", "bags", _LARGEST, vertices=1),
-    GraphCase("delete vertex", "single links", _LARGEST, operations=4),
+    GraphCase("update vertex", "bags", 240_000, vertices=1),
+    GraphCase("delete vertex", "single links", 240_000, operations=100),
 )

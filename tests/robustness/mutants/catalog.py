@@ -282,6 +282,13 @@ self.store.commit(self.pending.drain_to_batch(), state)
         changes={"(next_position - 1 >> PAGE_SHIFT) + 1": "(position >> PAGE_SHIFT) + 1"},
     ),
     Mutant(
+        "new-link-stamps-no-page",
+        breaks="the next snapshot has an edge that its vertices do not list",
+        kill="pytest tests/unit/nodes/state/test_graph_writes.py -k stamps_the_page",
+        where="nodes.state.writes.graph:GraphWriter._edit_vertices",
+        changes={"draft.mark_page_changed(cluster, position)": "pass"},
+    ),
+    Mutant(
         "failed-statement-stays-in-transaction",
         breaks="a transaction commits the first batches of a statement that has failed",
         kill="pytest tests/integration/quiesce/sql/test_transactions.py -k failed_statement_has_no_effect",

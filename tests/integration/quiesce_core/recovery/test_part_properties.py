@@ -102,7 +102,7 @@ def apply_event(site: Site, action: str, first: int, second: int) -> None:
         documents = {rid: records[rid].document() for rid, _, _ in changes}
         for rid, name, value in changes:
             documents[rid][name] = LinkBag(value(documents[rid].get(name, []))) if callable(value) else value
-        site.write([update(rid, document) for rid, document in documents.items()])
+        site.write([update(rid, document, unsafe=True) for rid, document in documents.items()])
 
     with contextlib.suppress(QuiesceError, KeyError):
         if action == "link":

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from nodes.state import replicated_state
 from nodes.state.writes import applier
 from quiesce.limits import RECORD_BYTES
 from quiesce.records import RID, LinkBag, LinkList, LinkSet, create, decode_document, delete, update
@@ -21,6 +23,7 @@ from tests.support.nodes.entries import (
     new_database,
     new_index,
     put,
+    read_page_stamps,
     scan_cluster,
     write,
 )
@@ -109,6 +112,7 @@ REFUSED = {
     "end set to null": ([update(EDGE, {"@class": "Knows", "in": None})], "INVALID_EDGE"),
     "occupied field": ([update(EVE, person(in_Knows=5)), knows(ADA, EVE)], "EDGE_FIELD_OCCUPIED"),
     "copied vertex": ([create({"out_Knows": LinkBag([EDGE])}, class_name="V")], "EDGE_FIELD_CHANGED"),
+    "too many fields": ([create({f"in_{n}": 0 for n in range(10_001)}, class_name="V")], "INVALID_DOCUMENT"),
     "dropped link": ([update(ADA, person(out_Knows=LinkBag()))], "EDGE_FIELD_CHANGED"),
     "overwritten field": ([update(ADA, person(out_Knows="x"))], "EDGE_FIELD_CHANGED"),
     "invented link": ([update(EVE, person(out_Knows=[EDGE]))], "EDGE_FIELD_CHANGED"),
@@ -240,6 +244,24 @@ def test_full_vertex_refuses_new_edges_but_loses_old_ones(graph: Replica) -> Non
     graph.apply_ok(write(update(ADA, person(name="Ada", text="x" * free_bytes))))
     assert graph.apply_refused(write(knows(ADA, EVE)))[0] == "VERTEX_FULL"
     graph.apply_ok(write(delete(EDGE)), write(knows(ADA, EVE)))
+
+
+@pytest.mark.parametrize(("vertices", "store_writes"), [([ADA] * 3, 1), ([ADA, BOB, EVE], 2)])
+def test_pending_vertices_are_bounded_and_written_once(
+    graph: Replica, monkeypatch: pytest.MonkeyPatch, vertices: list[RID], store_writes: int
+) -> None:
+    graph.apply_ok(write(*(update(rid, person(name=str(rid), text="x" * 10_000)) for rid in (ADA, BOB, EVE))))
+    monkeypatch.setattr(replicated_state, "FLUSH_REWRITTEN_BYTES", 15_000)
+    with mock.patch.object(graph.state.store, "commit", wraps=graph.state.store.commit) as commit:
+        graph.apply_ok(*(write(knows(vertex, vertex)) for vertex in vertices))
+    assert commit.call_count == store_writes
+
+
+def test_new_link_stamps_the_page_and_outdates_earlier_versions(graph: Replica) -> None:
+    [outcome] = graph.apply_ok(write(knows(ADA, ADA)))
+    assert read_page_stamps(graph)[ADA.cluster, 0] == outcome.write.index
+    graph.apply_ok(write(delete(EVE)), write(put(*EVE.parts, b'{"@class":"Person"}')))
+    assert read_record(graph, EVE).version > read_record(graph, ADA).version
 
 
 def test_native_creates_match_the_reference(
