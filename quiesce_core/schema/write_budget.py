@@ -64,6 +64,7 @@ _GRAPH_RECORD = 15_000
 _GRAPH_BYTE = 12
 _MERGED_LINK = 4_000
 _LINK_CHANGE_BYTE = 20
+_CHECKED_VERTEX = 40_000
 # A field of a vertex whose name is looked up among the edge classes.
 _EDGE_LABEL = 1_000
 # The key of a vertex. The price of a field covers a short value.
@@ -192,8 +193,8 @@ class WriteBudget:
         self._pay(_GRAPH_RECORD + body_bytes * (_STORED_BYTE + _GRAPH_BYTE))
 
     def pay_for_edge_field_check(self) -> None:
-        """Pay for a vertex whose changed links have a constraint or an index. It is as much work as an update."""
-        self._pay(_OPERATION)
+        """Pay for a vertex whose changed links have a constraint or an index."""
+        self._pay(_CHECKED_VERTEX)
 
     def pay_for_link_change(self, change_bytes: int) -> None:
         """Pay for the description of added and removed links. This also bounds its size in the change log."""

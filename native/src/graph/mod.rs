@@ -32,7 +32,12 @@ pyo3::create_exception!(
     "A field of a vertex prevents an edit. The argument is the name of the field."
 );
 
-pyo3::create_exception!(_native, UneditableBody, PyException, "The body of a vertex or an edge cannot be read. The argument is the reason.");
+pyo3::create_exception!(
+    _native,
+    UneditableBody,
+    PyException,
+    "The body of a vertex or an edge cannot be read. The argument is the reason."
+);
 
 /// Returns the ends of an edge.
 #[pyfunction]
@@ -176,7 +181,11 @@ fn parse_vertex(body: &[u8]) -> PyResult<Outline<'_>> {
     Outline::parse(body, |name| {
         name.starts_with("out_") || name.starts_with("in_")
     })
-    .ok_or_else(|| UneditableBody::new_err(format!("it has over {MAX_FIELDS} fields named out_* or in_*, or is not strict JSON")))
+    .ok_or_else(|| {
+        UneditableBody::new_err(format!(
+            "it has over {MAX_FIELDS} fields named out_* or in_*, or is not strict JSON"
+        ))
+    })
 }
 
 fn read_end<'py>(py: Python<'py>, edge: &Outline<'_>, name: &str) -> Option<Bytes<'py>> {
