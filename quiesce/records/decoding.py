@@ -9,9 +9,10 @@ from __future__ import annotations
 import base64
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import date, datetime, timedelta
 from decimal import Decimal
+from functools import lru_cache, partial
 from typing import Any
 
 import msgspec
@@ -36,7 +37,7 @@ from quiesce.records.types import (
 )
 
 # Keep the text of each field: a decimal that becomes a float in between loses digits.
-_decode_raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+split_document = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_json_object = msgspec.json.Decoder(dict[str, Any]).decode
 _decode_raw_items = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _decode_json = msgspec.json.Decoder().decode
@@ -45,7 +46,9 @@ _NULL = b"null"
 # A test compares these with the bounds that the nodes check, in native/src/record.rs.
 _MAX_NUMBER_CHARACTERS, _MAX_EXPONENT_DIGITS = 4_000, 4
 _DATETIME_TEXT = re.compile(r"(\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d)(?:[:.](\d{3}))?")
-_RESERVED_KEYS = frozenset({"@type", "@version", "@fieldTypes", "@rid"})
+RESERVED_KEYS = frozenset({"@type", "@version", "@fieldTypes", "@rid"})
+_LINK_TEXT = re.compile(rb'"#([0-9]+):([0-9]+)"')
+_LINK_ARRAY_TEXT = re.compile(rb'\[(?:"#[0-9]{1,10}+:[0-9]{1,19}+"[, ]*+)*+\]')
 
 
 def decode_document(body: bytes, *, where: str = "the record") -> Document:
@@ -59,29 +62,58 @@ def decode_document(body: bytes, *, where: str = "the record") -> Document:
         InvalidDocument: the body is not a JSON object.
     """
     try:
-        return _try_decode_untyped(body) or _decode_typed_document(_decode_raw_fields(body))
+        return _try_decode_untyped(body) or _decode_typed_document(split_document(body))
     except (msgspec.DecodeError, ValueError, ArithmeticError, QuiesceError) as error:
         raise InvalidDocument(where=where, detail=str(error)) from None
     except RecursionError:
         raise InvalidDocument(where=where, detail="it is nested too deeply") from None
 
 
+@lru_cache(maxsize=1_024)
+def choose_field_decoder(field_types: bytes, name: str) -> Callable[[bytes], Any]:
+    """Return the function that decodes the JSON of one field in the same way as `decode_document`.
+
+    Args:
+        field_types: the JSON of the document's `@fieldTypes`, or no bytes. It is cached, so it should be short.
+        name: the name of the field. It must not contain `=`, because its type could then depend on other fields.
+    """
+    code, shape = _find_field_type(field_types, name)
+    if shape is not None:
+        return partial(_decode_by_shape, shape=parse_field_shape(shape, code))
+    return (lambda text: _decode_by_type_code(text, code)) if code else _decode_inferring_type
+
+
+def stream_field_links(field_types: bytes, name: str, text: bytes) -> Iterator[RID] | None:
+    """Return the links of a LINKBAG or LINKLIST, which are decoded one by one. Return None for any other field."""
+    code, shape = _find_field_type(field_types, name)
+    # All items are checked first, because a single item that is no link turns the others into strings.
+    if code not in ("g", "z") or shape is not None or not _LINK_ARRAY_TEXT.fullmatch(text):
+        return None
+    return (RID(int(link[1]), int(link[2])) for link in _LINK_TEXT.finditer(text))
+
+
+def _find_field_type(field_types: bytes, name: str) -> tuple[str, str | None]:
+    codes, shapes = _read_field_types({"@fieldTypes": msgspec.Raw(field_types or _NULL), name: msgspec.Raw()})
+    return codes.get(name, ""), shapes.get(name)
+
+
 def _try_decode_untyped(body: bytes) -> Document | None:
     """Return the fields if all values have JSON's own types, otherwise None. This takes a quarter of the time."""
-    if b"@fieldTypes" in body or b'"@type"' in body:
+    # `in` is much slower for short bytes, because it first tries to read its operand as an integer.
+    if body.find(b"@fieldTypes") >= 0 or body.find(b'"@type"') >= 0:
         return None
     try:
         document = Document(_decode_json_object(body))
     except msgspec.ValidationError:
         return None
-    return document if _RESERVED_KEYS.isdisjoint(document) else None
+    return document if RESERVED_KEYS.isdisjoint(document) else None
 
 
 def _decode_typed_document(fields: dict[str, msgspec.Raw]) -> Document:
     document = Document()
     codes, shapes = _read_field_types(fields)
     for name, raw in fields.items():
-        if name in _RESERVED_KEYS:
+        if name in RESERVED_KEYS:
             continue
         text, code = bytes(raw), codes.get(name, "")
         if name == "@class":
@@ -130,27 +162,23 @@ def _decode_by_shape(text: bytes, shape: Shape) -> Any:
         ]
         return _build_set(items) if shape.code == "e" else items
     return {
-        key: _decode_by_shape(bytes(item), shape.get_value_shape(key)) for key, item in _decode_raw_fields(text).items()
+        key: _decode_by_shape(bytes(item), shape.get_value_shape(key)) for key, item in split_document(text).items()
     }
 
 
 def _decode_inferring_type(text: bytes) -> Any:
     # Plain JSON decoding is enough unless the value contains an embedded document.
     if text[0] not in b"{[" or b'"@type"' not in text:
-        return _decode_plain_json(text)
+        try:
+            return _decode_json(text)
+        except msgspec.ValidationError:
+            return _decode_json_with_big_numbers(text)
     if text[0] == ord("["):
         return [_decode_inferring_type(bytes(item)) for item in _decode_raw_items(text)]
-    fields = _decode_raw_fields(text)
+    fields = split_document(text)
     if "@type" in fields:
         return _decode_typed_document(fields)
     return {key: _decode_inferring_type(bytes(item)) for key, item in fields.items()}
-
-
-def _decode_plain_json(text: bytes) -> Any:
-    try:
-        return _decode_json(text)
-    except msgspec.ValidationError:
-        return _decode_json_with_big_numbers(text)
 
 
 def _parse_float_or_decimal(text: str) -> float | Decimal:

@@ -41,9 +41,19 @@ class RawRecord(Mapping[str, Any]):
     _fields: Document | None = field(default=None, init=False, repr=False, compare=False)
 
     @classmethod
-    def from_proto(cls, message: record_pb2.Record) -> RawRecord:
+    def from_proto(cls, message: record_pb2.Record | RawRecord) -> RawRecord:
         """Convert from the protocol message."""
         return cls(RID(message.cluster, message.position), message.version, RecordKind(message.kind), message.body)
+
+    @property
+    def cluster(self) -> int:
+        """The id of the record cluster, as in the protocol message."""
+        return self.rid.cluster
+
+    @property
+    def position(self) -> int:
+        """The position in the record cluster, as in the protocol message."""
+        return self.rid.position
 
     def document(self) -> Document:
         """Return a copy of the fields.

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from itertools import chain
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from quiesce.errors import InvalidDocument, QuiesceError, ReadTooLarge
 from quiesce.indexing import InvalidKeyValue, KeyField, KeyInterval, decode_key
@@ -20,10 +20,12 @@ from quiesce.records.encoding import EPOCH, MILLISECOND
 from quiesce.records.schema import Schema
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.v1.database_pb2 import Database, IndexField, SchemaChange
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1.record_pb2 import Operation, Record
 
 # The key of an entry whose place in the order is unknown, because a transaction has changed its record.
 UNORDERED_KEY = b""
+# A scan passes on the node's messages, because converting one costs more than testing a condition on it.
+ScannedRecord: TypeAlias = Record | RawRecord
 # Reads records by their ids. Ids without a record are left out.
 Fetch = Callable[[Sequence[RID]], Iterable[RawRecord]]
 # Maximum number of ids in one request. A query with a LIMIT may need only the first records.
@@ -58,12 +60,12 @@ class DatabaseView(ABC):
         """Yield the records of some record clusters, in the order of their ids."""
         for cluster_id in sorted(self.schema.clusters):
             if cluster_id in cluster_ids and self.schema.count_records([cluster_id]):
-                yield from self.scan(cluster=cluster_id)
+                yield from (list(map(RawRecord.from_proto, batch)) for batch in self.scan(cluster=cluster_id))
 
     @abstractmethod
     def scan(
         self, *, class_name: str | None = None, cluster: int | None = None, limit: int = 0
-    ) -> Iterator[list[RawRecord]]:
+    ) -> Iterator[Sequence[ScannedRecord]]:
         """Yield the records of a class and its sub-classes, or of a record cluster. `limit` 0 means all.
 
         One scan can run at a time.

@@ -20,6 +20,9 @@ ITEM_BYTES = 8
 # Levels of collections in a computed value. No record has more.
 _MAX_VALUE_DEPTH = 200
 _CONTAINERS = (list, set, dict)
+_SIZED_TYPES = (str, bytes, *_CONTAINERS)
+CHUNK_ROWS = 250
+CHUNK_BYTES = 1 << 20
 
 
 class SqlRow:
@@ -68,6 +71,10 @@ class SqlRow:
     def keys(self) -> list[str]:
         """Return the names of the fields."""
         return list(self)
+
+    def decode(self) -> SqlRow:
+        """Return the row with all of its fields decoded."""
+        return self
 
     def __repr__(self) -> str:
         record = "" if self.rid is None else f"{self.class_name or ''}{self.rid} v{self.version} "
@@ -120,6 +127,10 @@ class RecordRow(SqlRow):
         """The record's class."""
         return self.document.class_name
 
+    def stream_links(self, name: str) -> Iterator[RID] | None:  # noqa: ARG002
+        """Return the items of a list of links without decoding all of them. None: use `get` for this field."""
+        return None
+
 
 @dataclass(slots=True, eq=False, repr=False)
 class ComputedRow(SqlRow):
@@ -150,6 +161,26 @@ class ComputedRow(SqlRow):
         return value if is_string(value) else None
 
 
+def split_into_batches(rows: Iterable[Value], first_rows: int = 0) -> Iterator[list[Value]]:
+    """Yield the items in batches. A batch ends at CHUNK_ROWS items or CHUNK_BYTES.
+
+    With `first_rows`, the batches begin at that size and then double, so that a query with a LIMIT reads little ahead.
+    """
+    batch: list[Value] = []
+    size_bytes = 0
+    max_rows = min(first_rows or CHUNK_ROWS, CHUNK_ROWS)
+    for row in rows:
+        batch.append(row)
+        size_bytes += getattr(row, "size", 0)
+        if len(batch) >= max_rows or size_bytes >= CHUNK_BYTES:
+            yield batch
+            batch = []
+            size_bytes = 0
+            max_rows = min(2 * max_rows, CHUNK_ROWS)
+    if batch:
+        yield batch
+
+
 def check_computed_size(size_bytes: int) -> None:
     """Check the size of the values that are computed for one row. Raises StatementTooLarge."""
     if size_bytes > COMPUTED_BYTES:
@@ -170,9 +201,9 @@ class SizeMeter:
         Raises:
             StatementTooLarge: the values of the row are too large, or nested too deeply.
         """
-        if isinstance(value, str | bytes) and not isinstance(value, RID):
-            self.computed_bytes += len(value)
-        elif isinstance(value, _CONTAINERS):
+        if not isinstance(value, _SIZED_TYPES) or isinstance(value, RID):
+            return value
+        if isinstance(value, _CONTAINERS):
             if depth > _MAX_VALUE_DEPTH:
                 raise reasons.statement_too_large(
                     limit=_MAX_VALUE_DEPTH, unit="levels", purpose="a value", remedy="nest it less"
@@ -181,6 +212,6 @@ class SizeMeter:
             for item in (*value, *value.values()) if isinstance(value, dict) else value:
                 self.count_value(item, depth + 1)
         else:
-            return value
+            self.computed_bytes += len(value)
         check_computed_size(self.computed_bytes)
         return value

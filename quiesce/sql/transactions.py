@@ -22,7 +22,7 @@ from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS
 from quiesce.records import RID, RawRecord, RecordKind, encode_key
 from quiesce.records.schema import Schema
 from quiesce.records.temporary_ids import NO_TARGET, replace_temporary_ids
-from quiesce.sql.database_access import UNORDERED_KEY, DatabaseAccess, DatabaseView, IndexPage
+from quiesce.sql.database_access import UNORDERED_KEY, DatabaseAccess, DatabaseView, IndexPage, ScannedRecord
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import ComputedRow, RecordRow
 from quiesce.v1.database_pb2 import Database, IndexDefinition, SchemaChange
@@ -295,7 +295,7 @@ class _OverlayView(DatabaseView):
 
     def scan(
         self, *, class_name: str | None = None, cluster: int | None = None, limit: int = 0
-    ) -> Iterator[list[RawRecord]]:
+    ) -> Iterator[Sequence[ScannedRecord]]:
         if class_name is not None:
             staged_records = self._list_staged(self.schema.list_cluster_ids(class_name))
         else:
@@ -307,15 +307,16 @@ class _OverlayView(DatabaseView):
         new_records.sort(key=lambda record: record.rid.position)
         deleted_count = sum(staged.deleted for staged in staged_records)
         batches = self._view.scan(class_name=class_name, cluster=cluster, limit=limit and limit + deleted_count)
+        overlaid = self._overlay_batches(batches, new_records, has_changes=bool(staged_records))
         # The view runs one scan at a time, so a scan that a failed statement has left would block the next statement.
-        return self._cleanup.enter_context(contextlib.closing(self._overlay_batches(batches, new_records)))
+        return self._cleanup.enter_context(contextlib.closing(overlaid))
 
     def _overlay_batches(
-        self, batches: Iterator[list[RawRecord]], new_records: list[RawRecord]
-    ) -> Generator[list[RawRecord]]:
+        self, batches: Iterator[Sequence[ScannedRecord]], new_records: list[RawRecord], *, has_changes: bool
+    ) -> Generator[Sequence[ScannedRecord]]:
         try:
             for batch in batches:
-                yield self._overlay_records(batch)
+                yield self._overlay_records(list(map(RawRecord.from_proto, batch))) if has_changes else batch
         finally:
             if isinstance(batches, Generator):
                 batches.close()

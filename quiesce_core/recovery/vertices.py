@@ -14,7 +14,7 @@ from quiesce.records import RID, LinkBag, LinkList, LinkSet, RawRecord, RecordKi
 from quiesce.records.schema import Schema
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.sql.expressions.graph import can_hold_edges
-from quiesce.sql.reads.queries import find_links
+from quiesce.sql.reads.traversal import find_links
 from quiesce.unicode import to_lower_case
 from quiesce_core.recovery.fields import FieldDifference, compare_fields, join_fields, split_body
 

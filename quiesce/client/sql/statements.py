@@ -31,7 +31,7 @@ from quiesce.limits import INDEX_PAGE_ENTRIES, INDEX_RANGES, MESSAGE_BYTES
 from quiesce.records import RID, RawRecord, arguments, encode_key
 from quiesce.records.schema import Schema
 from quiesce.rpc.method import Idempotency
-from quiesce.sql.database_access import DatabaseView, IndexPage
+from quiesce.sql.database_access import DatabaseView, IndexPage, ScannedRecord
 from quiesce.sql.execution import StatementResult, WriteStatement, run_command, run_query
 from quiesce.sql.parsing.parameters import Parameters
 from quiesce.sql.parsing.parser import is_script, parse_script, parse_statement
@@ -402,7 +402,7 @@ class ClientView(DatabaseView):
 
     def scan(
         self, *, class_name: str | None = None, cluster: int | None = None, limit: int = 0
-    ) -> Iterator[list[RawRecord]]:
+    ) -> Iterator[Sequence[ScannedRecord]]:
         """Yield records as described in DatabaseView.scan."""
         request = record_pb2.ScanRequest(limit=limit, max_response_bytes=MESSAGE_BYTES)
         if class_name is not None:
@@ -410,7 +410,7 @@ class ClientView(DatabaseView):
         if cluster is not None:
             request.cluster = cluster
         for response in self._iterate_responses(lambda node: node.records.Scan, request):
-            yield list(map(RawRecord.from_proto, response.records))
+            yield response.records
 
     def fetch_batch(self, rids: Sequence[RID]) -> list[RawRecord]:
         """Return the records that exist, with one request to the node. Raises ReadTooLarge."""

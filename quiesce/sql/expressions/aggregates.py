@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from datetime import tzinfo
 from decimal import Decimal
 from typing import Any
 
 from quiesce.errors import UnfitValue
 from quiesce.records import Long
 from quiesce.sql.expressions.collection_functions import COLLECTORS, Collector
-from quiesce.sql.expressions.conversion import get_type, is_number, to_hashable, to_text
+from quiesce.sql.expressions.conversion import get_type, is_number, to_text
 from quiesce.sql.expressions.functions import cast_value
-from quiesce.sql.expressions.operators import apply_arithmetic, compute_average
+from quiesce.sql.expressions.operators import add_numbers, apply_arithmetic, compute_average
 from quiesce.sql.expressions.values import ORDER_KEYS, compare_values, get_wider_type, list_values
 from quiesce.sql.rows import SizeMeter, SqlRow
 from quiesce.sql.syntax import Expression, Field, FunctionCall, Star, replace_subexpressions, walk_expression
@@ -22,6 +21,7 @@ from quiesce.unicode import to_lower_case
 AGGREGATE_NAMES = frozenset(("count", "min", "max", "sum", "avg"))
 # The memory of an item that an aggregate collects, besides its content.
 _COLLECTED_ITEM_BYTES = 200
+_PLAIN_NUMBERS = frozenset((int, Long, float))
 
 
 class Aggregate(Collector):
@@ -41,19 +41,24 @@ class Aggregate(Collector):
         if self._name == "count":
             self._count += value is not None
             return
-        for item in list_values(value):
+        is_plain_number = type(value) in _PLAIN_NUMBERS
+        for item in (value,) if is_plain_number else list_values(value):
             if item is None:
                 continue
             self._count += 1
             if self._name in ("min", "max"):
                 self._update_extreme(item, -1 if self._name == "min" else 1)
-            elif is_number(item):
-                self._value = apply_arithmetic("+", self._value, item)
+            elif is_plain_number or is_number(item):
+                self._value = add_numbers(self._value, item)
             else:
                 raise UnfitValue(detail=f"{self._name}() of `{to_text(item)[:100]}`, which is not a number")
 
     def _update_extreme(self, value: Any, order: int) -> None:
         extreme = value if self._value is None else self._value
+        if type(value) is type(extreme) is int and abs(value) < 1 << 31 and abs(extreme) < 1 << 31:
+            # Two INTEGER values need no conversion.
+            self._value = value if compare_values(value, extreme) == order else extreme
+            return
         make_key = ORDER_KEYS.get(get_type(value))
         if make_key is None or make_key is not ORDER_KEYS[get_type(extreme)]:
             values = f"`{to_text(extreme)[:100]}` and `{to_text(value)[:100]}`"
@@ -147,28 +152,28 @@ class AggregateExtractor:
 
 
 def group_rows(
-    rows: Iterable[tuple[SqlRow, tuple[list[Any], list[Any]]]],
+    rows: Iterable[tuple[SqlRow, tuple[Any, list[Any]]]],
     aggregate_columns: list[tuple[str, str]],
     check_memory: Callable[[int, int], None],
-    zone: tzinfo,
+    measure_row: Callable[[SqlRow], SqlRow],
 ) -> Iterator[RowGroup]:
     """Yield the groups in the order of their first rows.
 
     Args:
-        rows: each row, with the values to group it by and the values for its aggregates.
+        rows: each row, with the hashable key of its group and the values for its aggregates.
         aggregate_columns: the name of each aggregate, and the internal name of its result.
         check_memory: called with the number of groups and the bytes that they keep, each time these grow.
-        zone: the time zone of the database.
+        measure_row: returns the current row with a size that includes its key.
     """
     groups: dict[Any, tuple[SqlRow, list[Collector]]] = {}
     size_bytes = 0
-    for row, (keys, values) in rows:
-        key = tuple(to_hashable(value, zone) for value in keys)
+    for row, (key, values) in rows:
         group = groups.get(key)
         if group is None:
-            size_bytes += row.size
+            first_row = measure_row(row)
+            size_bytes += first_row.size
             check_memory(len(groups) + 1, size_bytes)
-            group = groups[key] = row, [_start_aggregate(name) for name, _ in aggregate_columns]
+            group = groups[key] = first_row, [_start_aggregate(name) for name, _ in aggregate_columns]
         for aggregate, value in zip(group[1], values, strict=True):
             if (stored_value := aggregate.add(value)) is not None:
                 meter = SizeMeter()

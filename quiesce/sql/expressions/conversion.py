@@ -80,6 +80,7 @@ _TYPES_BY_CLASS: dict[type, ValueType] = {
     Document: ValueType.DOCUMENT,
 }
 _NUMBER_TYPE_SET = frozenset(NUMBER_TYPES)
+_WIDENED_TYPES = frozenset((ValueType.INTEGER, ValueType.LONG))
 # What Java's `trim` removes.
 JAVA_WHITESPACE = "".join(map(chr, range(33)))
 _INTEGER_TEXT = re.compile(r"[+-]?[0-9]{1,100}")
@@ -120,7 +121,7 @@ def get_type(value: Any) -> ValueType:
     value_type = _TYPES_BY_CLASS.get(type(value))
     if value_type is None:
         value_type = next(_TYPES_BY_CLASS[base] for base in type(value).__mro__ if base in _TYPES_BY_CLASS)
-    if (value_type is ValueType.INTEGER or value_type is ValueType.LONG) and not -(1 << 31) <= value < 1 << 31:
+    if value_type in _WIDENED_TYPES and not -(1 << 31) <= value < 1 << 31:
         return ValueType.LONG if -(1 << 63) <= value < 1 << 63 else ValueType.DECIMAL
     return value_type
 
@@ -377,7 +378,11 @@ def to_hashable(value: Any, zone: tzinfo = UTC) -> Any:
 
     Numbers of all types are one kind of value here. So are days and times: a day is its midnight in `zone`.
     """
+    if type(value) is int:
+        return ("number", value)
     value_type = get_type(value)
+    if type(value) is str:
+        return (value_type, value)
     if value_type in _NUMBER_TYPE_SET:
         is_finite = value.is_finite() if isinstance(value, Decimal) else isinstance(value, int) or math.isfinite(value)
         if not is_finite:

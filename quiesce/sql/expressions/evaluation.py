@@ -24,7 +24,7 @@ from quiesce.sql.expressions.conversion import (
     unwrap_column,
 )
 from quiesce.sql.expressions.functions import get_builtin_function
-from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
+from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS, unwrap_map
 from quiesce.sql.expressions.link_cache import LinkCache
 from quiesce.sql.expressions.operators import (
     COMPARISONS,
@@ -275,13 +275,11 @@ def _compile_call(
     evaluators = [compile_expression(argument, context) for argument in arguments]
     graph_function = GRAPH_FUNCTIONS.get(to_lower_case(name))
     if graph_function is not None:
-        start = base[0] if base else _get_current_record
+        start = base[0] if base else get_current_record
 
         def follow_edges(row: SqlRow) -> Any:
-            value = start(row)
+            value = unwrap_map(start(row))
             labels = [to_text(label) for evaluate in evaluators if (label := evaluate(row)) is not None]
-            if isinstance(value, dict) and not isinstance(value, Document):
-                value = list(value.values())
             has_records = isinstance(value, RecordRow | RID) or is_collection(value)
             return graph_function(value, labels, context.links, context.schema) if has_records else None
 
@@ -295,7 +293,7 @@ def _compile_call(
     )
 
 
-def _get_current_record(row: SqlRow) -> Any:
+def get_current_record(row: SqlRow) -> Any:
     """Return the record of a row, or its id. A row of `SELECT *, …` and a group of rows have one, too."""
     return row if isinstance(row, RecordRow) else row.get("@rid")
 
@@ -306,11 +304,9 @@ def _get_current_record(row: SqlRow) -> Any:
 def _compile_predicate(expression: syntax.Expression, context: EvaluationContext) -> Evaluator:
     match expression:
         case syntax.And(operands):
-            predicates = [compile_condition(operand, context) for operand in operands]
-            return lambda row: all(operand_predicate(row) for operand_predicate in predicates)
+            return _compile_junction(operands, context, decisive_result=False)
         case syntax.Or(operands):
-            predicates = [compile_condition(operand, context) for operand in operands]
-            return lambda row: any(operand_predicate(row) for operand_predicate in predicates)
+            return _compile_junction(operands, context, decisive_result=True)
         case syntax.Not(operand):
             operand_predicate = compile_condition(operand, context)
             return lambda row: not operand_predicate(row)
@@ -327,6 +323,21 @@ def _compile_predicate(expression: syntax.Expression, context: EvaluationContext
         case syntax.Comparison():
             return _compile_comparison(expression, context)
     raise AssertionError(expression)
+
+
+def _compile_junction(
+    operands: Sequence[syntax.Expression], context: EvaluationContext, *, decisive_result: bool
+) -> Evaluator:
+    """Compile AND or OR. A loop is several times as fast as `all` or `any` with a generator for each row."""
+    predicates = [compile_condition(operand, context) for operand in operands]
+
+    def test_operands(row: SqlRow) -> bool:
+        for predicate in predicates:
+            if bool(predicate(row)) is decisive_result:
+                return decisive_result
+        return not decisive_result
+
+    return test_operands
 
 
 def _compile_is_defined(operand: syntax.Expression, negated: bool, context: EvaluationContext) -> Evaluator:
@@ -364,6 +375,18 @@ def _compile_comparison(expression: syntax.Comparison, context: EvaluationContex
             left_value, right_value = _lower_case_value(left_value), _lower_case_value(right_value)
         return test(left_value, right_value)
 
+    match expression.left, expression.right:
+        case syntax.Field(name), syntax.Literal() if name.isidentifier():
+            constant = right(ComputedRow({}))
+
+            # The most common condition of a scan. Reading its operands directly saves two calls for each record.
+            def compare_field_with_constant(row: SqlRow) -> bool:
+                value = row.get(name)
+                if type(value) is type(constant) is int or not ignores_case(row.class_name):
+                    return test(value, constant)
+                return compare_with_collation(row)
+
+            return compare_field_with_constant
     return compare_with_collation
 
 

@@ -30,10 +30,31 @@ def find_edge_fields(document: Document, direction: str, labels: Sequence[str], 
 
     Without labels, edges of all classes count.
     """
-    if to_lower_case(document.class_name or "") not in schema.get_subclass_names("V"):
+    names = _select_edge_names(document, direction, labels, schema)
+    return [name for name in names if can_hold_edges(document[name])]
+
+
+def iterate_edge_links(
+    vertex: RecordRow, direction: str, labels: Sequence[str], schema: Schema, *, streaming: bool = False
+) -> Iterator[RID]:
+    """Yield the links in the fields that `find_edge_fields` names.
+
+    With `streaming`, they are decoded only as far as they are read. Otherwise the row keeps them for its next use.
+    """
+    for name in _select_edge_names(vertex, direction, labels, schema):
+        if streaming and (links := vertex.stream_links(name)) is not None:
+            yield from links
+        elif can_hold_edges(value := vertex.get(name)):
+            yield from _list_links(value)
+
+
+def _select_edge_names(
+    record: Document | RecordRow, direction: str, labels: Sequence[str], schema: Schema
+) -> list[str]:
+    if to_lower_case(record.class_name or "") not in schema.get_subclass_names("V"):
         return []
     prefix = f"{direction}_"
-    field_names = [name for name, value in document.items() if name.startswith(prefix) and can_hold_edges(value)]
+    field_names = [name for name in record if name.startswith(prefix)]
     if not labels:
         return field_names
     edge_classes = {to_lower_case(label) for label in labels}.union(
@@ -49,7 +70,12 @@ def can_hold_edges(value: object) -> bool:
     return is_collection(value) and all(isinstance(item, RID) for item in value)  # type: ignore[attr-defined]
 
 
-def _resolve_records(value: Any, links: LinkCache) -> Iterator[RecordRow]:
+def unwrap_map(value: Any) -> Any:
+    """Return the values of a map, to which a graph function applies. Return any other value as it is."""
+    return list(value.values()) if isinstance(value, dict) and not isinstance(value, Document) else value
+
+
+def resolve_records(value: Any, links: LinkCache) -> Iterator[RecordRow]:
     """Yield the record that a value is or links to, or the records that a collection links to."""
     if isinstance(value, RecordRow):
         yield value
@@ -66,10 +92,9 @@ def _resolve_records(value: Any, links: LinkCache) -> Iterator[RecordRow]:
 def _make_edges_function(directions: Sequence[str]) -> GraphFunction:
     def find_edges(value: Any, labels: Sequence[str], links: LinkCache, schema: Schema) -> LinkList:
         edge_rids = LinkList()
-        for vertex in _resolve_records(value, links):
+        for vertex in resolve_records(value, links):
             for direction in directions:
-                for name in find_edge_fields(vertex.document, direction, labels, schema):
-                    edge_rids.extend(link for link in _list_links(vertex.document[name]) if link is not None)
+                edge_rids.extend(iterate_edge_links(vertex, direction, labels, schema))
             check_computed_size(ITEM_BYTES * len(edge_rids))
         return edge_rids
 
@@ -77,24 +102,25 @@ def _make_edges_function(directions: Sequence[str]) -> GraphFunction:
 
 
 def _make_neighbors_function(directions: Sequence[str]) -> GraphFunction:
-    def find_neighbors(value: Any, labels: Sequence[str], links: LinkCache, schema: Schema) -> LinkList:
+    def list_neighbors(value: Any, labels: Sequence[str], links: LinkCache, schema: Schema) -> LinkList:
         neighbor_rids = LinkList()
-        for vertex in _resolve_records(value, links):
+        for vertex in resolve_records(value, links):
             for direction in directions:
-                opposite = "in" if direction == "out" else "out"
-                for name in find_edge_fields(vertex.document, direction, labels, schema):
-                    neighbor_rids.extend(_find_opposite_vertices(_list_links(vertex.document[name]), opposite, links))
+                bag = list(iterate_edge_links(vertex, direction, labels, schema))
+                neighbor_rids.extend(find_neighbors(bag, direction, links))
             check_computed_size(ITEM_BYTES * len(neighbor_rids))
         return neighbor_rids
 
-    return find_neighbors
+    return list_neighbors
 
 
-def _find_opposite_vertices(bag: Sequence[RID], direction: str, links: LinkCache) -> Iterator[RID]:
+def find_neighbors(bag: Sequence[RID], direction: str, links: LinkCache) -> Iterator[RID]:
+    """Yield the other end of each edge that a vertex lists in one direction."""
+    opposite = "in" if direction == "out" else "out"
     for rid in links.prefetch(bag):
         if (edge := links.get(rid)) is None:
             continue
-        end = edge.get(direction)
+        end = edge.get(opposite)
         # A record without this link is not an edge. It is the other vertex of a lightweight edge.
         yield end if isinstance(end, RID) else rid
 
@@ -103,7 +129,7 @@ def _make_endpoints_function(directions: Sequence[str]) -> GraphFunction:
     def find_endpoints(value: Any, _labels: Sequence[str], links: LinkCache, _schema: Schema) -> Any:
         endpoints = [
             end
-            for edge in _resolve_records(value, links)
+            for edge in resolve_records(value, links)
             for direction in directions
             if isinstance(end := edge.get(direction), RID)
         ]
@@ -122,13 +148,12 @@ def _list_links(value: Any) -> list[RID]:
     return [item for item in list_items(value) if isinstance(item, RID)] if is_collection(value) else []
 
 
+# The functions of a vertex, with the directions in which they look.
+NEIGHBOR_DIRECTIONS = {"out": ["out"], "in": ["in"], "both": ["out", "in"]}
+EDGE_DIRECTIONS = {"oute": ["out"], "ine": ["in"], "bothe": ["out", "in"]}
 GRAPH_FUNCTIONS: dict[str, GraphFunction] = {
-    "out": _make_neighbors_function(["out"]),
-    "in": _make_neighbors_function(["in"]),
-    "both": _make_neighbors_function(["out", "in"]),
-    "oute": _make_edges_function(["out"]),
-    "ine": _make_edges_function(["in"]),
-    "bothe": _make_edges_function(["out", "in"]),
+    **{name: _make_neighbors_function(directions) for name, directions in NEIGHBOR_DIRECTIONS.items()},
+    **{name: _make_edges_function(directions) for name, directions in EDGE_DIRECTIONS.items()},
     "outv": _make_endpoints_function(["out"]),
     "inv": _make_endpoints_function(["in"]),
     "bothv": _make_endpoints_function(["out", "in"]),

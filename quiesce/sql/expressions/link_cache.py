@@ -74,6 +74,13 @@ class LinkCache:
             raise LinkCacheMiss
         return self._read_through(items) if missing else iter(items)
 
+    def keep_rows(self, rows: Iterable[RecordRow]) -> None:
+        """Cache records that the query has read in another way, as far as they fit."""
+        for row in rows:
+            if not self._is_full and (rid := row.rid) not in self._records:
+                self._records[rid] = row
+                self._size_bytes += row.size
+
     def _read_through(self, items: Collection[Item]) -> Iterator[Item]:
         records = chain.from_iterable(self._get_batches([item for item in items if isinstance(item, RID)]))
         for item in items:
@@ -90,7 +97,7 @@ class LinkCache:
 
     def _add_record(self, rid: RID, record: RawRecord | None) -> None:
         if rid not in self._records:
-            self._records[rid] = None if record is None else self._decoder.decode_row(record)
+            self._records[rid] = None if record is None else self._decoder.build_lazy_row(record)
             self._size_bytes += 0 if record is None else len(record.body)
 
     def compute_for_each(
@@ -105,7 +112,36 @@ class LinkCache:
             compute: computes the result of one item. It is called again each time that a linked record was missing.
         """
         for batch in batches:
-            yield from self._compute_batch(batch, compute)
+            # Most expressions follow no links, so no result needs to wait until the first record is missing.
+            for index, item in enumerate(batch):
+                self._reads_through = False
+                self._meter.computed_bytes = 0
+                try:
+                    result = compute(item)
+                except LinkCacheMiss:
+                    remaining_items = batch[index:]
+                    break
+                yield item, result
+            else:
+                continue
+            yield from self._compute_batch(remaining_items, compute)
+
+    def select_matching(self, batch: Sequence[Item], predicate: Callable[[Item], bool]) -> list[Item]:
+        """Return the items that match a condition. Linked records are fetched as needed."""
+        # A scan runs this loop for every record, so it avoids the generator of `compute_for_each`.
+        self._reads_through = False
+        matching_items: list[Item] = []
+        for index, item in enumerate(batch):
+            self._meter.computed_bytes = 0
+            try:
+                if predicate(item):
+                    matching_items.append(item)
+            except LinkCacheMiss:
+                results = self._compute_batch(batch[index:], predicate)
+                break
+        else:
+            return matching_items
+        return matching_items + [item for item, matches in results if matches]
 
     def compute_with_links(self, compute: Callable[[], Result]) -> Result:
         """Compute one result. Linked records are fetched as needed."""

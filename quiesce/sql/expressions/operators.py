@@ -46,6 +46,8 @@ from quiesce.sql.syntax import Comparator
 
 # Java's BigDecimal is exact for all operations except division.
 _EXACT = Context(prec=1_000)
+# The sum of two integers below this bound fits their type.
+_HALF_RANGES = {int: 1 << 30, Long: 1 << 62}
 
 
 def apply_arithmetic(operator: str, left: Any, right: Any) -> Any:
@@ -70,6 +72,19 @@ def apply_arithmetic(operator: str, left: Any, right: Any) -> Any:
     if get_type(left) in TIME_TYPES or get_type(right) in TIME_TYPES:
         return _apply_to_times(operator, left, right)
     return to_java_text(left) + to_java_text(right) if operator == "+" else None
+
+
+def add_numbers(left: Any, right: Any) -> Any:
+    """Return `left + right`. It is fast for the usual steps of a sum, which neither change the type nor overflow."""
+    left_class = type(left)
+    right_class = type(right)
+    if left_class is right_class is float:
+        return left + right
+    if left_class in _HALF_RANGES and (right_class is int or right_class is left_class):
+        bound = _HALF_RANGES[left_class]
+        if -bound < left < bound and -bound < right < bound:
+            return left_class(left + right)
+    return apply_arithmetic("+", left, right)
 
 
 def negate_number(value: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Reads the values of a record as its properties declare them.
+"""Reads the values of a record when a statement uses them, and as its properties declare them.
 
 The nodes check only the JSON of a value, and an index has only that JSON. So another client can store a link in a
 STRING property, or a number in a list of texts. Read by its own type, such a value would compare differently than its
@@ -8,16 +8,20 @@ key. An index would then change the rows of a query.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from datetime import date, datetime
+from dataclasses import replace
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from typing import Any, NamedTuple
 
 import msgspec
 
 from quiesce.indexing import KeyField, decode_key, encode_value
-from quiesce.records import Byte, EmbeddedSet, Float, Instant, Long, RawRecord, RecordKind, Short
+from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, Instant, Long, RawRecord, RecordKind, Short
+from quiesce.records.decoding import RESERVED_KEYS, choose_field_decoder, split_document, stream_field_links
 from quiesce.records.schema import Schema
+from quiesce.sql.database_access import ScannedRecord
 from quiesce.sql.expressions.conversion import (
     INTEGER_TYPES,
     NUMBER_TYPES,
@@ -27,6 +31,7 @@ from quiesce.sql.expressions.conversion import (
     is_collection,
 )
 from quiesce.sql.rows import RecordRow
+from quiesce.sql.times import localize_times
 
 _INTEGER_CLASSES = frozenset((type(None), Byte, Short, int, Long))
 # By the declared type: the classes whose values compare as their keys do. Links and booleans always do.
@@ -37,15 +42,27 @@ _FITTING_CLASSES: dict[str, frozenset[type]] = {
     ValueType.STRING: frozenset((type(None), str)),
 }
 _decode_exact_json = msgspec.json.Decoder(float_hook=Decimal).decode
+# A longer `@fieldTypes` lists the items of one particular collection, so it is not worth caching.
+MAX_FIELD_TYPES_BYTES = 2_000
+# What a damaged body may raise. The decoding of the whole record then reports the damage.
+DECODING_ERRORS = (msgspec.DecodeError, ValueError, ArithmeticError, RecursionError)
+_SPECIAL_NAMES = RESERVED_KEYS | {"@class", "@this"}
+# Calling an enum, or naming one of its members, is slow for a loop over all records.
+_KINDS = {int(kind): kind for kind in RecordKind}
+_DOCUMENT = RecordKind.DOCUMENT
 
 
 class _CheckedProperty(NamedTuple):
-    name: str
     # Its type, or that of its items.
     type_name: str
     has_items: bool
     # A value of one of these classes needs no further check.
     plain_classes: frozenset[type]
+
+    def needs_conversion(self, value: Any) -> bool:
+        if self.has_items and not is_collection(value):
+            return False
+        return not _fit_type(value if self.has_items else (value,), self.type_name)
 
 
 class RowDecoder:
@@ -53,39 +70,64 @@ class RowDecoder:
 
     def __init__(self, schema: Schema) -> None:
         self._schema = schema
-        self._properties_by_cluster: dict[int, list[_CheckedProperty]] = {}
+        self._properties_by_cluster: dict[int, dict[str, _CheckedProperty]] = {}
 
     def decode_row(self, record: RawRecord) -> RecordRow:
         """Return the row of a record. Raises InvalidDocument if its body is damaged."""
         row = RecordRow.from_record(record, self._schema.time_zone)
-        if row.kind is not RecordKind.DOCUMENT:
+        if row.kind is not _DOCUMENT:
             return row
         document, json_fields = row.document, None
-        for name, type_name, has_items, plain_classes in self._list_properties(record.rid.cluster):
+        for name, declared in self._get_properties(record.rid.cluster).items():
             value = document.get(name)
-            if type(value) in plain_classes or (has_items and not is_collection(value)):
-                continue
-            if _fit_type(value if has_items else (value,), type_name):
+            if type(value) in declared.plain_classes or not declared.needs_conversion(value):
                 continue
             # If a value or one of its items is no key, no index has the field. So it stays as it is.
             with suppress(ValueError, ArithmeticError):
                 json_fields = json_fields or _decode_exact_json(record.body)
-                if has_items:
-                    items = [self._convert_key(item, type_name) for item in json_fields[name]]
+                if declared.has_items:
+                    items = [self._convert_key(item, declared.type_name) for item in json_fields[name]]
                     document[name] = set(items) if isinstance(value, set | EmbeddedSet) else items
                 else:
-                    document[name] = self._convert_key(json_fields[name], type_name)
+                    document[name] = self._convert_key(json_fields[name], declared.type_name)
         return row
 
-    def _list_properties(self, cluster_id: int) -> list[_CheckedProperty]:
+    def build_lazy_row(self, record: ScannedRecord) -> RecordRow:
+        """Return a row that decodes each field on first use."""
+        return _LazyRow(record, self)
+
+    def compile_field(self, cluster_id: int, field_types: bytes, name: str) -> Callable[[bytes], Any]:
+        """Return a function that decodes the JSON of one field as `decode_row` would.
+
+        The function raises one of DECODING_ERRORS if the caller must decode the whole record instead.
+        """
+        decode = choose_field_decoder(field_types, name)
+        declared = self._get_properties(cluster_id).get(name)
+        zone = self._schema.time_zone
+        if declared is None and zone is UTC:
+            return decode
+
+        def decode_and_check(text: bytes) -> Any:
+            value = decode(text)
+            if declared is not None and type(value) not in declared.plain_classes and declared.needs_conversion(value):
+                raise ValueError(f"the field `{name}` contradicts its property")
+            return value if zone is UTC else localize_times(value, zone)
+
+        return decode_and_check
+
+    def may_convert(self, cluster_id: int, name: str) -> bool:
+        """Return whether a property can change the stored value of a field."""
+        return name in self._get_properties(cluster_id)
+
+    def _get_properties(self, cluster_id: int) -> dict[str, _CheckedProperty]:
         if cluster_id not in self._properties_by_cluster:
             owner = self._schema.owners.get(cluster_id)
-            properties = self._properties_by_cluster[cluster_id] = []
+            properties = self._properties_by_cluster[cluster_id] = {}
             for declared in self._schema.get_properties(owner.name).values() if owner else ():
                 has_items = declared.type.upper() in ("EMBEDDEDLIST", "EMBEDDEDSET")
                 if (type_name := (declared.linked_type if has_items else declared.type).upper()) in _FITTING_CLASSES:
                     plain_classes = frozenset[type]() if has_items else _FITTING_CLASSES[type_name] - {Float}
-                    properties.append(_CheckedProperty(declared.name, type_name, has_items, plain_classes))
+                    properties[declared.name] = _CheckedProperty(type_name, has_items, plain_classes)
         return self._properties_by_cluster[cluster_id]
 
     def _convert_key(self, json_value: Any, type_name: str) -> Any:
@@ -97,6 +139,115 @@ class RowDecoder:
         # A DATE keeps its time of day, and a FLOAT may be too large for its type.
         target = {"DATE": "DATETIME", "FLOAT": "DOUBLE"}.get(type_name, type_name)
         return convert(value, ValueType(target), self._schema.time_zone)
+
+
+class _LazyRow(RecordRow):
+    """A stored record that decodes each field on first use. It is read-only, and does not leave its query.
+
+    In every unusual case it decodes the whole record, so `RowDecoder.decode_row` alone defines what a record means.
+    """
+
+    __slots__ = ("_body", "_cluster", "_decoded", "_decoder", "_field_types", "_position", "_rid", "_texts", "_values")
+
+    def __init__(self, record: ScannedRecord, decoder: RowDecoder) -> None:
+        # A reference to a message would keep the whole answer of the node in memory.
+        self._cluster = record.cluster
+        self._position = record.position
+        self._rid = record.rid if type(record) is RawRecord else None
+        self._body = record.body
+        self.version = record.version
+        self.kind = _KINDS[record.kind]
+        self.size = len(self._body)
+        self.variables = None
+        self._decoder = decoder
+        self._decoded: RecordRow | None = None
+        self._field_types = b""
+        # The JSON of each field, after the first use of one. Empty: the fields are read from the decoded record.
+        self._texts: dict[str, msgspec.Raw] | None = None
+        self._values: dict[str, Any] = {}
+
+    @property
+    def rid(self) -> RID:  # type: ignore[override]
+        """The id of the record."""
+        if self._rid is None:
+            self._rid = RID(self._cluster, self._position)
+        return self._rid
+
+    @property
+    def document(self) -> Document:  # type: ignore[override]
+        """All fields."""
+        return self.decode().document
+
+    @property
+    def class_name(self) -> str | None:
+        """The record's class."""
+        name: str | None = self.get("@class")
+        return name
+
+    def decode(self) -> RecordRow:
+        """Return an ordinary row. Raises InvalidDocument if the body is damaged."""
+        if self._decoded is None:
+            self._decoded = self._decoder.decode_row(RawRecord(self.rid, self.version, self.kind, self._body))
+            self._texts = {}
+            self._values = {}
+        if self.variables is None and self.size == self._decoded.size:
+            return self._decoded
+        return replace(self._decoded, size=self.size, variables=self.variables)
+
+    def get(self, name: str, default: Any = None) -> Any:
+        """Return a field or an attribute."""
+        if name in self._values:
+            return self._values[name]
+        texts = self._texts or self._split_body()
+        if not texts or name in _SPECIAL_NAMES or "=" in name:
+            return self._get_special_field(name, default)
+        if name not in texts:
+            return default
+        try:
+            value = self._decoder.compile_field(self._cluster, self._field_types, name)(bytes(texts[name]))
+        except DECODING_ERRORS:
+            return super().get(name, default)
+        self._values[name] = value
+        return value
+
+    def _get_special_field(self, name: str, default: Any) -> Any:
+        if name == "@class" and (text := bytes(self._split_body().get(name, b""))).startswith(b'"'):
+            self._values[name] = msgspec.json.decode(text)
+            return self._values[name]
+        return super().get(name, default)
+
+    def __copy__(self) -> _LazyRow:
+        # The default would read `document`, and so decode the record.
+        row = object.__new__(_LazyRow)
+        for name in (*_LazyRow.__slots__, "version", "kind", "size", "variables"):
+            setattr(row, name, getattr(self, name))
+        return row
+
+    def __contains__(self, name: object) -> bool:
+        texts = self._split_body()
+        return name in texts if texts and name not in _SPECIAL_NAMES else super().__contains__(name)
+
+    def __iter__(self) -> Iterator[str]:
+        return (name for name in self._split_body() or self.document if name not in RESERVED_KEYS and name != "@class")
+
+    def stream_links(self, name: str) -> Iterator[RID] | None:
+        """Return the items of a list of links without decoding all of them. None: use `get` for this field."""
+        text = self._split_body().get(name)
+        if text is None or name in _SPECIAL_NAMES or "=" in name or self._decoder.may_convert(self._cluster, name):
+            return None
+        return stream_field_links(self._field_types, name, bytes(text))
+
+    def _split_body(self) -> dict[str, msgspec.Raw]:
+        if self._texts is None:
+            try:
+                self._texts = split_document(self._body) if self.kind is _DOCUMENT else {}
+            except DECODING_ERRORS:
+                self._texts = {}
+            if "@fieldTypes" in self._texts:
+                self._field_types = bytes(self._texts["@fieldTypes"])
+                if len(self._field_types) > MAX_FIELD_TYPES_BYTES:
+                    self._texts = {}
+        return self._texts
 
 
 def _fit_type(values: Any, type_name: str) -> bool:

@@ -23,7 +23,7 @@ from operator import itemgetter
 from typing import Any
 
 from quiesce.errors import UnfitValue
-from quiesce.records import Float
+from quiesce.records import Float, Long
 from quiesce.sql.expressions.conversion import (
     NUMBER_TYPES,
     TIME_TYPES,
@@ -42,6 +42,8 @@ from quiesce.sql.expressions.patterns import compile_like_pattern
 from quiesce.unicode import to_lower_case
 
 _NUMBER_RANKS = {number_type: rank for rank, number_type in enumerate(NUMBER_TYPES)}
+# Widening one of these never changes its value, so they are compared without a conversion.
+_WHOLE_NUMBERS = frozenset((int, Long))
 
 
 # The types that have an order, each with the function that makes the key to compare.
@@ -105,7 +107,9 @@ def are_equal(left: Any, right: Any) -> bool:
     Raises:
         UnfitValue: a time is compared with a text that begins with a date, but is not a time.
     """
-    if type(left) is type(right) and type(left) in (str, int):
+    if type(left) is type(right) is str:
+        return bool(left == right)
+    if type(left) in _WHOLE_NUMBERS and type(right) in _WHOLE_NUMBERS:
         return bool(left == right)
     if get_type(right) is ValueType.DOCUMENT and get_type(left) is not ValueType.DOCUMENT:
         # A row of a subquery stands for its only column, and for each item of this column.
@@ -156,8 +160,8 @@ def compare_values(left: Any, right: Any) -> int | None:
     Raises:
         UnfitValue: as `are_equal`.
     """
-    if type(left) is int and type(right) is int:
-        return (left > right) - (left < right)
+    if type(left) in _WHOLE_NUMBERS and type(right) in _WHOLE_NUMBERS:
+        return int((left > right) - (left < right))
     converted = _convert_to_common_type(left, right)
     if converted is None or converted[0] not in ORDER_KEYS:
         return None

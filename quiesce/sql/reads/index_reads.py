@@ -16,14 +16,13 @@ from quiesce.indexing import AFTER_PREFIX, KeyField, KeyInterval, decode_key, en
 from quiesce.limits import INDEX_CANDIDATES
 from quiesce.records import RID, RawRecord
 from quiesce.records.types import MAX_CLUSTER_ID
-from quiesce.sql.database_access import UNORDERED_KEY, DatabaseView, IndexPage
-from quiesce.sql.expressions.stored_values import RowDecoder
+from quiesce.sql.database_access import UNORDERED_KEY, DatabaseView, IndexPage, ScannedRecord
 from quiesce.sql.reads.index_choice import IndexChoice, IndexOrder, IndexRanges
 from quiesce.sql.reads.key_ranges import FRACTION_KEY_TYPES, build_prefix_range, widen_number
 from quiesce.sql.rows import SqlRow
 
-# Returns those rows that match the condition of the query.
-RowFilter: TypeAlias = Callable[[list[SqlRow]], list[SqlRow]]
+# Returns the rows of those records that match the condition of the query.
+RowFilter: TypeAlias = Callable[[Sequence[ScannedRecord]], list[SqlRow]]
 # A node reads a page of this size without a thread.
 FIRST_PAGE_ENTRIES = 256
 _BATCH_RECORDS = 1_000
@@ -52,7 +51,6 @@ class ClassReader:
 
     def __init__(self, view: DatabaseView, class_name: str, filter_rows: RowFilter, row_count: int) -> None:
         self._view = view
-        self._decoder = RowDecoder(view.schema)
         self._class_name = class_name
         self._filter_rows = filter_rows
         self._row_count = row_count
@@ -85,7 +83,7 @@ class ClassReader:
     def _select_rows(self, records: Iterable[RawRecord]) -> list[SqlRow]:
         return self._filter_rows(
             [
-                self._decoder.decode_row(record)
+                record
                 for record in records
                 if record.rid.cluster in self._cluster_ids and record.rid not in self._scanned_rids
             ]
@@ -95,8 +93,11 @@ class ClassReader:
         batches = self._view.scan(class_name=self._class_name, limit=limit)
         try:
             for records in batches:
+                if not limit and not self._scanned_rids:
+                    yield self._filter_rows(records)
+                    continue
                 # After a limit, a transaction adds its new records too early.
-                stored = [record for record in records if record.rid.position >= 0] if limit else records
+                stored = [RawRecord.from_proto(record) for record in records if not limit or record.position >= 0]
                 yield self._select_rows(stored)
                 if limit:
                     self._scanned_rids.update(record.rid for record in stored)

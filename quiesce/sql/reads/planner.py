@@ -188,6 +188,13 @@ class QueryPlan:
             return 0
         return select.skip + select.limit
 
+    def estimate_needed_rows(self, outer_estimate: int) -> int:
+        """Guess how many rows the query reads, from its LIMIT and the guess of the query around it. 0: all rows."""
+        limits = [limit for limit in (self.select.limit, outer_estimate) if limit]
+        if not limits or self.select.order_by or self.is_aggregating:
+            return 0
+        return self.select.skip + min(limits)
+
     @property
     def source_order(self) -> list[Ordering]:
         """ORDER BY, with each alias replaced by the expression that it names."""

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from copy import copy
 from dataclasses import dataclass, replace
 from datetime import UTC, tzinfo
 from functools import partial, reduce
-from itertools import count, islice
+from itertools import islice
 from operator import itemgetter
 from typing import Any, TypeAlias, TypeVar
 
 from quiesce import reasons
 from quiesce.errors import StatementNotSupported
 from quiesce.records import RID, Document, Long, RawRecord
-from quiesce.sql.database_access import DatabaseView, decode_index_key
+from quiesce.sql.database_access import DatabaseView, ScannedRecord, decode_index_key
 from quiesce.sql.expressions.aggregates import AggregateExtractor, RowGroup, group_rows
 from quiesce.sql.expressions.conversion import is_collection, list_items, to_hashable
 from quiesce.sql.expressions.evaluation import (
@@ -34,6 +35,7 @@ from quiesce.sql.reads.index_choice import choose_indexes
 from quiesce.sql.reads.index_reads import ClassReader
 from quiesce.sql.reads.lets import is_correlated
 from quiesce.sql.reads.metadata import describe_metadata
+from quiesce.sql.reads.paths import PathPiece, PathReader
 from quiesce.sql.reads.planner import (
     MAX_SORT_ROWS,
     CountRecords,
@@ -52,33 +54,27 @@ from quiesce.sql.reads.planner import (
     UnwoundRows,
     plan_query,
 )
-from quiesce.sql.rows import ComputedRow, RecordRow, SizeMeter, SqlRow
+from quiesce.sql.reads.scans import RowBuilder, choose_result_builder, choose_row_builder
+from quiesce.sql.reads.traversal import Traversal, resolve_links
+from quiesce.sql.rows import ComputedRow, RecordRow, SizeMeter, SqlRow, split_into_batches
 from quiesce.sql.syntax import (
-    DEPTH,
     Expression,
     Field,
-    FunctionCall,
-    Literal,
     Projection,
     QueryVariable,
     Select,
     Star,
     Subquery,
-    TraverseTarget,
     find_subqueries,
     replace_subexpressions,
-    walk_expression,
 )
 from quiesce.sql.times import localize_times
 from quiesce.sql.variables import Variable, bind_current_row, bind_variables, drop_unread_fields
 from quiesce.unicode import to_lower_case
 
-Item = TypeVar("Item")
 SizedRow = TypeVar("SizedRow", bound=SqlRow)
 # A row of the result, and its sort keys.
 KeyedRow: TypeAlias = tuple[SqlRow, list[Any]]
-CHUNK_ROWS = 250
-CHUNK_BYTES = 1 << 20
 # What a column or a record id counts in the size of a row, besides the texts and collections in it.
 _COLUMN_BYTES = 100
 
@@ -122,20 +118,6 @@ class MemoryLimits:
             size_bytes += row.size
             self.check(len(buffered_rows), size_bytes)
         return buffered_rows
-
-
-def split_into_batches(rows: Iterable[Item]) -> Iterator[list[Item]]:
-    """Yield the items in batches. A batch ends at CHUNK_ROWS items or CHUNK_BYTES."""
-    batch: list[Item] = []
-    size_bytes = 0
-    for row in rows:
-        batch.append(row)
-        size_bytes += getattr(row, "size", 0)
-        if len(batch) >= CHUNK_ROWS or size_bytes >= CHUNK_BYTES:
-            yield batch
-            batch, size_bytes = [], 0
-    if batch:
-        yield batch
 
 
 def compile_projections(projections: Sequence[Projection], context: EvaluationContext) -> Callable[[SqlRow], SqlRow]:
@@ -233,7 +215,7 @@ class QueryExecutor:
         """Return the context for the expressions of a statement. This executes its subqueries."""
         subquery_rows = {}
         for select in find_subqueries(node):
-            rows = subquery_rows[select] = self._limits.collect_rows(map(_drop_fields, self.execute_select(select)))
+            rows = subquery_rows[select] = self._limits.collect_rows(map(_drop_fields, self._execute_lazily(select)))
             self._subquery_bytes += sum(row.size for row in rows)
             self._limits.check(0, self._subquery_bytes)
         return EvaluationContext(self.links, self._meter, self._schema, subquery_rows, self._regexes, self._now_ms)
@@ -246,15 +228,26 @@ class QueryExecutor:
             StatementNotSupported, UnfitValue: a function is unknown, or a value cannot be computed.
             StatementTooLarge: the query would keep too many rows in memory.
         """
-        return self.execute_plan(plan_query(select, self._schema))
+        returns_all_matches = not select.projections and select.limit is None
+        rows = self._execute_plan(plan_query(select, self._schema), decode_all=returns_all_matches)
+        return (row.decode() for row in rows)
 
-    def execute_plan(self, plan: QueryPlan) -> Iterator[SqlRow]:
-        """Yield the rows of a planned query."""
+    def _execute_lazily(self, select: Select, expected_rows: int = 0) -> Iterator[SqlRow]:
+        return self._execute_plan(plan_query(select, self._schema), expected_rows)
+
+    def _execute_plan(self, plan: QueryPlan, expected_rows: int = 0, *, decode_all: bool = False) -> Iterator[SqlRow]:
+        """Yield the rows of a planned query. The two hints change only its cost.
+
+        Args:
+            plan: the query.
+            expected_rows: how many rows the caller probably reads. 0: all of them.
+            decode_all: the caller needs all fields of each record, so decoding them lazily would be a detour.
+        """
         select = plan.select
         if select.limit == 0:
             return iter(())
         if isinstance(plan.source, GlobalVariables):
-            return self.execute_select(self.bind_global_variables(select, plan.source.lets))
+            return self._execute_lazily(self.bind_global_variables(select, plan.source.lets), expected_rows)
         if isinstance(plan.source, CountRecords):
             count = self._schema.count_records(list(plan.source.clusters))
             return sort_and_limit_rows(
@@ -263,43 +256,74 @@ class QueryExecutor:
                 self._limits,
             )
         context = self.build_context(_list_expressions(select)).add_variables(select.lets)
-        rows = self.read_matching_batches(plan, context)
+        expected_rows = plan.estimate_needed_rows(expected_rows)
+        rows = self._read_matching_rows(plan, context, expected_rows, decode_all=decode_all)
         if plan.expand_argument is not None:
-            rows = self._expand_rows(rows, plan.expand_argument, context)
+            rows = self._expand_rows(rows, plan.expand_argument, context, expected_rows)
             select = replace(select, projections=())
         compute_results = self._aggregate_rows if plan.is_aggregating else self._project_rows
         return sort_and_limit_rows(compute_results(rows, select, context), select, self._limits, self._schema.time_zone)
 
     def read_matching_batches(self, plan: QueryPlan, context: EvaluationContext) -> Batches:
         """Yield the records that match the condition of a plan, in batches."""
+        for batch in self._read_matching_rows(plan, context, expected_rows=0, decode_all=True):
+            yield [row.decode() for row in batch]
+
+    def _read_matching_rows(
+        self, plan: QueryPlan, context: EvaluationContext, expected_rows: int, *, decode_all: bool = False
+    ) -> Batches:
+        where = plan.select.where
+        if isinstance(plan.source, ScanClass | ScanCluster):
+            yield from self._read_stored_rows(plan, plan.source, context, decode_all=decode_all)
+            return
+        predicate = compile_condition(where, context)
+        for batch in self._read_source(plan, expected_rows):
+            yield batch if where is None else self.links.select_matching(batch, predicate)
+
+    def _read_stored_rows(
+        self, plan: QueryPlan, source: ScanClass | ScanCluster, context: EvaluationContext, *, decode_all: bool
+    ) -> Batches:
+        """Yield the matching records of a class or a record cluster, through an index or with a scan."""
         where = plan.select.where
         predicate = compile_condition(where, context)
+        build_tested_row = choose_row_builder([] if where is None else [where], self._decoder)
 
-        def filter_rows(rows: list[SqlRow]) -> list[SqlRow]:
-            return [row for row, matches in self.links.compute_for_each([rows], predicate) if matches]
+        def select_rows(build_row: RowBuilder, records: Sequence[ScannedRecord]) -> list[SqlRow]:
+            if where is not None:
+                records = self.links.select_matching(records, lambda record: predicate(build_tested_row(record)))
+            return list(map(build_row, records))
 
-        if isinstance(plan.source, ScanClass):
-            name, row_count = plan.source.name, plan.needed_row_count
-            choice = choose_indexes(name, where, plan.source_order if row_count else (), self._schema, context)
+        def decode_record(record: ScannedRecord) -> SqlRow:
+            return self._decoder.decode_row(record if type(record) is RawRecord else RawRecord.from_proto(record))
+
+        if isinstance(source, ScanClass):
+            row_count = plan.needed_row_count
+            choice = choose_indexes(source.name, where, plan.source_order if row_count else (), self._schema, context)
             if choice.filters or choice.order:
-                reader = ClassReader(self._view, name, filter_rows, row_count)
+                select_records = partial(select_rows, decode_record if decode_all else self._decoder.build_lazy_row)
+                reader = ClassReader(self._view, source.name, select_records, row_count)
                 yield from reader.read_batches(choice, is_sorted=bool(plan.select.order_by))
                 return
-        for batch in self._read_source(plan):
-            yield batch if where is None else filter_rows(batch)
+            batches = self._view.scan(class_name=source.name, limit=_compute_scan_limit(plan))
+        else:
+            batches = self._view.scan(cluster=source.id, limit=_compute_scan_limit(plan))
+        build_result_row = decode_record if decode_all else choose_result_builder(plan, self._decoder)
+        try:
+            for batch in batches:
+                yield select_rows(build_result_row, batch)
+        finally:
+            # An open scan keeps a view of the node's store open.
+            if (close := getattr(batches, "close", None)) is not None:
+                close()
 
     # --- sources
 
-    def _read_source(self, plan: QueryPlan) -> Batches:
+    def _read_source(self, plan: QueryPlan, expected_rows: int) -> Batches:
         source: RowSource = plan.source
         match source:
-            case ScanClass(name):
-                yield from self._decode_batches(self._view.scan(class_name=name, limit=_compute_scan_limit(plan)))
-            case ScanCluster(cluster_id, _):
-                yield from self._decode_batches(self._view.scan(cluster=cluster_id, limit=_compute_scan_limit(plan)))
             case ReadRecords(ids, clusters):
                 rids = [rid for rid in ids if clusters is None or rid.cluster in clusters]
-                yield from self._read_records(rids)
+                yield from split_into_batches(map(self._decoder.build_lazy_row, self._view.get(rids)))
             case ReadIndex(name):
                 fields = self._schema.get_index(name).fields
                 for entries in self._view.scan_index(name):
@@ -310,73 +334,19 @@ class QueryExecutor:
                         for key, rid in entries
                     ]
             case SubqueryRows(subquery_plan):
-                yield from split_into_batches(self.execute_plan(subquery_plan))
+                yield from split_into_batches(self._execute_plan(subquery_plan, expected_rows), expected_rows)
             case RowVariables(rows_plan):
                 yield from split_into_batches(self._add_row_variables(rows_plan, plan.select.lets))
             case UnwoundRows(rows_plan, columns):
-                yield from split_into_batches(reduce(_unwind_column, columns, self.execute_plan(rows_plan)))
+                yield from split_into_batches(reduce(_unwind_column, columns, self._execute_plan(rows_plan)))
             case ReadMetadata(name):
                 yield [describe_metadata(name, self._schema)]
             case FollowLinks(start, target):
-                yield from self._traverse_links(start, target)
+                context = self.build_context((target.steps, target.condition))
+                traversal = Traversal(target, context, self._limits.check, expected_rows)
+                yield from traversal.read_batches(self._read_matching_rows(start, context, expected_rows))
             case EmptyRow():
                 yield [ComputedRow({})]
-
-    def _traverse_links(self, start: QueryPlan, target: TraverseTarget) -> Batches:
-        """Yield the records of a plan, then the records that they lead to, and so on."""
-        context = self.build_context((target.steps, target.condition))
-        steps = [
-            _list_field_values if isinstance(step, Star) else compile_expression(step, context) for step in target.steps
-        ]
-
-        def find_next_rids(row: SqlRow) -> list[RID]:
-            return [rid for step in steps for rid in find_links(step(row))]
-
-        visited: set[RID] = set()
-        level = self.read_matching_batches(start, context)
-        for depth in count():
-            predicate = compile_condition(_bind_depth(target.condition, depth), context)
-            may_descend = self._can_reach_depth(target, depth + 1, context)
-            frontier: dict[RID, None] = {}
-            for batch in level:
-                new_rows = {row.rid: row for row in map(_require_traversable, batch) if row.rid not in visited}
-                rows = [
-                    row for row, matches in self.links.compute_for_each([list(new_rows.values())], predicate) if matches
-                ]
-                visited.update(row.rid for row in rows)
-                yield list(rows)
-                if may_descend:
-                    for _, rids in self.links.compute_for_each([rows], find_next_rids):
-                        frontier.update(dict.fromkeys(rids))
-                        self._limits.check(len(visited) + len(frontier))
-            unvisited = [rid for rid in frontier if rid not in visited]
-            if not unvisited:
-                return
-            level = self._read_records(unvisited)
-
-    def _can_reach_depth(self, target: TraverseTarget, depth: int, context: EvaluationContext) -> bool:
-        """Return whether records of this depth can be in the result. If not, their links need not be read."""
-        if target.max_depth is not None and depth > target.max_depth:
-            return False
-        condition = _bind_depth(target.condition, depth)
-        if condition is None or any(
-            isinstance(part, Field | FunctionCall | Subquery) for part in walk_expression(condition)
-        ):
-            return True
-        return compile_condition(condition, context)(ComputedRow({}))
-
-    def _decode_batches(self, batches: Iterator[list[RawRecord]]) -> Batches:
-        try:
-            for records in batches:
-                yield list(map(self._decoder.decode_row, records))
-        finally:
-            # An open scan keeps a view of the node's store open.
-            close = getattr(batches, "close", None)
-            if close is not None:
-                close()
-
-    def _read_records(self, ids: Sequence[RID]) -> Batches:
-        return split_into_batches(map(self._decoder.decode_row, self._view.get(ids)))
 
     # --- variables
 
@@ -398,7 +368,7 @@ class QueryExecutor:
 
     def _add_row_variables(self, plan: QueryPlan, lets: Sequence[QueryVariable]) -> Iterator[SqlRow]:
         context = self.build_context(tuple(let for let in lets if not is_correlated(let.expression)))
-        rows = self.execute_plan(plan)
+        rows = self._execute_plan(plan)
         if any(is_correlated(let.expression) for let in lets):
             # A view runs one scan at a time, and each subquery may need one.
             rows = iter(replace(self._limits, purpose="the subqueries with $parent").collect_rows(rows))
@@ -419,44 +389,35 @@ class QueryExecutor:
             # The variables of a row share one limit.
             meter = SizeMeter()
             variables = meter.count_value({**(row.variables or {}), let.name: value})
-            yield replace(row, variables=variables, size=max(row.size, meter.computed_bytes))  # type: ignore[type-var]
+            extended_row = copy(row)
+            extended_row.variables = variables
+            extended_row.size = max(row.size, meter.computed_bytes)
+            yield extended_row
 
     def _run_correlated(self, select: Select) -> list[Any]:
         # The rows of its own subqueries are freed afterwards.
         subquery_bytes = self._subquery_bytes
-        rows = self._limits.collect_rows(map(_drop_fields, self.execute_select(select)))
+        rows = self._limits.collect_rows(map(_drop_fields, self._execute_lazily(select)))
         self._subquery_bytes = subquery_bytes
         return rows_to_value(rows)
 
     # --- results
 
-    def _expand_rows(self, rows: Batches, expression: Expression, context: EvaluationContext) -> Batches:
-        evaluate = compile_expression(expression, context)
-
-        def expand_row(row: SqlRow) -> list[SqlRow | RID]:
-            value = evaluate(row)
-            # As in OrientDB: a single value gives a row only if it is a record or a document.
-            items = list_items(value) if is_collection(value) else [value] * isinstance(value, RID | Document)
-            return [item if isinstance(item, RID) else self._value_to_row(item) for item in items]
-
-        def resolve_link(item: SqlRow | RID) -> SqlRow | None:
-            return self.links.get(item) if isinstance(item, RID) else item
-
+    def _expand_rows(
+        self, rows: Batches, expression: Expression, context: EvaluationContext, expected_rows: int
+    ) -> Batches:
+        path = PathReader(expression, context, expected_rows)
         for batch in rows:
-            # Links are resolved in a step of their own, because the records of one row may not fit into memory.
-            items = (item for _, row_items in self.links.compute_for_each([batch], expand_row) for item in row_items)
-            resolved = self.links.compute_for_each(split_into_batches(items), resolve_link)
-            yield from split_into_batches(row for _, row in resolved if row is not None)
+            items = (item for piece in path.read_pieces(batch) for item in _expand_piece(piece))
+            yield from resolve_links(items, self.links, expected_rows)
 
     def add_computed_size(self, row: SizedRow) -> SizedRow:
         """Return a row whose size is at least that of the values that were last computed."""
-        size_bytes = self._meter.computed_bytes
-        return replace(row, size=size_bytes) if size_bytes > row.size else row  # type: ignore[type-var]
-
-    def _value_to_row(self, value: Any) -> SqlRow:
-        size_before = self._meter.computed_bytes
-        columns = self._meter.count_value(dict(value) if isinstance(value, Document) else {"value": value})
-        return ComputedRow(columns, self._meter.computed_bytes - size_before)
+        if self._meter.computed_bytes <= row.size:
+            return row
+        resized_row = copy(row)
+        resized_row.size = self._meter.computed_bytes
+        return resized_row
 
     def _project_rows(self, rows: Batches, select: Select, context: EvaluationContext) -> Iterator[KeyedRow]:
         """Yield the result of each row, with its sort keys."""
@@ -491,9 +452,11 @@ class QueryExecutor:
         aggregate_columns = [(to_lower_case(call.name), column) for call, column in extractor.calls.items()]
 
         count_value = self._meter.count_value
+        zone = self._schema.time_zone
 
-        def compute_keys_and_inputs(row: SqlRow) -> tuple[list[Any], list[Any]]:
-            return [count_value(key(row)) for key in keys], [evaluate(row) for evaluate in input_evaluators]
+        def compute_keys_and_inputs(row: SqlRow) -> tuple[Any, list[Any]]:
+            group_key = [to_hashable(count_value(key(row)), zone) for key in keys]
+            return tuple(group_key), [evaluate(row) for evaluate in input_evaluators]
 
         def compute_result(group: SqlRow) -> KeyedRow:
             values = {name: count_value(compute(group)) for name, compute in results}
@@ -501,8 +464,7 @@ class QueryExecutor:
             return ComputedRow(values, self._meter.computed_bytes), sort_keys
 
         inputs = self.links.compute_for_each(rows, compute_keys_and_inputs)
-        sized_inputs = ((self.add_computed_size(row), values) for row, values in inputs)
-        groups = group_rows(sized_inputs, aggregate_columns, self._limits.check, self._schema.time_zone)
+        groups = group_rows(inputs, aggregate_columns, self._limits.check, self.add_computed_size)
         empty = True
         for _, result in self.links.compute_for_each(split_into_batches(groups), compute_result):
             empty = False
@@ -532,30 +494,14 @@ def _unwind_column(rows: Iterable[SqlRow], name: str) -> Iterator[SqlRow]:
             yield ComputedRow(columns | {name: meter.count_value(item)}, meter.computed_bytes)
 
 
-def _require_traversable(row: SqlRow) -> RecordRow:
-    if not isinstance(row, RecordRow):
-        raise StatementNotSupported(what="TRAVERSE from rows of columns", instead=": select records, or use expand()")
-    return row
-
-
-def _bind_depth(condition: Expression | None, depth: int) -> Expression | None:
-    """Return the condition of a TRAVERSE with `$depth` replaced by its value."""
-    if condition is None:
-        return None
-    return replace_subexpressions(condition, lambda part: Literal(depth) if part == Field(DEPTH) else None)
-
-
-def _list_field_values(row: SqlRow) -> list[Any]:
-    return [value for _, value in row.items()]
-
-
-def find_links(value: Any) -> Iterator[RID]:
-    """Yield the links in a value, also those in collections and embedded documents."""
-    if isinstance(value, RID):
-        yield value
-    elif isinstance(value, Mapping) or is_collection(value):
-        for item in value.values() if isinstance(value, Mapping) else list_items(value):
-            yield from find_links(item)
+def _expand_piece(piece: PathPiece) -> Iterator[SqlRow | RID]:
+    value = piece.value
+    # As in OrientDB: a single value gives a row only if it is a record or a document.
+    for item in value if is_collection(value) else [value] * isinstance(value, RID | Document):
+        if isinstance(item, RID):
+            yield item
+        else:
+            yield ComputedRow(dict(item) if isinstance(item, Document) else {"value": item}, piece.size)
 
 
 def _list_expressions(select: Select) -> tuple[Any, ...]:

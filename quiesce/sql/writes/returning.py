@@ -13,9 +13,9 @@ from quiesce.sql.database_access import DatabaseAccess
 from quiesce.sql.expressions.aggregates import has_aggregate
 from quiesce.sql.expressions.evaluation import EvaluationContext
 from quiesce.sql.expressions.link_cache import LinkCache
-from quiesce.sql.reads.queries import MemoryLimits, compile_projections, split_into_batches
+from quiesce.sql.reads.queries import MemoryLimits, compile_projections
 from quiesce.sql.record_writes import RecordWrite
-from quiesce.sql.rows import ComputedRow, RecordRow, SizeMeter, SqlRow
+from quiesce.sql.rows import ComputedRow, RecordRow, SizeMeter, SqlRow, split_into_batches
 from quiesce.sql.syntax import Returning, find_subqueries
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from quiesce import reasons
 from quiesce.errors import InvalidStatement
+from quiesce.records import RID
 from quiesce.sql import rows
 from quiesce.sql.expressions import link_cache
 from quiesce.sql.expressions.link_cache import LinkCache, find_no_records
@@ -61,11 +62,13 @@ def test_large_results_are_delivered_before_the_batch_is_complete() -> None:
     links, computed_items = LinkCache(find_no_records, meter), []
 
     def compute_text(item: int) -> str:
+        if item == 0:
+            links.get(RID(6, 0))
         computed_items.append(item)
         return meter.count_value("x" * 6_000)
 
     next(links.compute_for_each([range(100)], compute_text))
-    assert computed_items == [0, 1]
+    assert computed_items == [1, 2, 0]
 
 
 @pytest.mark.parametrize(

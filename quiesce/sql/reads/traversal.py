@@ -1,0 +1,134 @@
+"""TRAVERSE, breadth first. The links of a level are followed only as far as the rows of the next level are read."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import count
+from operator import attrgetter
+from typing import Any
+
+from quiesce.errors import StatementNotSupported
+from quiesce.records import RID
+from quiesce.sql.expressions.conversion import is_collection, list_items
+from quiesce.sql.expressions.evaluation import EvaluationContext, compile_condition
+from quiesce.sql.expressions.link_cache import LinkCache
+from quiesce.sql.reads.paths import PathReader, read_all_fields
+from quiesce.sql.rows import ComputedRow, RecordRow, SqlRow, split_into_batches
+from quiesce.sql.syntax import (
+    DEPTH,
+    Expression,
+    Field,
+    FunctionCall,
+    Literal,
+    Star,
+    Subquery,
+    TraverseTarget,
+    replace_subexpressions,
+    walk_expression,
+)
+
+
+class Traversal:
+    """One run of a TRAVERSE.
+
+    Args:
+        target: the steps and the condition.
+        context: the context of their expressions.
+        check_memory: called with the number of record ids in memory.
+        expected_rows: how many rows the query probably needs, which is the size of the first requests. 0: all rows.
+    """
+
+    def __init__(
+        self,
+        target: TraverseTarget,
+        context: EvaluationContext,
+        check_memory: Callable[[int], None],
+        expected_rows: int,
+    ) -> None:
+        self._target = target
+        self._context = context
+        self._check_memory = check_memory
+        self._expected_rows = expected_rows
+        self._steps = [
+            read_all_fields if isinstance(step, Star) else PathReader(step, context, expected_rows).read_pieces
+            for step in target.steps
+        ]
+        self._visited: set[RID] = set()
+
+    def read_batches(self, level: Iterator[list[SqlRow]]) -> Iterator[list[SqlRow]]:
+        """Yield the records of the first level, then the records that they lead to, and so on."""
+        links = self._context.links
+        for depth in count():
+            predicate = compile_condition(_bind_depth(self._target.condition, depth), self._context)
+            may_descend = self._can_reach_depth(depth + 1)
+            # Only the ids are kept. The records stay in the link cache, or are read again if they do not fit.
+            parent_rids: list[RID] = []
+            for batch in level:
+                unique_rows = {row.rid: row for row in map(_require_traversable, batch)}
+                new_rows = [row for rid, row in unique_rows.items() if rid not in self._visited]
+                rows = {row.rid: row for row in links.select_matching(new_rows, predicate)}
+                self._visited.update(rows)
+                yield list(rows.values())
+                if may_descend:
+                    self._check_memory(len(self._visited))
+                    parent_rids.extend(rows)
+                    links.keep_rows(rows.values())
+            if not parent_rids:
+                return
+            level = resolve_links(self._find_next_rids(parent_rids), links, self._expected_rows)
+
+    def _find_next_rids(self, parent_rids: list[RID]) -> Iterator[RID]:
+        """Yield each unvisited record that the parents lead to once, in the order of the parents and the steps."""
+        earlier_count = len(self._visited)
+        frontier: set[RID] = set()
+        for parents in resolve_links(parent_rids, self._context.links, self._expected_rows):
+            for piece in heapq.merge(*(read_step(parents) for read_step in self._steps), key=attrgetter("origin")):
+                for rid in find_links(piece.value):
+                    if rid not in self._visited and rid not in frontier:
+                        frontier.add(rid)
+                        self._check_memory(earlier_count + len(frontier))
+                        yield rid
+
+    def _can_reach_depth(self, depth: int) -> bool:
+        """Return whether records of this depth can be in the result. If not, their links need not be read."""
+        if self._target.max_depth is not None and depth > self._target.max_depth:
+            return False
+        condition = _bind_depth(self._target.condition, depth)
+        if condition is None or any(
+            isinstance(part, Field | FunctionCall | Subquery) for part in walk_expression(condition)
+        ):
+            return True
+        return compile_condition(condition, self._context)(ComputedRow({}))
+
+
+def resolve_links(items: Iterable[SqlRow | RID], links: LinkCache, expected_rows: int) -> Iterator[list[SqlRow]]:
+    """Yield the items in batches, with each link replaced by its record. Dangling links are left out."""
+
+    def resolve_link(item: SqlRow | RID) -> SqlRow | None:
+        return links.get(item) if isinstance(item, RID) else item
+
+    resolved = links.compute_for_each(split_into_batches(items, expected_rows), resolve_link)
+    return split_into_batches((row for _, row in resolved if row is not None), expected_rows)
+
+
+def _require_traversable(row: SqlRow) -> RecordRow:
+    if not isinstance(row, RecordRow):
+        raise StatementNotSupported(what="TRAVERSE from rows of columns", instead=": select records, or use expand()")
+    return row
+
+
+def _bind_depth(condition: Expression | None, depth: int) -> Expression | None:
+    """Return the condition of a TRAVERSE with `$depth` replaced by its value."""
+    if condition is None:
+        return None
+    return replace_subexpressions(condition, lambda part: Literal(depth) if part == Field(DEPTH) else None)
+
+
+def find_links(value: Any) -> Iterator[RID]:
+    """Yield the links in a value, also those in collections and embedded documents."""
+    if isinstance(value, RID):
+        yield value
+    elif isinstance(value, Mapping) or is_collection(value):
+        for item in value.values() if isinstance(value, Mapping) else list_items(value):
+            yield from find_links(item)
