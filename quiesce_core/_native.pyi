@@ -156,7 +156,23 @@ def stored_records(
 ) -> dict[bytes, bytes]: ...
 def created_records(
     write: bytes, class_name: str, cluster: bytes, position: int
-) -> tuple[dict[bytes, bytes | None], bytes] | None: ...
+) -> tuple[dict[bytes, bytes], bytes] | None: ...
+
+class EdgeFieldConflict(Exception): ...
+
+def read_edge_ends(body: bytes) -> tuple[bytes | None, bytes | None]: ...
+def complete_edge(
+    body: bytes, defaults: tuple[bytes | None, bytes | None]
+) -> tuple[bytes, tuple[bytes | None, bytes | None]]: ...
+def find_used_edge_field(body: bytes, names_edge_class: Callable[[str], bool]) -> str | None: ...
+def keep_edge_fields(body: bytes, stored_body: bytes, names_edge_class: Callable[[str], bool]) -> bytes: ...
+def change_links(
+    value: bytes,
+    header: bytes,
+    added: Iterable[tuple[str, bytes]],
+    removed: Iterable[tuple[str, bytes]],
+    declared_types: dict[str, int],
+) -> tuple[bytes, bytes] | None: ...
 def created_sizes(write: bytes) -> list[int] | None: ...
 def cut_records(
     data: bytes, at: int, base: int, separated: bool, most: int, kind: object
@@ -202,7 +218,7 @@ def merge_segments(
     page: int,
     segments: Iterable[bytes],
     changes: dict[int, Any],
-    load_value: Callable[[Any], bytes],
+    load_value: Callable[[Any, bytes], bytes],
     most: int,
     store_segment: Callable[[bytes], None],
 ) -> None: ...
@@ -210,6 +226,7 @@ def encode_change(
     header: tuple[int, int, int, int, str, str, int],
     records: dict[bytes, bytes | None],
     previous: dict[bytes, bytes | None],
+    link_changes: dict[bytes, bytes],
     labels: Mapping[int, tuple[str, bool]],
     get_counter: Callable[[int, int], tuple[int, int]],
     checksums: Mapping[bytes, bytes | None] | None,

@@ -323,7 +323,8 @@ class QueryExecutor:
         match source:
             case ReadRecords(ids, clusters):
                 rids = [rid for rid in ids if clusters is None or rid.cluster in clusters]
-                yield from split_into_batches(map(self._decoder.build_lazy_row, self._view.get(rids)))
+                rows: Iterator[SqlRow] = map(self._decoder.build_lazy_row, self._view.get(rids))
+                yield from split_into_batches(rows)
             case ReadIndex(name):
                 fields = self._schema.get_index(name).fields
                 for entries in self._view.scan_index(name):
@@ -389,7 +390,7 @@ class QueryExecutor:
             # The variables of a row share one limit.
             meter = SizeMeter()
             variables = meter.count_value({**(row.variables or {}), let.name: value})
-            extended_row = copy(row)
+            extended_row: Any = copy(row)
             extended_row.variables = variables
             extended_row.size = max(row.size, meter.computed_bytes)
             yield extended_row
