@@ -54,7 +54,7 @@ from quiesce.sql.reads.planner import (
     UnwoundRows,
     plan_query,
 )
-from quiesce.sql.reads.scans import RowBuilder, choose_result_builder, choose_row_builder
+from quiesce.sql.reads.scans import RowBuilder, choose_result_builder, compile_record_test
 from quiesce.sql.reads.traversal import Traversal, resolve_links
 from quiesce.sql.rows import ComputedRow, RecordRow, SizeMeter, SqlRow, split_into_batches
 from quiesce.sql.syntax import (
@@ -285,12 +285,11 @@ class QueryExecutor:
     ) -> Batches:
         """Yield the matching records of a class or a record cluster, through an index or with a scan."""
         where = plan.select.where
-        predicate = compile_condition(where, context)
-        build_tested_row = choose_row_builder([] if where is None else [where], self._decoder)
+        test_record = None if where is None else compile_record_test(where, context, self._decoder)
 
         def select_rows(build_row: RowBuilder, records: Sequence[ScannedRecord]) -> list[SqlRow]:
-            if where is not None:
-                records = self.links.select_matching(records, lambda record: predicate(build_tested_row(record)))
+            if test_record is not None:
+                records = self.links.select_matching(records, test_record)
             return list(map(build_row, records))
 
         def decode_record(record: ScannedRecord) -> SqlRow:

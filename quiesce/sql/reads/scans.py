@@ -13,6 +13,7 @@ from typing import Any, TypeAlias, TypedDict, cast
 import msgspec
 
 from quiesce.sql.database_access import ScannedRecord
+from quiesce.sql.expressions.evaluation import EvaluationContext, compile_condition
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
 from quiesce.sql.expressions.stored_values import DECODING_ERRORS, MAX_FIELD_TYPES_BYTES, RowDecoder
 from quiesce.sql.reads.planner import QueryPlan
@@ -26,6 +27,10 @@ RowBuilder: TypeAlias = Callable[[ScannedRecord], SqlRow]
 _CACHED_LAYOUTS = 256
 # The parsers are cached for the life of the process, so their names must be short.
 _MAX_NAME_CHARACTERS = 2_000
+# Enough for the results of a condition for about 5,000 short values.
+_RESULT_CACHE_BYTES = 1 << 20
+_RESULT_ENTRY_BYTES = 150
+_encode_json = msgspec.json.encode
 
 
 class _PartialRow(dict[str, Any], SqlRow):  # type: ignore[misc]
@@ -47,16 +52,56 @@ def choose_result_builder(plan: QueryPlan, decoder: RowDecoder) -> RowBuilder:
     columns = [projection.expression for projection in select.projections]
     if not columns or Star() in columns or plan.expand_argument is not None:
         return decoder.build_lazy_row
-    return choose_row_builder([*columns, *select.group_by, *(key.expression for key in select.order_by)], decoder)
+    names = list_used_fields([*columns, *select.group_by, *(key.expression for key in select.order_by)])
+    return decoder.build_lazy_row if names is None else _compile_partial_row(names, decoder)
 
 
-def choose_row_builder(expressions: Iterable[Expression], decoder: RowDecoder) -> RowBuilder:
-    """Return a function for rows on which some expressions have the same values as on the whole records."""
+def compile_record_test(
+    condition: Expression, context: EvaluationContext, decoder: RowDecoder
+) -> Callable[[ScannedRecord], bool]:
+    """Return a function that tests whether a record matches a condition.
+
+    Fields without an index, such as a status or a country, often have few values. So the function remembers its result
+    for the stored JSON of the fields that it uses, and gives that up if the values turn out to be too many.
+    """
+    predicate = compile_condition(condition, context)
+    names = list_used_fields([condition])
+    if names is None:
+        return lambda record: predicate(decoder.build_lazy_row(record))
+    build_row = _compile_partial_row(names, decoder)
+    # A function such as uuid() may have another result for the same fields.
+    if any(isinstance(part, FunctionCall) for part in walk_expression(condition)):
+        return lambda record: predicate(build_row(record))
+    extract_fields = _compile_parser(names)
+    results: dict[tuple[int, bytes], bool] = {}
+    free_bytes = _RESULT_CACHE_BYTES
+
+    def test_record(record: ScannedRecord) -> bool:
+        nonlocal free_bytes
+        if free_bytes <= 0 or record.kind != RECORD_KIND_DOCUMENT:
+            return predicate(build_row(record))
+        try:
+            fields_json = _encode_json(extract_fields(record.body))
+        except DECODING_ERRORS:
+            return predicate(build_row(record))
+        # The record cluster determines the properties.
+        key = (record.cluster, fields_json)
+        result = results.get(key)
+        if result is None:
+            result = results[key] = predicate(build_row(record))
+            free_bytes -= _RESULT_ENTRY_BYTES + len(fields_json)
+        return result
+
+    return test_record
+
+
+def list_used_fields(expressions: Iterable[Expression]) -> tuple[str, ...] | None:
+    """Return the fields that some expressions may read besides the class, or None if they need the whole record."""
     parts = [part for expression in expressions for part in walk_expression(expression)]
     names = sorted({part.name for part in parts if isinstance(part, Field)} - {"@class"})
     if any(map(_needs_record, parts)) or sum(map(len, names)) > _MAX_NAME_CHARACTERS:
-        return decoder.build_lazy_row
-    return _compile_partial_row(tuple(names), decoder)
+        return None
+    return tuple(names)
 
 
 def _needs_record(part: Expression) -> bool:
@@ -73,7 +118,7 @@ def _compile_partial_row(names: tuple[str, ...], decoder: RowDecoder) -> RowBuil
     def list_field_decoders(cluster_id: int, field_types: str) -> Sequence[tuple[str, Callable[[bytes], Any]]]:
         if len(field_types) > MAX_FIELD_TYPES_BYTES:
             raise ValueError("`@fieldTypes` is too long for the cache")
-        return [(name, decoder.compile_field(cluster_id, msgspec.json.encode(field_types), name)) for name in names]
+        return [(name, decoder.compile_field(cluster_id, _encode_json(field_types), name)) for name in names]
 
     def build_row(record: ScannedRecord) -> SqlRow:
         if record.kind != RECORD_KIND_DOCUMENT:

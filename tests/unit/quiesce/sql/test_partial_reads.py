@@ -11,11 +11,12 @@ import pytest
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Float, LinkBag, LinkList, LinkSet, Long, RawRecord, RecordKind, Short
 from quiesce.records.encoding import encode_document
+from quiesce.sql.expressions.conversion import is_collection, list_items
 from quiesce.sql.expressions.evaluation import compile_expression
 from quiesce.sql.expressions.operators import add_numbers, apply_arithmetic
 from quiesce.sql.expressions.stored_values import RowDecoder
 from quiesce.sql.parsing.parser import parse_statement
-from quiesce.sql.reads import paths, scans
+from quiesce.sql.reads import paths, queries, scans, traversal
 from quiesce.sql.reads.queries import QueryExecutor
 from quiesce.sql.rows import RecordRow
 from tests.support.client.strategies import typed
@@ -64,17 +65,23 @@ def assert_same_as_full_evaluation(database: SqlDatabase, texts: list[str]) -> N
     # The reference decodes whole records and evaluates whole paths. The product has no setting for that.
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(RowDecoder, "build_lazy_row", lambda self, record: self.decode_row(RawRecord.from_proto(record)))
-        patch.setattr(scans, "_needs_record", lambda _: True)
-        patch.setattr(paths.PathReader, "_compile_path", compile_whole_path)
+        patch.setattr(scans, "list_used_fields", lambda _: None)
+        for module in (queries, traversal):
+            patch.setattr(module, "PathReader", WholePathReader)
         expected_outcomes = run_queries(database, texts)
     for text, outcome, expected in zip(texts, outcomes, expected_outcomes, strict=True):
         assert outcome == expected, text
     assert sum(isinstance(outcome, tuple) for outcome in outcomes) > len(texts) / 3
 
 
-def compile_whole_path(reader: paths.PathReader, expression: Any, _max_steps: int) -> list[Any]:
-    evaluate = compile_expression(expression, reader._context)  # noqa: SLF001
-    return [lambda row: paths._cut_value(evaluate(row))]  # noqa: SLF001
+class WholePathReader:
+    def __init__(self, expression: Any, context: Any, _expected_rows: int) -> None:
+        self._evaluate = compile_expression(expression, context)
+        self._links = context.links
+
+    def read_pieces(self, rows: Any) -> Any:
+        for origin, (_, value) in enumerate(self._links.compute_for_each([rows], self._evaluate)):
+            yield paths.PathPiece(origin, list_items(value) if is_collection(value) else value)
 
 
 def load_bodies(database: SqlDatabase, bodies: dict[RID, bytes]) -> None:
