@@ -245,9 +245,9 @@ def _validate_operation(operation_index: int, operation: record_pb2.Operation) -
                 raise InvalidRequest(detail=f"operation {operation_index}: the kind of record is missing")
             return list(map(len, operation.fill.bodies))
         case "put":
-            # The state machine checks the kind.
+            # The state machine checks the kind, and the links of a merge after it has charged for them.
             validate_rid(f"operation {operation_index}", operation.put.cluster, operation.put.position)
-            return (len(operation.put.body),)
+            return len(operation.put.body), len(operation.put.merge.expected_body)
         case _:
             raise InvalidRequest(detail=f"operation {operation_index}: it is empty or of an unknown kind")
 

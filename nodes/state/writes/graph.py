@@ -10,18 +10,24 @@ See docs/decisions/0198-the-node-links-edges.md.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
+from itertools import groupby
+from operator import itemgetter
+
+import msgspec
 
 from nodes.state.writes.draft import WriteDraft
 from nodes.store import keys
 from nodes.store.index_entries import parse_lookup_key
-from nodes.store.keys import ENTRY_RID, RECORD_HEADER, split_record
+from nodes.store.keys import ENTRY_RID, PAGE_SHIFT, RECORD_HEADER
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, QuiesceError, UnknownRecord
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.limits import RECORD_BYTES
 from quiesce.records.encoding import FORBIDDEN_NAME_CHARACTERS
+from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.change_pb2 import LinkChange
-from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Create, Record, Unlink, VertexKey
+from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Create, Record, Unlink, VertexKey, VertexMerge
 from quiesce_core._native import (
     EdgeFieldConflict,
     change_links,
@@ -37,10 +43,13 @@ from quiesce_core.schema.constraints import Constraint
 _Ends = tuple[bytes | None, bytes | None]
 _NO_ENDS: _Ends = (None, None)
 _DIRECTIONS = ("out", "in")
+_get_packed_cluster = itemgetter(slice(2))
 _HEADER_BYTES = RECORD_HEADER.size
 _DATABASE_BYTES = keys.DATABASE.size
 # Errors shorten longer field names, because sessions store the errors.
 _NAME_CHARACTERS = 200
+_EDGE_PREFIXES = ("out_", "in_")
+_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class GraphWriter:
@@ -55,8 +64,9 @@ class GraphWriter:
         self._removed: defaultdict[bytes, list[tuple[str, bytes]]] = defaultdict(list)
         self._deleted_vertex_bodies: dict[bytes, bytes] = {}
         self._unchecked_vertices: list[bytes] = []
-        # Each Unlink with its record in the response.
-        self._unlinks: list[tuple[Unlink, Record]] = []
+        self._unlinks: list[Unlink] = []
+        # The records in the response whose versions are known only after `finish`.
+        self._written_vertices: list[Record] = []
         self._cluster_plans: dict[int, ClassPlan | None] = {}
         self._index_plans: dict[str, IndexPlan] = {}
         # By index name and JSON key: the key of the index entry, and the record that had it before this write.
@@ -133,7 +143,35 @@ class GraphWriter:
         written.MergeFrom(
             Record(cluster=unlink.cluster, position=unlink.position, version=version, kind=RECORD_KIND_DOCUMENT)
         )
-        self._unlinks.append((unlink, written))
+        self._unlinks.append(unlink)
+        self._written_vertices.append(written)
+
+    def merge_links(self, merge: VertexMerge, written: Record) -> None:
+        """Note the links that a recovery removes from the vertex `written`, and the links that it adds."""
+        vertex = ENTRY_RID.pack(written.cluster, written.position)
+        self._draft.budget.pay_for_merged_links(len(merge.removed) + len(merge.added))
+        for link in (*merge.removed, *merge.added):
+            if not link.field.startswith(_EDGE_PREFIXES) or not FORBIDDEN_NAME_CHARACTERS.isdisjoint(link.field):
+                raise InvalidRequest(detail=f"`{link.field[:_NAME_CHARACTERS]}` is not the name of an edge field")
+            if link.target.cluster > MAX_CLUSTER_ID or link.target.position > MAX_POSITION:
+                raise InvalidRequest(detail=f"#{link.target.cluster}:{link.target.position} is not a valid record id")
+        for link in merge.removed:
+            direction = link.field.partition("_")[0]
+            self._removed[vertex].append((direction, ENTRY_RID.pack(link.target.cluster, link.target.position)))
+        for link in merge.added:
+            edge_class = link.field.partition("_")[2]
+            self._added[vertex][link.field, ENTRY_RID.pack(link.target.cluster, link.target.position)] = edge_class
+        self._written_vertices.append(written)
+
+    def has_same_fields(self, expected_body: bytes, stored_body: bytes) -> bool:
+        """Return whether a stored vertex equals a document, apart from the edge fields that the document omits."""
+        self._draft.budget.pay_for_graph_record(len(stored_body))
+        self._draft.budget.pay_for_field_comparison(expected_body + stored_body)
+        try:
+            completed_body = keep_edge_fields(expected_body, stored_body, self._names_edge_class)
+            return _split_fields(completed_body) == _split_fields(stored_body)
+        except (EdgeFieldConflict, msgspec.MsgspecError):
+            return False
 
     def _prepare_new_body(self, plan: ClassPlan, rid: bytes, body: bytes, keyed_ends: _Ends) -> bytes:
         if plan.is_vertex and (name := find_used_edge_field(body, self._names_edge_class)) is not None:
@@ -200,17 +238,17 @@ class GraphWriter:
 
     def finish(self) -> None:
         """Edit the vertices whose links have changed, and check the new and the deleted vertices."""
-        for unlink, _ in self._unlinks:
+        for unlink in self._unlinks:
             self._resolve_unlink(unlink)
         for vertex, body in self._deleted_vertex_bodies.items():
             self._check_deleted_vertex(vertex, body)
         # The store reads and writes faster in the order of its keys.
-        for vertex in sorted({*self._added, *self._removed}):
-            self._edit_vertex(vertex)
+        for packed_cluster, vertices in groupby(sorted({*self._added, *self._removed}), _get_packed_cluster):
+            self._edit_vertices(int.from_bytes(packed_cluster), vertices)
         for vertex in self._unchecked_vertices:
             self._check_link_constraints(vertex)
-        for unlink, written in self._unlinks:
-            key = self._key_prefix + ENTRY_RID.pack(unlink.cluster, unlink.position)
+        for written in self._written_vertices:
+            key = self._key_prefix + ENTRY_RID.pack(written.cluster, written.position)
             if (value := self._draft.write_set.records.get(key)) is not None:
                 written.version = RECORD_HEADER.unpack_from(value)[0]
 
@@ -237,41 +275,50 @@ class GraphWriter:
         if name := new_field_name or find_used_edge_field(body, self._names_edge_class):
             raise reasons.vertex_has_edges(rid=_format_id(vertex), field=name[:_NAME_CHARACTERS])
 
-    def _edit_vertex(self, vertex: bytes) -> None:
+    def _edit_vertices(self, cluster: int, vertices: Iterable[bytes]) -> None:
+        """Edit vertices of one record cluster. This loop determines the speed of a bulk load."""
         draft = self._draft
-        write_set = draft.write_set
-        key = self._key_prefix + vertex
-        cluster, position = ENTRY_RID.unpack(vertex)
-        added = self._added.get(vertex, ())
+        records = draft.write_set.records
         plan = self._find_plan(cluster)
-        if plan is None or not plan.is_vertex or (value := self._read_document(key)) is None:
-            if added:
-                raise self._build_no_vertex_error(vertex, plan)
-            # The edge was broken before, which must not prevent its deletion.
-            return
-        version, kind = RECORD_HEADER.unpack_from(value)
-        # Otherwise an operation has written the vertex, and the response has its version already.
-        changes_only_links = key not in write_set.records
-        if changes_only_links:
-            version = draft.choose_next_version(cluster, position, version)
-        header = RECORD_HEADER.pack(version, kind)
+        changed_pages: dict[int, int] = {}
+        new_versions = []
+        for vertex in vertices:
+            key = self._key_prefix + vertex
+            if plan is None or not plan.is_vertex or (value := self._read_document(key)) is None:
+                if self._added.get(vertex):
+                    raise self._build_no_vertex_error(vertex, plan)
+                # The edge was broken before, which must not prevent its deletion.
+                continue
+            if key in records:
+                # An operation has written the vertex, and the response contains its version already.
+                if edited := self._edit_links(plan, vertex, value, value[:_HEADER_BYTES]):
+                    records[key] = edited[0]
+                continue
+            position = ENTRY_RID.unpack(vertex)[1]
+            version = draft.choose_next_version(cluster, position, RECORD_HEADER.unpack_from(value)[0])
+            if edited := self._edit_links(plan, vertex, value, RECORD_HEADER.pack(version, RECORD_KIND_DOCUMENT)):
+                records[key], draft.write_set.link_changes[key] = edited
+                changed_pages[position >> PAGE_SHIFT] = position
+                new_versions.append(version)
+        for position in changed_pages.values():
+            draft.mark_page_changed(cluster, position)
+        draft.note_version(cluster, max(new_versions, default=0))
+
+    def _edit_links(self, plan: ClassPlan, vertex: bytes, value: bytes, header: bytes) -> tuple[bytes, bytes] | None:
+        """Return the new value of a vertex and the encoded `LinkChange`, or None if its links stay the same."""
+        added = self._added.get(vertex, ())
         try:
             edited = change_links(value, header, added, self._removed.get(vertex, ()), plan.link_types)
         except EdgeFieldConflict as conflict:
             raise reasons.edge_field_occupied(field=_get_field_name(conflict), rid=_format_id(vertex)) from None
-        if edited is None:
-            return
-        new_value, change = edited
-        draft.budget.pay_for_link_change(len(change))
-        if added:
-            _check_vertex_size(vertex, len(new_value) - _HEADER_BYTES)
-        if plan.checks_edge_fields:
-            self._check_and_index_links(plan, vertex, value, new_value, LinkChange.FromString(change))
-        write_set.records[key] = new_value
-        if changes_only_links:
-            write_set.link_changes[key] = change
-            draft.mark_page_changed(cluster, position)
-            draft.note_version(cluster, version)
+        if edited is not None:
+            new_value, change = edited
+            self._draft.budget.pay_for_link_change(len(change))
+            if added:
+                _check_vertex_size(vertex, len(new_value) - _HEADER_BYTES)
+            if plan.checks_edge_fields:
+                self._check_and_index_links(plan, vertex, value, new_value, LinkChange.FromString(change))
+        return edited
 
     def _check_and_index_links(
         self, plan: ClassPlan, vertex: bytes, old_value: bytes, new_value: bytes, change: LinkChange
@@ -312,10 +359,7 @@ class GraphWriter:
         """Return the stored value of a document, with its header. None: there is no record, or it is a blob."""
         value = self._draft.write_set.get_record(key)
         self._draft.budget.pay_for_graph_record(len(value or b""))
-        # Splitting only the header avoids a copy of a large body.
-        if value is None or split_record(value[:_HEADER_BYTES])[1] != RECORD_KIND_DOCUMENT:
-            return None
-        return value
+        return value if value is not None and keys.get_record_kind(value) == RECORD_KIND_DOCUMENT else None
 
     def _build_no_vertex_error(self, rid: bytes, plan: ClassPlan | None) -> QuiesceError:
         if self._draft.write_set.get_record(self._key_prefix + rid) is None:
@@ -326,6 +370,15 @@ class GraphWriter:
             class_name=edge_class,
             detail=f"{_format_id(rid)} is of class `{plan.name if plan else 'none'}`, which is not a vertex class",
         )
+
+
+def _split_fields(body: bytes) -> tuple[dict[str, msgspec.Raw], set[str]]:
+    """Return the values of a vertex as JSON, and the entries of `@fieldTypes` that adding an edge cannot change."""
+    fields = _decode_fields(body)
+    entries = (msgspec.json.decode(fields.get("@fieldTypes", b"null"), type=str | None) or "").split(",")
+    values = {name: value for name, value in fields.items() if not name.startswith("@")}
+    types = {entry for entry in entries if entry.partition("=")[0] in values and not entry.startswith(_EDGE_PREFIXES)}
+    return values, types
 
 
 def _complete_edge(body: bytes, default_ends: _Ends) -> tuple[bytes, _Ends]:
