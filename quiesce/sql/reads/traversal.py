@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import count
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import count, groupby
 from operator import attrgetter
 from typing import Any
 
@@ -20,6 +20,7 @@ from quiesce.sql.syntax import (
     Expression,
     Field,
     FunctionCall,
+    ListLiteral,
     Literal,
     Star,
     Subquery,
@@ -27,6 +28,8 @@ from quiesce.sql.syntax import (
     replace_subexpressions,
     walk_expression,
 )
+
+_MAX_SEPARATE_STEPS = 4
 
 
 class Traversal:
@@ -52,7 +55,7 @@ class Traversal:
         self._expected_rows = expected_rows
         self._steps = [
             read_all_fields if isinstance(step, Star) else PathReader(step, context, expected_rows).read_pieces
-            for step in target.steps
+            for step in _limit_steps(target.steps)
         ]
         self._visited: set[RID] = set()
 
@@ -110,6 +113,15 @@ def resolve_links(items: Iterable[SqlRow | RID], links: LinkCache, expected_rows
 
     resolved = links.compute_for_each(split_into_batches(items, expected_rows), resolve_link)
     return split_into_batches((row for _, row in resolved if row is not None), expected_rows)
+
+
+def _limit_steps(steps: Sequence[Expression]) -> Iterator[Expression]:
+    """Yield a few steps that lead to the same records, because each separate step has its own memory limit."""
+    for is_star, group in groupby(dict.fromkeys(steps), lambda step: isinstance(step, Star)):
+        if is_star or len(steps) <= _MAX_SEPARATE_STEPS:
+            yield from group
+        else:
+            yield ListLiteral(tuple(group))
 
 
 def _require_traversable(row: SqlRow) -> RecordRow:

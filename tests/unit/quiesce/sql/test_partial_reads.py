@@ -158,6 +158,8 @@ def test_generated_paths_equal_those_that_are_evaluated_whole() -> None:
 
     templates = ("select expand({}) from P", "select expand({}) from P skip 1 limit 2", "traverse {}, {} from #6:1")
     assert_same_as_full_evaluation(database, [text.format(generate_path(), generate_path()) for text in templates * 40])
+    many_steps = database.run("traverse in(), absent, best, *, out(), * from #6:1")
+    assert many_steps == database.run("traverse in(), best, *, out() from #6:1")
 
 
 def test_fast_sum_equals_the_operator() -> None:
