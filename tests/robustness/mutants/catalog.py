@@ -863,9 +863,9 @@ self.store.commit(self.pending.drain_to_batch(), state)
     ),
     Mutant(
         "link-change-hides-an-update",
-        breaks="the change log lacks the new fields of a vertex that gets an edge in the same write",
+        breaks="the change log lacks the fields of a vertex that is written and linked in one write",
         kill="pytest tests/e2e/promises/test_graphs.py -k one_round",
-        where="nodes.state.writes.graph:GraphWriter._edit_vertex",
-        changes={"key not in write_set.records": "write_set.previous.get(key, value) is not None"},
+        where="nodes.state.writes.graph:GraphWriter._edit_vertices",
+        changes={"records[key] = edited[0]": "records[key], draft.write_set.link_changes[key] = edited"},
     ),
 )
