@@ -282,6 +282,13 @@ self.store.commit(self.pending.drain_to_batch(), state)
         changes={"(next_position - 1 >> PAGE_SHIFT) + 1": "(position >> PAGE_SHIFT) + 1"},
     ),
     Mutant(
+        "new-link-stamps-no-page",
+        breaks="the next snapshot has an edge that its vertices do not list",
+        kill="pytest tests/unit/nodes/state/test_graph_writes.py -k stamps_the_page",
+        where="nodes.state.writes.graph:GraphWriter._edit_vertices",
+        changes={"draft.mark_page_changed(cluster, position)": "pass"},
+    ),
+    Mutant(
         "failed-statement-stays-in-transaction",
         breaks="a transaction commits the first batches of a statement that has failed",
         kill="pytest tests/integration/quiesce/sql/test_transactions.py -k failed_statement_has_no_effect",
@@ -856,9 +863,9 @@ self.store.commit(self.pending.drain_to_batch(), state)
     ),
     Mutant(
         "link-change-hides-an-update",
-        breaks="the change log lacks the new fields of a vertex that gets an edge in the same write",
+        breaks="the change log lacks the fields of a vertex that is written and linked in one write",
         kill="pytest tests/e2e/promises/test_graphs.py -k one_round",
-        where="nodes.state.writes.graph:GraphWriter._edit_vertex",
-        changes={"key not in write_set.records": "write_set.previous.get(key, value) is not None"},
+        where="nodes.state.writes.graph:GraphWriter._edit_vertices",
+        changes={"records[key] = edited[0]": "records[key], draft.write_set.link_changes[key] = edited"},
     ),
 )
