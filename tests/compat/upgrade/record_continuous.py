@@ -1,4 +1,4 @@
-"""Records a repository with users, deltas, and changes between and after its two snapshots.
+"""Records a repository with users, deltas, and record and link changes between and after its two snapshots.
 
     .venv/bin/python -m tests.compat.upgrade.record_continuous VERSION_OR_COMMIT
 
@@ -18,6 +18,12 @@ from tests.compat.upgrade.record import CHANGES, back_up, read_content, record_c
 PASSWORD = "correct horse"  # noqa: S105
 # The recorded time has this distance to the writes before and after it.
 _PAUSE_S = 1.5
+# The archive stores these as link changes: of vertices that it has created itself, and then of vertices in a snapshot.
+_NEW_VERTICES = ("CREATE VERTEX V SET name = 'Köln'", "CREATE VERTEX V SET name = 'Bonn'")
+_EDGE_CHANGES = (
+    "CREATE EDGE E FROM (SELECT FROM V) TO (SELECT FROM V)",
+    "DELETE EDGE E WHERE out.name = 'Köln'",
+)
 
 
 def main() -> None:
@@ -33,7 +39,7 @@ def main() -> None:
         expected["token"] = client.users.create_token("web").token
         archiving.turn_on(cluster)
         shop = client.database("shop")
-        for statement in CHANGES:
+        for statement in (*CHANGES, *_NEW_VERTICES, *_EDGE_CHANGES):
             shop.command(statement)
         time.sleep(_PAUSE_S)
         record_point("time", f"--at={datetime.now(UTC).isoformat(timespec='milliseconds')}")
@@ -42,6 +48,8 @@ def main() -> None:
         record_point("snapshot", snapshot_id := back_up(cluster))
         assert open_repository(cluster.repository).read_manifest(snapshot_id).totals.delta_pages
         shop.command("INSERT INTO Person SET name = 'person 4', city = 'Bonn'")
+        for statement in _EDGE_CHANGES:
+            shop.command(statement)
         client.create_database("later")
         client.database("later").command("CREATE CLASS Note")
         client.database("later").command("INSERT INTO Note SET text = 'after the last snapshot'")
