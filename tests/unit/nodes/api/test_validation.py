@@ -236,3 +236,9 @@ def test_temporary_id_must_not_be_a_record_id() -> None:
     operation.create.temporary_id = "#6:0"
     with pytest.raises(InvalidRequest, match="not a temporary id"):
         validate_and_encode_write(record_pb2.WriteRequest(database="d", operations=[operation]))
+
+
+@pytest.mark.parametrize("kind", ["update", "put", "delete", "unlink"])
+def test_operation_counts_once_towards_the_limit_of_a_batch(kind: str) -> None:
+    operation = record_pb2.Operation(**{kind: {"cluster": 4}})
+    assert validate_and_encode_write(write(*[operation] * BATCH_OPERATIONS))
