@@ -121,9 +121,12 @@ class MutableVertex:
             self.bags.update(other.bags)
             self.bag_types = {**other.bag_types, **self.bag_types}
 
-    def encode_without_bags(self) -> bytes:
-        """Return a body with only the other fields."""
-        return join_fields({name: field for name, field in split_body(self._body).items() if name not in self.bags})
+    def encode_without_bags(self, stored: MutableVertex) -> bytes:
+        """Return a body for an update of `stored`. It includes an untyped `[]`, which a node would not keep."""
+        bag_types = (*self.bag_types.items(), *stored.bag_types.items())
+        typed_names = {name for name, bag_type in bag_types if bag_type in (RID, LinkBag, LinkList, LinkSet)}
+        names = typed_names.intersection(self.bags)
+        return join_fields({name: field for name, field in split_body(self._body).items() if name not in names})
 
     def encode(self, model: MutableVertex | None) -> bytes:
         """Return the body. Changed bags get the types and the order of `model`, and further links come last.

@@ -318,8 +318,8 @@ class PartWriter:
             return
         put.expected_version = 0
         put.merge.CopyFrom(merge)
-        put.merge.expected_body = b"" if only_links else old.encode_without_bags()
-        put.body = b"" if only_links else new.encode_without_bags()
+        put.merge.expected_body = b"" if only_links else old.encode_without_bags(old)
+        put.body = b"" if only_links else new.encode_without_bags(old)
 
     async def _plan_write(self, tasks: Sequence[PartTask], *, on_draft: bool) -> WritePlan:
         """Read the records for some tasks, and plan their write. With `on_draft`, earlier drafts count as written.

@@ -138,6 +138,14 @@ def test_undo_keeps_a_field_that_changes_just_before_its_merge(site: ArchivedSit
     assert [site.read(BOB)[name] for name in ("age", "a", "b")] == [30, 1, 2]
 
 
+def test_undo_merges_into_a_vertex_with_an_untyped_empty_edge_field(site: ArchivedSite) -> None:
+    site.write([update(BOB, {"@class": "Person", "name": "Bob", "age": 30, "out_": []})])
+    wrong = site.run(f"UPDATE {BOB} SET age = 0")
+    site.before_write = lambda: add_edges(site)
+    site.undo(wrong)
+    assert (site.read(BOB)["age"], site.read(BOB)["out_"]) == (30, [])
+
+
 @pytest.mark.promise("P21")
 def test_standby_follows_a_large_vertex_in_small_requests(tmp_path: Path) -> None:
     with closing(ArchivedReplica(tmp_path)) as primary:
