@@ -32,7 +32,7 @@ from quiesce.indexing import (
 from quiesce.unicode import to_lower_case
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core._native import index_keys
-from quiesce_core.schema.bodies import make_field_reader
+from quiesce_core.schema.bodies import MAX_NESTING, is_nested_too_deeply, make_field_reader
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.write_budget import ClassPrices, WriteBudget
 from quiesce_core.snapshot.pages import KeyOwner
@@ -318,6 +318,9 @@ def parse_lookup_key(index: IndexPlan, key_json: bytes) -> bytes:
     Raises:
         InvalidRequest: it is not such an array, or a value does not fit its field.
     """
+    # Replicas store the outcome of a write, so it must not depend on where their interpreter stops a recursion.
+    if is_nested_too_deeply(key_json):
+        raise InvalidRequest(detail=f"the key is not a JSON array of at most {MAX_NESTING} levels")
     try:
         values = _decode_json_array(key_json)
     except (ValueError, msgspec.MsgspecError, InvalidOperation, RecursionError) as error:

@@ -55,7 +55,8 @@ def validate_and_read_class(body: bytes, where: str) -> str | None:
         InvalidDocument: the check failed. The error names the record with the text `where`.
     """
     # Replicas store the error. Whether the decoder ends at a deep level or at a later fault depends on the Python.
-    _check_nesting_depth(body, where)
+    if is_nested_too_deeply(body):
+        raise InvalidDocument(where=where, detail=f"it nests deeper than {MAX_NESTING} levels")
     class_name = _decode_class(body, where)
     if (number := excessive_number(body)) is not None:
         detail = f"the number {number} has more than 4,000 characters or an exponent beyond 9,999"
@@ -160,8 +161,9 @@ def _describe_decode_error(error: Exception) -> str:
     return " ".join(split_at_spaces(str(error))) or type(error).__name__
 
 
-def _check_nesting_depth(body: bytes, where: str) -> None:
-    if body.count(b"{") + body.count(b"[") > MAX_NESTING and doubtful_bodies([body]):
-        steps = _STRINGS.sub(b"", body).translate(_BRACKET_STEPS, _OTHER_BYTES)
-        if max(accumulate(memoryview(steps).cast("b"), initial=0)) > MAX_NESTING:
-            raise InvalidDocument(where=where, detail=f"it nests deeper than {MAX_NESTING} levels") from None
+def is_nested_too_deeply(json: bytes) -> bool:
+    """Return whether a text, which need not be valid JSON, has more than MAX_NESTING levels of brackets."""
+    if json.count(b"{") + json.count(b"[") <= MAX_NESTING or not doubtful_bodies([json]):
+        return False
+    steps = _STRINGS.sub(b"", json).translate(_BRACKET_STEPS, _OTHER_BYTES)
+    return max(accumulate(memoryview(steps).cast("b"), initial=0)) > MAX_NESTING
