@@ -35,8 +35,8 @@ def graph(monkeypatch: pytest.MonkeyPatch) -> SqlDatabase:
     monkeypatch.setattr(queries, "MemoryLimits", lambda: limits)
     monkeypatch.setattr("nodes.api.records.READ_RESPONSE_BYTES", READ_RESPONSE_BYTES // SCALE)
     monkeypatch.setattr(changes, "BATCH_BYTES", changes.BATCH_BYTES // SCALE)
-    for module in ("expressions.graph", "transactions"):
-        monkeypatch.setattr(f"quiesce.sql.{module}.BATCH_BYTES", BATCH_BYTES // SCALE, raising=False)
+    for module in ("writes.staging", "transactions"):
+        monkeypatch.setattr(f"quiesce.sql.{module}.BATCH_BYTES", BATCH_BYTES // SCALE)
     monkeypatch.setitem(link_cache.LinkCache.__init__.__kwdefaults__, "cache_bytes", link_cache.CACHE_BYTES // SCALE)
     return database
 
@@ -66,8 +66,8 @@ def test_long_texts_are_sorted_in_little_memory() -> None:
 
 
 def test_changes(graph: SqlDatabase) -> None:
-    with pytest.raises(BatchTooLarge):
-        graph.run("CREATE EDGE Has FROM #7:0 TO (SELECT FROM P)")
+    with closing(StagedTransaction(graph)) as transaction, pytest.raises(BatchTooLarge):
+        run_command(transaction, parse_statement("CREATE EDGE Has FROM #7:0 TO (SELECT FROM P)"))
     for text, count in list_changes(COUNT):
         assert run_command(graph, parse_statement(text)).count == count, text
     assert graph.query("SELECT FROM Has") == []
