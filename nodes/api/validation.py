@@ -207,7 +207,8 @@ def validate_and_encode_write(request: record_pb2.WriteRequest) -> bytes:
             operation_sizes = _validate_operation(operation_index, operation)
             sizes += operation_sizes
             # Each record of a fill counts as an operation.
-            count += max(0, len(operation_sizes) - 1)
+            if operation.HasField("fill"):
+                count += max(0, len(operation_sizes) - 1)
     if (largest := max(sizes, default=0)) > RECORD_BYTES:
         raise reasons.record_too_large(size=largest, limit=RECORD_BYTES)
     if count > BATCH_OPERATIONS:

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from nodes.api import validation
 from nodes.state.writes import applier
 from quiesce.errors import QuiesceError
+from quiesce.limits import BATCH_OPERATIONS
 from quiesce.v1 import record_pb2
 from tests.support.nodes.entries import (
     DOCUMENT,
@@ -99,6 +100,12 @@ def test_native_validation_matches_reference(operations: list[record_pb2.Operati
         patch.setattr(validation, "created_sizes", lambda _: None)
         expected = run_validation(operations)
     assert run_validation(operations) == expected
+
+
+@pytest.mark.parametrize("kind", ["update", "delete", "put"])
+def test_operation_with_several_bodies_counts_once(kind: str) -> None:
+    operation = record_pb2.Operation(**{kind: {"cluster": 6}})
+    assert isinstance(run_validation([operation] * BATCH_OPERATIONS), bytes)
 
 
 def test_ordinary_writes_run_in_native_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
