@@ -17,6 +17,31 @@ const CREATE: u32 = 1;
 const CREATE_CLASS: u32 = 2;
 const CREATE_KIND: u32 = 3;
 const CREATE_BODY: u32 = 4;
+const CREATE_OUT_KEY: u32 = 7;
+const CREATE_IN_KEY: u32 = 8;
+const VERTEX_KEY_INDEX: u32 = 1;
+const VERTEX_KEY_VALUES: u32 = 2;
+
+/// The name of a unique index, and a key as a JSON array.
+type VertexKey<'data> = (&'data str, &'data [u8]);
+/// The keys by which an edge names its vertices `out` and `in`.
+type EndKeys<'data> = (Option<VertexKey<'data>>, Option<VertexKey<'data>>);
+type CreatedRecords<'py> = (Bound<'py, PyDict>, Bound<'py, PyBytes>, Bound<'py, PyDict>);
+
+#[derive(Default)]
+struct CreatedDocument<'data> {
+    class: &'data [u8],
+    body: &'data [u8],
+    end_keys: EndKeys<'data>,
+}
+
+impl CreatedDocument<'_> {
+    fn count_bytes(&self) -> usize {
+        let count_key_bytes = |key: Option<VertexKey>| key.map_or(0, |(_, values)| values.len());
+        let (out_key, in_key) = self.end_keys;
+        self.body.len() + count_key_bytes(out_key) + count_key_bytes(in_key)
+    }
+}
 /// RECORD_KIND_DOCUMENT
 pub const DOCUMENT: u8 = 1;
 
@@ -129,6 +154,8 @@ pub fn stored_records<'py>(
 /// * `cluster`: the start of each key: database id and cluster id.
 /// * `position`: the position of the first record.
 ///
+/// The third result contains the `EndKeys` of each record that has any, by the key of the record.
+///
 /// Returns None if the write contains anything but documents of this class, or if a document needs a
 /// slower check by the caller.
 #[pyfunction]
@@ -138,18 +165,22 @@ pub fn created_records<'py>(
     class_name: &str,
     cluster: &[u8],
     position: u64,
-) -> PyResult<Option<(Bound<'py, PyDict>, Bound<'py, PyBytes>)>> {
-    let Some(bodies) = extract_created_bodies(write, class_name) else {
+) -> PyResult<Option<CreatedRecords<'py>>> {
+    let Some(documents) = extract_plain_documents(write, class_name) else {
         return Ok(None);
     };
     let records = PyDict::new(py);
-    let mut written = Vec::with_capacity(16 * bodies.len());
+    let end_keys = PyDict::new(py);
+    let mut written = Vec::with_capacity(16 * documents.len());
     let cluster_id = cluster[4..]
         .iter()
         .fold(0, |id, byte| id << 8 | u64::from(*byte));
-    for (position, body) in (position..).zip(bodies) {
-        let value = encode_value(py, 1, DOCUMENT, body)?;
-        records.set_item(PyBytes::new(py, &encode_key(cluster, position)), value)?;
+    for (position, document) in (position..).zip(documents) {
+        let key = PyBytes::new(py, &encode_key(cluster, position));
+        if document.end_keys != (None, None) {
+            end_keys.set_item(&key, document.end_keys)?;
+        }
+        records.set_item(key, encode_value(py, 1, DOCUMENT, document.body)?)?;
         Record {
             cluster: cluster_id,
             position,
@@ -159,23 +190,24 @@ pub fn created_records<'py>(
         }
         .write(&mut written);
     }
-    Ok(Some((records, PyBytes::new(py, &written))))
+    Ok(Some((records, PyBytes::new(py, &written), end_keys)))
 }
 
-/// Returns the bodies of a write that only creates documents of a class, if all of them are plain.
-fn extract_created_bodies<'data>(write: &'data [u8], class: &str) -> Option<Vec<&'data [u8]>> {
+/// Returns the documents of a write that only creates documents of a class, if all of them are plain.
+fn extract_plain_documents<'data>(
+    write: &'data [u8],
+    class: &str,
+) -> Option<Vec<CreatedDocument<'data>>> {
     // Such a name has another form in JSON.
     if class.contains(['"', '\\']) {
         return None;
     }
     let quoted = format!("\"{class}\"");
     let documents = decode_created_documents(write)?;
-    documents
-        .into_iter()
-        .map(|(name, body)| {
-            (name == class.as_bytes() && is_plain(body, Some(quoted.as_bytes()))).then_some(body)
-        })
-        .collect()
+    let all_are_plain = documents.iter().all(|document| {
+        document.class == class.as_bytes() && is_plain(document.body, Some(quoted.as_bytes()))
+    });
+    all_are_plain.then_some(documents)
 }
 
 /// Returns the sizes of the documents that a write creates. None if it does anything but create
@@ -183,11 +215,11 @@ fn extract_created_bodies<'data>(write: &'data [u8], class: &str) -> Option<Vec<
 #[pyfunction]
 pub fn created_sizes(write: &[u8]) -> Option<Vec<usize>> {
     let documents = decode_created_documents(write)?;
-    Some(documents.iter().map(|(_, body)| body.len()).collect())
+    Some(documents.iter().map(CreatedDocument::count_bytes).collect())
 }
 
-/// Returns class and body of each document that a write creates, if it does nothing else.
-fn decode_created_documents(mut write: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
+/// Returns the documents that a write creates, if it does nothing else.
+fn decode_created_documents(mut write: &[u8]) -> Option<Vec<CreatedDocument<'_>>> {
     let mut documents = Vec::new();
     while !write.is_empty() {
         let (field, wire_type) = decode_key(&mut write).ok()?;
@@ -203,26 +235,52 @@ fn decode_created_documents(mut write: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
             return None;
         }
         let mut create = read_delimited(&mut operation).ok()?;
-        let (mut class, mut kind, mut body): (&[u8], u64, &[u8]) = (&[], 0, &[]);
+        let mut document = CreatedDocument::default();
+        let (out_key, in_key) = &mut document.end_keys;
+        let mut kind = 0;
         while !create.is_empty() {
             match decode_key(&mut create).ok()? {
                 (CREATE_CLASS, WireType::LengthDelimited) => {
-                    class = read_delimited(&mut create).ok()?
+                    document.class = read_delimited(&mut create).ok()?
                 }
                 (CREATE_KIND, WireType::Varint) => kind = decode_varint(&mut create).ok()?,
                 (CREATE_BODY, WireType::LengthDelimited) => {
-                    body = read_delimited(&mut create).ok()?
+                    document.body = read_delimited(&mut create).ok()?
+                }
+                // A second key for the same end would have to be merged into the first one.
+                (CREATE_OUT_KEY, WireType::LengthDelimited) if out_key.is_none() => {
+                    *out_key = Some(read_vertex_key(&mut create)?)
+                }
+                (CREATE_IN_KEY, WireType::LengthDelimited) if in_key.is_none() => {
+                    *in_key = Some(read_vertex_key(&mut create)?)
                 }
                 _ => return None,
             }
         }
         // A further field of the operation would replace the first one, or be merged into it.
-        if !operation.is_empty() || class.is_empty() || kind != u64::from(DOCUMENT) {
+        if !operation.is_empty() || document.class.is_empty() || kind != u64::from(DOCUMENT) {
             return None;
         }
-        documents.push((class, body));
+        documents.push(document);
     }
     Some(documents)
+}
+
+fn read_vertex_key<'data>(create: &mut &'data [u8]) -> Option<VertexKey<'data>> {
+    let mut message = read_delimited(create).ok()?;
+    let (mut index_name, mut values) = VertexKey::default();
+    while !message.is_empty() {
+        match decode_key(&mut message).ok()? {
+            (VERTEX_KEY_INDEX, WireType::LengthDelimited) => {
+                index_name = std::str::from_utf8(read_delimited(&mut message).ok()?).ok()?
+            }
+            (VERTEX_KEY_VALUES, WireType::LengthDelimited) => {
+                values = read_delimited(&mut message).ok()?
+            }
+            _ => return None,
+        }
+    }
+    Some((index_name, values))
 }
 
 /// Returns whether a body certainly is a valid document. `class` is its expected class, with quotes.

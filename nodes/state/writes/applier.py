@@ -107,10 +107,12 @@ def _try_native_creates(
     created = created_records(encoded, class_name, keys.CLUSTER.pack(database_id, cluster), position)
     if created is None:
         return False
+    records, encoded_response, end_keys = created
+    if end_keys and not plan.vertex_fields:
+        return False
     draft.budget.pay_for_class(plan.prices)
-    records, encoded_response = created
     if plan.is_in_graph:
-        graph.prepare_plain_creates(plan, records, encoded)
+        graph.prepare_plain_creates(plan, records, end_keys, encoded)
     write_set.records.update(records)
     response.MergeFromString(encoded_response)
     write_set.counters[database_id, cluster] = (next_position, count + next_position - position)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from itertools import groupby
+from itertools import chain, groupby
 from operator import itemgetter
 
 import msgspec
@@ -43,6 +43,9 @@ from quiesce_core.schema.constraints import Constraint
 # The vertices `out` and `in` of an edge. None: the end is missing, or is not a record id.
 _Ends = tuple[bytes | None, bytes | None]
 _NO_ENDS: _Ends = (None, None)
+# The name of a unique index, and a key as a JSON array.
+_UniqueKey = tuple[str, bytes]
+_EndKeys = tuple[_UniqueKey | None, _UniqueKey | None]
 _DIRECTIONS = ("out", "in")
 _get_packed_cluster = itemgetter(slice(2))
 _HEADER_BYTES = RECORD_HEADER.size
@@ -72,7 +75,7 @@ class GraphWriter:
         self._cluster_plans: dict[int, ClassPlan | None] = {}
         self._index_plans: dict[str, IndexPlan] = {}
         # By index name and JSON key: the key of the index entry, and the record that had it before this write.
-        self._looked_up_keys: dict[tuple[str, bytes], tuple[bytes, bytes | None]] = {}
+        self._looked_up_keys: dict[_UniqueKey, tuple[bytes, bytes | None]] = {}
 
     # --- operations
 
@@ -88,14 +91,17 @@ class GraphWriter:
             return body
         return self._prepare_new_body(plan, rid, body, keyed_ends)
 
-    def prepare_plain_creates(self, plan: ClassPlan, records: dict[bytes, bytes], encoded_request: bytes) -> None:
+    def prepare_plain_creates(
+        self, plan: ClassPlan, records: dict[bytes, bytes], end_keys: dict[bytes, _EndKeys], encoded_request: bytes
+    ) -> None:
         """Do the work of `prepare_create` for the keys and values from `created_records`, in place."""
         # The field names of such records have no escapes, so this search finds every edge field.
         if not plan.vertex_fields and b'"out_' not in encoded_request and b'"in_' not in encoded_request:
             return
+        keyed_ends = self._find_all_ends(end_keys)
         for key, value in records.items():
             body = value[_HEADER_BYTES:]
-            prepared_body = self._prepare_new_body(plan, key[_DATABASE_BYTES:], body, _NO_ENDS)
+            prepared_body = self._prepare_new_body(plan, key[_DATABASE_BYTES:], body, keyed_ends.get(key, _NO_ENDS))
             if prepared_body is not body:
                 records[key] = value[:_HEADER_BYTES] + prepared_body
 
@@ -222,18 +228,34 @@ class GraphWriter:
     # --- vertices by key
 
     def _find_vertex(self, vertex_key: VertexKey) -> bytes:
-        index_name = vertex_key.index_name
-        key_json = vertex_key.key
-        entry_key, stored_holder = self._looked_up_keys.get((index_name, key_json)) or self._look_up_key(
-            index_name, key_json
-        )
+        """Return the record that has a key after the earlier operations of the write."""
+        unique_key = (vertex_key.index_name, vertex_key.key)
+        if unique_key not in self._looked_up_keys:
+            entry_key = self._build_entry_key(*unique_key)
+            self._looked_up_keys[unique_key] = (entry_key, self._draft.write_set.get_index_entry(entry_key))
+        entry_key, stored_holder = self._looked_up_keys[unique_key]
         holder = self._draft.indexes.find_holder(entry_key, stored_holder)
         if holder is None:
-            key_text = self._index_plans[index_name].format_entry_key(entry_key)
-            raise reasons.unknown_vertex_key(key=key_text, index=index_name)
+            raise self._build_unknown_key_error(vertex_key.index_name, entry_key)
         return holder
 
-    def _look_up_key(self, index_name: str, key_json: bytes) -> tuple[bytes, bytes | None]:
+    def _find_all_ends(self, end_keys: dict[bytes, _EndKeys]) -> dict[bytes, _Ends]:
+        """Look up the ends of many edges with one read of the store. The write must not change any index entry."""
+        unique_keys = dict.fromkeys(chain.from_iterable(end_keys.values()))
+        entry_keys = {unique_key: self._build_entry_key(*unique_key) for unique_key in unique_keys if unique_key}
+        holders = self._draft.write_set.get_index_entries(entry_keys.values())
+        vertices: dict[_UniqueKey | None, bytes] = {}
+        for unique_key, entry_key in entry_keys.items():
+            if (holder := holders[entry_key]) is None:
+                raise self._build_unknown_key_error(unique_key[0], entry_key)
+            vertices[unique_key] = holder
+        return {edge: (vertices.get(out_key), vertices.get(in_key)) for edge, (out_key, in_key) in end_keys.items()}
+
+    def _build_unknown_key_error(self, index_name: str, entry_key: bytes) -> QuiesceError:
+        key_text = self._index_plans[index_name].format_entry_key(entry_key)
+        return reasons.unknown_vertex_key(key=key_text, index=index_name)
+
+    def _build_entry_key(self, index_name: str, key_json: bytes) -> bytes:
         draft = self._draft
         index = self._index_plans.get(index_name)
         if index is None:
@@ -244,9 +266,7 @@ class GraphWriter:
             if not index.unique or index.replaces_duplicates:
                 raise InvalidRequest(detail=f"index `{index_name}` is not unique, so its keys cannot identify a vertex")
         draft.budget.pay_for_vertex_key(index, key_json)
-        entry_key = parse_lookup_key(index, key_json)
-        entry = self._looked_up_keys[index_name, key_json] = (entry_key, draft.write_set.get_index_entry(entry_key))
-        return entry
+        return parse_lookup_key(index, key_json)
 
     # --- the end of the write
 

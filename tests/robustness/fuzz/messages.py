@@ -43,8 +43,9 @@ def _check_write(data: bytes) -> None:
     # A request that passes the guard has no elements that the guard has missed.
     if count := _count_elements(request):
         assert _admit_write(data, count - 1) is None
-    bodies = [operation.create.body for operation in request.operations]
-    assert sizes in (None, list(map(len, bodies)))
+    creates = [operation.create for operation in request.operations]
+    bodies = [create.body for create in creates]
+    assert sizes in (None, [len(create.body + create.out_key.key + create.in_key.key) for create in creates])
     assert created is None or [(value or b"")[5:] for value in created[0].values()] == bodies
 
 

@@ -61,7 +61,7 @@ def knows(source: object, target: object) -> Operation:
 
 
 def knows_by_name(source: str, target: str, **fields: Any) -> Operation:
-    operation = create({"@class": "Knows", **fields})
+    operation = create(fields, class_name=fields.get("@class", "Knows"))
     for key, name in ((operation.create.out_key, source), (operation.create.in_key, target)):
         key.CopyFrom(VertexKey(index_name="Person.name", key=f'["{name}"]'.encode()))
     return operation
@@ -268,6 +268,7 @@ def test_native_creates_match_the_reference(
     graph: Replica, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     commands = [write(create({"in_stock": 1}, class_name="V")), write(knows(EVE, "#6:2"), knows(BOB, ADA))]
+    commands += [write(knows_by_name("Eve", "Bob"), knows(ADA, EVE), knows_by_name("Bob", "Bob", since=1))]
     commands += [write(*operations) for operations, _ in REFUSED.values()]
     outcomes = graph(*commands)
     monkeypatch.setattr(applier, "created_records", lambda *_: None)
