@@ -29,7 +29,7 @@ ScannedRecord: TypeAlias = Record | RawRecord
 # Reads records by their ids. Ids without a record are left out.
 Fetch = Callable[[Sequence[RID]], Iterable[RawRecord]]
 # Maximum number of ids in one request. A query with a LIMIT may need only the first records.
-_FETCH_IDS = 1_000
+FETCH_IDS = 1_000
 
 
 class IndexPage(NamedTuple):
@@ -129,7 +129,7 @@ class DatabaseAccess(Protocol):
 
 def _fetch_batches(fetch: Fetch, rids: Sequence[RID]) -> Iterator[list[RawRecord | None]]:
     """Yield the record of each id or None, in order. Each batch is one answer, whose size follows the records."""
-    start, count = 0, _FETCH_IDS
+    start, count = 0, FETCH_IDS
     while batch := rids[start : start + count]:
         try:
             records = {record.rid: record for record in fetch(list(dict.fromkeys(batch)))}
@@ -141,7 +141,7 @@ def _fetch_batches(fetch: Fetch, rids: Sequence[RID]) -> Iterator[list[RawRecord
         start += len(batch)
         # Aim at half the limit, because the node has read a whole answer in vain when it refuses a request.
         record_bytes = 1 + sum(len(record.body) for record in records.values()) // len(batch)
-        count = max(1, min(2 * count, _FETCH_IDS, READ_RESPONSE_BYTES // 2 // record_bytes))
+        count = max(1, min(2 * count, FETCH_IDS, READ_RESPONSE_BYTES // 2 // record_bytes))
         yield list(map(records.get, batch))
 
 

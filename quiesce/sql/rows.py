@@ -161,22 +161,22 @@ class ComputedRow(SqlRow):
         return value if is_string(value) else None
 
 
-def split_into_batches(rows: Iterable[Value], first_rows: int = 0) -> Iterator[list[Value]]:
-    """Yield the items in batches. A batch ends at CHUNK_ROWS items or CHUNK_BYTES.
+def split_into_batches(rows: Iterable[Value], first_rows: int = 0, max_rows: int = CHUNK_ROWS) -> Iterator[list[Value]]:
+    """Yield the items in batches. A batch ends at `max_rows` items or CHUNK_BYTES.
 
     With `first_rows`, the batches begin at that size and then double, so that a query with a LIMIT reads little ahead.
     """
     batch: list[Value] = []
     size_bytes = 0
-    max_rows = min(first_rows or CHUNK_ROWS, CHUNK_ROWS)
+    batch_rows = min(first_rows or max_rows, max_rows)
     for row in rows:
         batch.append(row)
         size_bytes += getattr(row, "size", 0)
-        if len(batch) >= max_rows or size_bytes >= CHUNK_BYTES:
+        if len(batch) >= batch_rows or size_bytes >= CHUNK_BYTES:
             yield batch
             batch = []
             size_bytes = 0
-            max_rows = min(2 * max_rows, CHUNK_ROWS)
+            batch_rows = min(2 * batch_rows, max_rows)
     if batch:
         yield batch
 

@@ -102,22 +102,18 @@ def _make_neighbors_function(directions: Sequence[str]) -> GraphFunction:
         for vertex in resolve_records(value, links):
             for direction in directions:
                 bag = list(iterate_edge_links(vertex, direction, labels, schema))
-                neighbor_rids.extend(find_neighbors(bag, direction, links))
+                neighbor_rids.extend(get_neighbor(edge, direction) for edge in resolve_records(bag, links))
             check_computed_size(ITEM_BYTES * len(neighbor_rids))
         return neighbor_rids
 
     return list_neighbors
 
 
-def find_neighbors(bag: Sequence[RID], direction: str, links: LinkCache) -> Iterator[RID]:
-    """Yield the other end of each edge that a vertex lists in one direction."""
-    opposite = "in" if direction == "out" else "out"
-    for rid in links.prefetch(bag):
-        if (edge := links.get(rid)) is None:
-            continue
-        end = edge.get(opposite)
-        # A record without this link is not an edge. It is the other vertex of a lightweight edge.
-        yield end if isinstance(end, RID) else rid
+def get_neighbor(edge: RecordRow, direction: str) -> RID:
+    """Return the other end of an edge that a vertex lists in one direction."""
+    end = edge.get("in" if direction == "out" else "out")
+    # A record without this link is not an edge. It is the other vertex of a lightweight edge.
+    return end if isinstance(end, RID) else edge.rid
 
 
 def _make_endpoints_function(directions: Sequence[str]) -> GraphFunction:

@@ -74,6 +74,14 @@ class LinkCache:
             raise LinkCacheMiss
         return self._read_through(items) if missing else iter(items)
 
+    def read_records(self, rids: Sequence[RID]) -> Iterator[RecordRow | None]:
+        """Yield the record of each id, or None. A caller that knows all ids in advance needs no `compute_for_each`."""
+        # Fetching the other records may evict these.
+        cached = {rid: self._records[rid] for rid in rids if rid in self._records}
+        fetched_rids = self._read_through([rid for rid in rids if rid not in cached])
+        for rid in rids:
+            yield cached[rid] if rid in cached else self._records[next(fetched_rids)]
+
     def keep_rows(self, rows: Iterable[RecordRow]) -> None:
         """Cache records that the query has read in another way, as far as they fit."""
         for row in rows:

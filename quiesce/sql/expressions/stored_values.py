@@ -196,6 +196,8 @@ class _LazyRow(RecordRow):
 
     def get(self, name: str, default: Any = None) -> Any:
         """Return a field or an attribute."""
+        if self._decoded is not None:
+            return self._decoded.get(name, default)
         if name in self._values:
             return self._values[name]
         texts = self._texts or self._split_body()

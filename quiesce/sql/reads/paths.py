@@ -13,13 +13,14 @@ from typing import Any, NamedTuple, TypeAlias
 
 from quiesce.records import RID
 from quiesce.sql import syntax
+from quiesce.sql.database_access import FETCH_IDS
 from quiesce.sql.expressions.conversion import is_collection, list_items, to_text
 from quiesce.sql.expressions.evaluation import EvaluationContext, compile_expression, get_current_record
 from quiesce.sql.expressions.graph import (
     EDGE_DIRECTIONS,
     GRAPH_FUNCTIONS,
     NEIGHBOR_DIRECTIONS,
-    find_neighbors,
+    get_neighbor,
     iterate_edge_links,
     resolve_records,
     unwrap_map,
@@ -42,7 +43,7 @@ class PathPiece(NamedTuple):
     size: int = 0
 
 
-_Step: TypeAlias = Callable[[Any], Iterable[Any]]
+_Step: TypeAlias = Callable[[Iterator[PathPiece]], Iterator[PathPiece]]
 
 
 class PathReader:
@@ -63,34 +64,52 @@ class PathReader:
         """Yield the pieces of the value of each row, in order."""
         pieces: Iterator[PathPiece] = (PathPiece(origin, row) for origin, row in enumerate(rows))
         for step in self._steps:
-            pieces = self._apply_step(step, pieces)
+            pieces = step(pieces)
         return pieces
 
-    def _apply_step(self, step: _Step, pieces: Iterator[PathPiece]) -> Iterator[PathPiece]:
-        batches = split_into_batches(pieces, self._expected_rows)
-        for source, values in self._context.links.compute_for_each(batches, lambda piece: step(piece.value)):
-            for value in values:
-                yield PathPiece(source.origin, value, _measure_piece(value))
+    def _build_step(self, compute_pieces: Callable[[Any], Iterable[Any]]) -> _Step:
+        """Return a step that replaces each piece with the pieces that a function computes from its value."""
+
+        def apply_step(pieces: Iterator[PathPiece]) -> Iterator[PathPiece]:
+            batches = split_into_batches(pieces, self._expected_rows)
+            results = self._context.links.compute_for_each(batches, lambda piece: compute_pieces(piece.value))
+            for source, values in results:
+                for value in values:
+                    yield PathPiece(source.origin, value, _measure_piece(value))
+
+        return apply_step
+
+    def _follow_edges(self, pieces: Iterator[PathPiece]) -> Iterator[PathPiece]:
+        """Replace each piece, which is a link and its direction, with the vertex at the other end."""
+        for batch in split_into_batches(pieces, self._expected_rows, FETCH_IDS):
+            edges = self._context.links.read_records([piece.value[0] for piece in batch])
+            # A list, so that no edges stay in memory while the later steps run.
+            yield from [
+                PathPiece(origin, [get_neighbor(edge, direction)])
+                for (origin, (_, direction), _), edge in zip(batch, edges, strict=True)
+                if edge is not None
+            ]
 
     def _compile_path(self, expression: syntax.Expression, max_steps: int) -> list[_Step]:
         """Return the steps of a path. The first takes a row, and each other one a piece of the previous result."""
         match expression:
             case syntax.FunctionCall(name, arguments) if steps := self._compile_vertex_function(name, arguments):
-                return [lambda row: steps[0](get_current_record(row)), *steps[1:]]
+                return [_select_records, *steps]
             case syntax.MethodCall(base, name, arguments) if max_steps and (
                 steps := self._compile_vertex_function(name, arguments)
             ):
-                return [*self._compile_path(base, max_steps - 1), lambda value: _cut_value(unwrap_map(value)), *steps]
+                cut_maps = self._build_step(lambda value: _cut_value(unwrap_map(value)))
+                return [*self._compile_path(base, max_steps - 1), cut_maps, *steps]
             case syntax.MethodCall() | syntax.MemberAccess() | syntax.Subscript() if max_steps and (
                 _treats_items_independently(expression)
             ):
                 evaluate_step = compile_expression(replace(expression, base=_INPUT), self._context)
-                steps = self._compile_path(expression.base, max_steps - 1)
-                return [*steps, lambda value: _cut_value(evaluate_step(ComputedRow({_INPUT.name: value})))]
+                step = self._build_step(lambda value: _cut_value(evaluate_step(ComputedRow({_INPUT.name: value}))))
+                return [*self._compile_path(expression.base, max_steps - 1), step]
             case syntax.Field(name) if not name.startswith(("$", "@")):
-                return [lambda row: _cut_field(row, name)]
+                return [self._build_step(lambda row: _cut_field(row, name))]
         evaluate = compile_expression(expression, self._context)
-        return [lambda row: _cut_value(evaluate(row))]
+        return [self._build_step(lambda row: _cut_value(evaluate(row)))]
 
     def _compile_vertex_function(self, name: str, arguments: Sequence[syntax.Expression]) -> list[_Step]:
         """Return the steps of a function such as out() or inE() with constant labels. Other calls have none."""
@@ -112,13 +131,13 @@ class PathReader:
                 for link in iterate_edge_links(vertex, direction, labels, self._context.schema, streaming=True)
             )
 
-        def follow_edge(edge: tuple[RID, str]) -> list[list[RID]]:
-            link, direction = edge
-            return [[neighbor] for neighbor in find_neighbors([link], direction, links)]
-
         if name in NEIGHBOR_DIRECTIONS:
-            return [iterate_edges, follow_edge]
-        return [lambda value: ([link] for link, _ in iterate_edges(value))]
+            return [self._build_step(iterate_edges), self._follow_edges]
+        return [self._build_step(lambda value: ([link] for link, _ in iterate_edges(value)))]
+
+
+def _select_records(rows: Iterator[PathPiece]) -> Iterator[PathPiece]:
+    return (PathPiece(origin, get_current_record(row)) for origin, row, _ in rows)
 
 
 def read_all_fields(rows: Sequence[SqlRow]) -> Iterator[PathPiece]:

@@ -10,6 +10,7 @@ from typing import Any
 
 from quiesce.errors import StatementNotSupported
 from quiesce.records import RID
+from quiesce.sql.database_access import FETCH_IDS
 from quiesce.sql.expressions.conversion import is_collection, list_items
 from quiesce.sql.expressions.evaluation import EvaluationContext, compile_condition
 from quiesce.sql.expressions.link_cache import LinkCache
@@ -107,12 +108,10 @@ class Traversal:
 
 def resolve_links(items: Iterable[SqlRow | RID], links: LinkCache, expected_rows: int) -> Iterator[list[SqlRow]]:
     """Yield the items in batches, with each link replaced by its record. Dangling links are left out."""
-
-    def resolve_link(item: SqlRow | RID) -> SqlRow | None:
-        return links.get(item) if isinstance(item, RID) else item
-
-    resolved = links.compute_for_each(split_into_batches(items, expected_rows), resolve_link)
-    return split_into_batches((row for _, row in resolved if row is not None), expected_rows)
+    for batch in split_into_batches(items, expected_rows, FETCH_IDS):
+        records = links.read_records([item for item in batch if isinstance(item, RID)])
+        rows = (next(records) if isinstance(item, RID) else item for item in batch)
+        yield from split_into_batches(row for row in rows if row is not None)
 
 
 def _limit_steps(steps: Sequence[Expression]) -> Iterator[Expression]:

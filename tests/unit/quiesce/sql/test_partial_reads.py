@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,15 +14,17 @@ from quiesce.records import RID, Float, LinkBag, LinkList, LinkSet, Long, RawRec
 from quiesce.records.encoding import encode_document
 from quiesce.sql.expressions.conversion import is_collection, list_items
 from quiesce.sql.expressions.evaluation import compile_expression
+from quiesce.sql.expressions.link_cache import LinkCache
 from quiesce.sql.expressions.operators import add_numbers, apply_arithmetic
 from quiesce.sql.expressions.stored_values import RowDecoder
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.reads import paths, queries, scans, traversal
 from quiesce.sql.reads.queries import QueryExecutor
-from quiesce.sql.rows import RecordRow
+from quiesce.sql.rows import RecordRow, SizeMeter
 from tests.support.client.strategies import typed
 from tests.support.cluster.database import SqlDatabase, row_to_dict
 
+HUB = RID(6, 0)
 JSON_VALUES = (
     *("null", "true", "5", "-1", "5.0", "0.1", "2147483647", "1577836800000", "1e400", "1" + "0" * 30),
     *('"5"', '"ada"', '"Ada"', r'"\u0041da"', '"NaN"', '"#6:0"', '"2020-01-01 00:00:00"', '"2020-01-01 x"'),
@@ -172,16 +175,20 @@ def test_fast_sum_equals_the_operator() -> None:
             assert (type(total), total) == (type(expected), expected)
 
 
-def test_queries_read_and_decode_only_what_they_need(monkeypatch: pytest.MonkeyPatch) -> None:
+def create_star() -> SqlDatabase:
     database = SqlDatabase()
     database.run("create class P extends V", "create class K extends E")
-    hub = RID(6, 0)
     numbers = range(1, 300)
-    bodies = {hub: encode_document({"@class": "P", "n": 0, "out_K": LinkBag(RID(7, n) for n in numbers)})}
+    bodies = {HUB: encode_document({"@class": "P", "n": 0, "out_K": LinkBag(RID(7, n) for n in numbers)})}
     for n in numbers:
         bodies[RID(6, n)] = encode_document({"@class": "P", "n": n, "in_K": LinkBag([RID(7, n)])})
-        bodies[RID(7, n)] = encode_document({"@class": "K", "out": hub, "in": RID(6, n)})
+        bodies[RID(7, n)] = encode_document({"@class": "K", "out": HUB, "in": RID(6, n)})
     load_bodies(database, bodies)
+    return database
+
+
+def test_queries_read_and_decode_only_what_they_need(monkeypatch: pytest.MonkeyPatch) -> None:
+    database = create_star()
     decoded_rids = []
     decode_record = RecordRow.from_record
 
@@ -204,4 +211,17 @@ def test_queries_read_and_decode_only_what_they_need(monkeypatch: pytest.MonkeyP
         database.answers.clear()
         assert [row["n"] for row in database.run(f"{text} limit 5")] == [1, 2, 3, 4, 5], text
         assert database.answers["records"] < 20, text
-        assert hub not in decoded_rids, text
+        assert HUB not in decoded_rids, text
+
+
+@pytest.mark.parametrize("cache_bytes", [1_000, 1 << 20])
+def test_neighbors_are_fetched_in_full_batches(cache_bytes: int) -> None:
+    database = create_star()
+    view = database.hold_view()
+    fetch_batch = view.fetch_batch = Mock(wraps=view.fetch_batch)
+    executor = QueryExecutor(view)
+    executor.links = LinkCache(view.get_batches, SizeMeter(), view.schema, cache_bytes=cache_bytes)
+    rows = executor.execute_select(parse_statement(f"traverse out() from {HUB} maxdepth 1"))
+    assert [row["n"] for row in rows] == list(range(300))
+    # The hub, its edges and its neighbors.
+    assert fetch_batch.call_count == 3
