@@ -109,16 +109,26 @@ class RecordChange:
             self._failure = error
         else:
             self.record = Record.from_body(self._rid, written.version, self._base_record.kind, body)
-            omitted_names = self._base_record.keys() - new_fields.keys()
-            if any(name.partition("_")[0] in ("out", "in") for name in omitted_names):
-                await self._read_kept_fields()
+            omitted_fields = {
+                name: value
+                for name, value in self._base_record.items()
+                if name not in new_fields and name.partition("_")[0] in ("out", "in")
+            }
+            if omitted_fields:
+                # The change is applied, so a failed read must not look like a failed change.
+                with suppress(QuiesceError):
+                    self.record = await self._add_kept_fields(self.record, omitted_fields)
 
-    async def _read_kept_fields(self) -> None:
-        """Read the result, because the node keeps the edges of a vertex and the ends of an edge."""
-        # The change is applied, so a failed read must not look like a failed change.
-        with suppress(QuiesceError):
-            records = await self._database.get([self._rid], timeout=self._check_remaining_s())
-            self.record = records.get(self._rid, self.record)
+    async def _add_kept_fields(self, written: Record, omitted_fields: Mapping[str, Any]) -> Record:
+        """Return the record as it was stored, because the node keeps the edges of a vertex and the ends of an edge."""
+        records = await self._database.get([self._rid], timeout=self._check_remaining_s())
+        current = records.get(self._rid, written)
+        if current.version == written.version:
+            return current
+        # The caller must not see a later change by another client as its own result, such as the value of a counter.
+        kept_fields = {name: value for name, value in omitted_fields.items() if name in current}
+        body = encode_document(written.document() | kept_fields)
+        return Record.from_body(self._rid, written.version, written.kind, body)
 
     def _check_remaining_s(self) -> float:
         remaining_s = self._deadline_s - time.monotonic()

@@ -12,29 +12,56 @@ from collections.abc import Container, Sequence
 import msgspec
 
 from quiesce.records import RawRecord, decode_document, encode_document
+from quiesce.records.decoding import split_document
 from quiesce.records.schema import Schema
+from quiesce.sql import syntax
 from quiesce.sql.database_access import DatabaseView
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
 from quiesce.sql.record_writes import RecordWrite
-from quiesce.sql.syntax import Delete, Field, FunctionCall, MemberAccess, MethodCall, Returning, Star, Update
+from quiesce.sql.rows import RecordRow
 from quiesce.sql.variables import walk_syntax_tree
-from quiesce.sql.writes.graph import EDGE_FIELD_PREFIXES, get_ends, is_edge, is_vertex, select_protected_fields
+from quiesce.sql.writes.graph import get_ends, is_edge, is_edge_field, is_vertex, select_protected_fields
 from quiesce.unicode import to_lower_case
 
-_split_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+def depends_on_edges(statement: syntax.Update | syntax.Delete, records: Sequence[RecordRow], schema: Schema) -> bool:
+    """Return whether a new or deleted edge at one of the records could change the effect or result of a statement."""
+    documents = [record.document for record in records]
+
+    def changes_with_edges(name: str) -> bool:
+        if name.startswith(("@", "$")):
+            return name not in ("@rid", "@class")
+        return is_edge_field(name, documents, schema)
+
+    def may_read_edges(node: object) -> bool:
+        match node:
+            case syntax.Field(name) | syntax.MemberAccess(_, name):
+                return changes_with_edges(name)
+            case syntax.Subscript(_, syntax.Literal(key)):
+                return changes_with_edges(str(key))
+            case syntax.Subscript(_, key):
+                # A computed key may be the name of any field.
+                return not isinstance(key, syntax.CONDITIONS)
+            case syntax.FunctionCall(name) | syntax.MethodCall(_, name):
+                return to_lower_case(name) in GRAPH_FUNCTIONS
+            case syntax.Returning(projections):
+                return not projections
+        return isinstance(node, syntax.Star) or _may_contain_edges(node, schema)
+
+    return any(map(may_read_edges, walk_syntax_tree(statement)))
 
 
-def depends_on_edges(statement: Update | Delete) -> bool:
-    """Return whether a new edge at a record could change the effect or the result of a statement."""
-    return any(map(_may_read_edges, walk_syntax_tree(statement)))
-
-
-def _may_read_edges(node: object) -> bool:
-    if isinstance(node, Field | MemberAccess):
-        return node.name.startswith((*EDGE_FIELD_PREFIXES, "@", "$")) and node.name not in ("@rid", "@class")
-    if isinstance(node, FunctionCall | MethodCall):
-        return to_lower_case(node.name) in GRAPH_FUNCTIONS
-    return isinstance(node, Star) or (isinstance(node, Returning) and not node.projections)
+def _may_contain_edges(target: object, schema: Schema) -> bool:
+    """Return whether a target reads edges directly, as in `WHERE @rid NOT IN (SELECT in FROM Knows)`."""
+    match target:
+        case syntax.ClassTarget(name):
+            return not schema.get_subclass_names(name).isdisjoint(schema.get_subclass_names("E"))
+        case syntax.ClusterTarget(name):
+            cluster = schema.find_cluster(name)
+            return cluster is not None and cluster.id in schema.list_cluster_ids("E")
+        case syntax.RecordTarget(ids):
+            return any(is_edge(rid, schema) for rid in ids)
+    return isinstance(target, syntax.IndexTarget)
 
 
 def allow_edge_changes(writes: Sequence[RecordWrite], view: DatabaseView) -> list[RecordWrite]:
@@ -69,4 +96,4 @@ def _expect_other_fields(write: RecordWrite, vertex: RawRecord, schema: Schema) 
 
 def _remove_fields(body: bytes, names: Container[str]) -> bytes:
     """Return a body without some fields. The other values keep their bytes, because the node compares them."""
-    return msgspec.json.encode({name: value for name, value in _split_fields(body).items() if name not in names})
+    return msgspec.json.encode({name: value for name, value in split_document(body).items() if name not in names})

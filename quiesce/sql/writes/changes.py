@@ -57,7 +57,6 @@ from quiesce.sql.writes.documents import build_new_document, build_updated_docum
 from quiesce.sql.writes.graph import (
     RemovedLinks,
     check_ends_kept,
-    is_vertex,
     list_edge_links,
     names_edge_field,
     plan_detachment,
@@ -230,7 +229,7 @@ class WriteExecutor:
                     *(build_new_document(class_name, (), content, context) for content in statement.content),
                 ]
             )
-        unsafe = _sets_edge_field(class_name, map(SetFields, statement.rows), schema)
+        unsafe = _sets_edge_field(class_name, map(SetFields, statement.rows), documents, schema)
         return self._create_records(documents, cluster, by_class=statement.cluster is None, unsafe=unsafe)
 
     def create_vertex(self, statement: CreateVertex) -> list[RecordRow]:
@@ -243,7 +242,7 @@ class WriteExecutor:
             document = context.links.compute_with_links(
                 lambda: build_new_document(class_name, statement.assignments, statement.content, context)
             )
-        unsafe = _sets_edge_field(class_name, [SetFields(statement.assignments)], schema)
+        unsafe = _sets_edge_field(class_name, [SetFields(statement.assignments)], [document], schema)
         return self._create_records([document], cluster, by_class=statement.cluster is None, unsafe=unsafe)
 
     def _create_records(
@@ -299,7 +298,7 @@ class WriteExecutor:
             _, cluster = _resolve_class_and_cluster(plan.class_name, None, view.schema)
             context = reader.context
             document = context.links.compute_with_links(lambda: plan.build_document(context))
-        unsafe = _sets_edge_field(plan.class_name, statement.changes, view.schema)
+        unsafe = _sets_edge_field(plan.class_name, statement.changes, [document], view.schema)
         return 1, self._create_records([document], cluster, by_class=True, unsafe=unsafe)
 
     def delete(self, statement: Delete) -> int:
@@ -377,7 +376,7 @@ class WriteExecutor:
                         current_reader = _StatementReader(current_view, batched.statement, self._now_ms)
                         records = self._recheck_batch(batched, step, current_reader, must_match=is_vertex_detached)
                         plan = batched.plan_batch(records, current_reader)
-                        if retry and not depends_on_edges(batched.statement):
+                        if retry and not depends_on_edges(batched.statement, records, current_view.schema):
                             plan = plan._replace(writes=allow_edge_changes(plan.writes, current_view))
                 else:
                     records, plan = step, batched.plan_batch(step, reader)
@@ -445,14 +444,15 @@ class WriteExecutor:
 
 
 def _plan_update(statement: Update, records: list[RecordRow], reader: _StatementReader) -> _BatchPlan:
-    is_explicit = names_edge_field(statement.changes)
+    schema = reader.view.schema
 
     def build_write(record: RecordRow) -> RecordWrite:
         if record.kind is RecordKind.BLOB:
             raise UnfitValue(detail=f"{record.rid} is a blob, and has no fields that UPDATE could change")
         document = build_updated_document(record, statement.changes, reader.context)
-        check_ends_kept(record, document, reader.view.schema)
-        return RecordWrite.store(record, document, unsafe=is_explicit and is_vertex(record.rid, reader.view.schema))
+        check_ends_kept(record, document, schema)
+        unsafe = _sets_edge_field(record.class_name, statement.changes, [record.document, document], schema)
+        return RecordWrite.store(record, document, unsafe=unsafe)
 
     writes: list[RecordWrite] = []
     size_bytes = 0
@@ -485,8 +485,10 @@ def _build_edges(statement: CreateEdge, class_name: str, queries: QueryExecutor)
     return [edge.document for edge in edges]
 
 
-def _sets_edge_field(class_name: str | None, changes: Iterable[UpdateAction], schema: Schema) -> bool:
-    return names_edge_field(changes) and schema.is_subclass(class_name or "", "V")
+def _sets_edge_field(
+    class_name: str | None, changes: Iterable[UpdateAction], documents: Sequence[Document], schema: Schema
+) -> bool:
+    return schema.is_subclass(class_name or "", "V") and names_edge_field(changes, documents, schema)
 
 
 def _plan_edge_deletion(edges: list[RecordRow], reader: _StatementReader) -> _BatchPlan:

@@ -79,7 +79,14 @@ def list_edge_links(vertex: Document, schema: Schema) -> list[RID]:
     return [link for value in select_edge_fields(vertex, schema).values() for link in list_field_links(value)]
 
 
-def names_edge_field(changes: Iterable[UpdateAction]) -> bool:
+def is_edge_field(name: str, vertices: Iterable[Document], schema: Schema) -> bool:
+    """Return whether a field is for the edges of a class, or is a bag in one of the vertices. `in_stock` is neither."""
+    if not name.startswith(EDGE_FIELD_PREFIXES):
+        return False
+    return schema.names_edge_class(name) or any(isinstance(vertex.get(name), LinkBag) for vertex in vertices)
+
+
+def names_edge_field(changes: Iterable[UpdateAction], vertices: Sequence[Document], schema: Schema) -> bool:
     """Return whether SET, INCREMENT or REMOVE names a field such as `out_Knows`, which is then stored as given.
 
     CONTENT and MERGE do not count, because their documents are often copies of a vertex that was read earlier.
@@ -90,13 +97,13 @@ def names_edge_field(changes: Iterable[UpdateAction]) -> bool:
             paths += [assignment.path for assignment in change.assignments]
         elif isinstance(change, RemoveFields):
             paths += [path for path, _ in change.removals]
-    return any(map(_leads_into_edge_field, paths))
+    return any(is_edge_field(_get_root_field(path), vertices, schema) for path in paths)
 
 
-def _leads_into_edge_field(path: Expression) -> bool:
+def _get_root_field(path: Expression) -> str:
     while isinstance(path, MemberAccess | Subscript):
         path = path.base
-    return isinstance(path, Field) and path.name.startswith(EDGE_FIELD_PREFIXES)
+    return path.name if isinstance(path, Field) else ""
 
 
 def check_ends_kept(record: RecordRow, updated: Document, schema: Schema) -> None:

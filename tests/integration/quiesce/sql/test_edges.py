@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from quiesce import RID, Key, create, create_edge, delete, update
+from quiesce import RID, AsyncDatabase, Key, create, create_edge, delete, update
 from quiesce.errors import (
     BatchTooLarge,
     EdgeFieldChanged,
@@ -145,10 +145,46 @@ def test_update_of_a_busy_vertex_loses_neither_edges_nor_other_updates(graph: Sq
     assert check_edges(graph) == [("Ada", "Bob"), *[("Cy", "Ada")] * 3]
 
 
-@pytest.mark.parametrize("edge_count", ["in().size()", "in_Knows.size()", "@version - 1"])
+@pytest.mark.parametrize(
+    "edge_count",
+    [
+        "in().size()",
+        "in_Knows.size()",
+        "@version - 1",
+        "@rid['in_Knows'].size()",
+        "(select count(in) from Knows)",
+        "(select count(in) from cluster:knows)",
+    ],
+)
 def test_condition_on_edges_is_checked_at_each_attempt(graph: SqlDatabase, edge_count: str) -> None:
     graph.before_sql_write = lambda: graph.write([create_edge(ADA, BOB, class_name="Knows")])
     assert graph.run(f"delete vertex {BOB} where {edge_count} < 4") == 0
+
+
+def test_field_that_only_looks_like_an_edge_field_is_ordinary(graph: SqlDatabase) -> None:
+    with pytest.raises(EdgeFieldChanged):
+        graph.run(f"update {ADA} set in_stock = 5 merge {{'out_Knows': []}}")
+    graph.before_sql_write = lambda: graph.write([create_edge(CY, ADA, class_name="Knows")])
+    graph.run(f"update {ADA} set in_stock = 5", f"update {ADA} set in_stock = in_stock - 1 where in_stock > 0")
+    assert graph.read_all()[ADA]["in_stock"] == 4
+    assert check_edges(graph) == [("Ada", "Bob"), *[("Cy", "Ada")] * 4]
+
+
+def test_change_does_not_return_a_later_change(graph: SqlDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
+    write = AsyncDatabase.write
+
+    async def write_and_interfere(people: AsyncDatabase, operations: Any, **options: Any) -> Any:
+        result = await write(people, operations, **options)
+        await write(people, [update(ADA, {"@class": "Person", "name": "Later"})])
+        return result
+
+    async def check() -> None:
+        async with graph.cluster.connect(has_faults=False) as client:
+            changed = await client.database(NAME).change(ADA, lambda _: {"name": "Eve"})
+        assert (changed["name"], changed["out_Knows"]) == ("Eve", [EDGE])
+
+    monkeypatch.setattr(AsyncDatabase, "write", write_and_interfere)
+    asyncio.run(check())
 
 
 @pytest.mark.parametrize("in_transaction", [False, True])
