@@ -155,7 +155,7 @@ def stored_records(
     cluster: bytes, kind: int, positions: list[int], versions: list[int], bodies: list[bytes]
 ) -> dict[bytes, bytes]: ...
 def created_records(
-    write: bytes, class_name: str, cluster: bytes, position: int
+    write: bytes, class_name: str, cluster: bytes, position: int, is_edge_class: bool
 ) -> (
     tuple[dict[bytes, bytes], bytes, dict[bytes, tuple[tuple[str, bytes] | None, tuple[str, bytes] | None]]] | None
 ): ...

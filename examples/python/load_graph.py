@@ -26,6 +26,7 @@ with quiesce.Client(os.environ["DATABASE_URL"]) as client:
     flights.create_class("Airport", extends="V", properties={"code": "STRING"})
     flights.create_class("Route", extends="E")
     by_code = flights.create_index("Airport", ["code"], unique=True)
+    # This deletes all airports and routes, so that a second run, for example after a crash, creates no duplicates.
     flights.command("DELETE VERTEX Airport")
 
     for airports in read_batches("airports.csv"):

@@ -19,6 +19,7 @@ const CREATE_KIND: u32 = 3;
 const CREATE_BODY: u32 = 4;
 const CREATE_OUT_KEY: u32 = 7;
 const CREATE_IN_KEY: u32 = 8;
+const CREATE_IS_EDGE: u32 = 10;
 const VERTEX_KEY_INDEX: u32 = 1;
 const VERTEX_KEY_VALUES: u32 = 2;
 
@@ -33,9 +34,14 @@ struct CreatedDocument<'data> {
     class: &'data [u8],
     body: &'data [u8],
     end_keys: EndKeys<'data>,
+    is_edge: bool,
 }
 
 impl CreatedDocument<'_> {
+    fn needs_edge_class(&self) -> bool {
+        self.is_edge || self.end_keys != (None, None)
+    }
+
     fn count_bytes(&self) -> usize {
         let count_key_bytes = |key: Option<VertexKey>| key.map_or(0, |(_, values)| values.len());
         let (out_key, in_key) = self.end_keys;
@@ -153,6 +159,7 @@ pub fn stored_records<'py>(
 /// * `class_name`: the class of the records.
 /// * `cluster`: the start of each key: database id and cluster id.
 /// * `position`: the position of the first record.
+/// * `is_edge_class`: whether the class extends E.
 ///
 /// The third result contains the `EndKeys` of each record that has any, by the key of the record.
 ///
@@ -165,10 +172,14 @@ pub fn created_records<'py>(
     class_name: &str,
     cluster: &[u8],
     position: u64,
+    is_edge_class: bool,
 ) -> PyResult<Option<CreatedRecords<'py>>> {
     let Some(documents) = extract_plain_documents(write, class_name) else {
         return Ok(None);
     };
+    if !is_edge_class && documents.iter().any(CreatedDocument::needs_edge_class) {
+        return Ok(None);
+    }
     let records = PyDict::new(py);
     let end_keys = PyDict::new(py);
     let mut written = Vec::with_capacity(16 * documents.len());
@@ -246,6 +257,9 @@ fn decode_created_documents(mut write: &[u8]) -> Option<Vec<CreatedDocument<'_>>
                 (CREATE_KIND, WireType::Varint) => kind = decode_varint(&mut create).ok()?,
                 (CREATE_BODY, WireType::LengthDelimited) => {
                     document.body = read_delimited(&mut create).ok()?
+                }
+                (CREATE_IS_EDGE, WireType::Varint) => {
+                    document.is_edge = decode_varint(&mut create).ok()? != 0
                 }
                 // A second key for the same end would have to be merged into the first one.
                 (CREATE_OUT_KEY, WireType::LengthDelimited) if out_key.is_none() => {

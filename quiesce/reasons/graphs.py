@@ -23,6 +23,15 @@ def edge_field_occupied(*, field: object, rid: object) -> None: ...
 
 
 @row(
+    InvalidEdge,
+    Status.INVALID_ARGUMENT,
+    message="Cannot create an edge in class `{class_name}`, because the class does not extend E.",
+    remedy="Use an edge class. You can create one with `CREATE CLASS ... EXTENDS E`.",
+)
+def not_an_edge_class(*, class_name: object) -> None: ...
+
+
+@row(
     UnknownVertexKey,
     Status.NOT_FOUND,
     message="No vertex has the key {key} in index `{index}`.",

@@ -116,7 +116,8 @@ def create_edge(
     """Return an operation that creates an edge, and adds it to both of its vertices.
 
     The cluster changes the vertices itself, so you need not read them, and concurrent edges do not conflict. If an end
-    is not an existing vertex, the write is refused with UnknownRecord, UnknownVertexKey or InvalidEdge.
+    is not an existing vertex, the write is refused with UnknownRecord, UnknownVertexKey or InvalidEdge. Only the id of
+    a record is sent, so the record must come from the database that you write to.
 
     Args:
         source: the vertex where the edge starts: its id, the record, or a `Key`. The vertex may be created earlier in
@@ -152,7 +153,7 @@ def create_edge(
         _check_same_class(fields, class_name)
         document |= remove_assigned_keys(fields) | {"@class": class_name}
     body = encode_document(document)
-    return arguments.build_operation("create", kind=_DOCUMENT, body=body, class_name=class_name, **keys)
+    return arguments.build_operation("create", kind=_DOCUMENT, body=body, class_name=class_name, is_edge=True, **keys)
 
 
 def _get_vertex_id(argument: str, end: Any) -> RID:

@@ -431,6 +431,7 @@ class Create(_message.Message):
     OUT_KEY_FIELD_NUMBER: _builtins.int
     IN_KEY_FIELD_NUMBER: _builtins.int
     UNSAFE_FIELD_NUMBER: _builtins.int
+    IS_EDGE_FIELD_NUMBER: _builtins.int
     cluster: _builtins.int
     """Create the record in this record cluster."""
     class_name: _builtins.str
@@ -448,6 +449,8 @@ class Create(_message.Message):
     """
     unsafe: _builtins.bool
     """Store a vertex or an edge exactly as given, and change no other record. This can leave an edge with one end."""
+    is_edge: _builtins.bool
+    """The caller means to create an edge. If the class does not extend E, the batch is refused with NOT_AN_EDGE_CLASS."""
     @_builtins.property
     def out_key(self) -> Global___VertexKey:
         """Only for an edge: find the vertex where it starts by a unique key. The cluster sets the field `out`, which the body
@@ -470,10 +473,11 @@ class Create(_message.Message):
         out_key: Global___VertexKey | None = ...,
         in_key: Global___VertexKey | None = ...,
         unsafe: _builtins.bool = ...,
+        is_edge: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_position", b"_position", "class_name", b"class_name", "cluster", b"cluster", "in_key", b"in_key", "out_key", b"out_key", "place", b"place", "position", b"position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_position", b"_position", "body", b"body", "class_name", b"class_name", "cluster", b"cluster", "in_key", b"in_key", "kind", b"kind", "out_key", b"out_key", "place", b"place", "position", b"position", "temporary_id", b"temporary_id", "unsafe", b"unsafe"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_position", b"_position", "body", b"body", "class_name", b"class_name", "cluster", b"cluster", "in_key", b"in_key", "is_edge", b"is_edge", "kind", b"kind", "out_key", b"out_key", "place", b"place", "position", b"position", "temporary_id", b"temporary_id", "unsafe", b"unsafe"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__position: _TypeAlias = _typing.Literal["position"]  # noqa: Y015
     _WhichOneofArgType__position: _TypeAlias = _typing.Literal["_position", b"_position"]  # noqa: Y015

@@ -104,12 +104,11 @@ def _try_native_creates(
     next_position = position + len(operations)
     if cluster in schema.engine_clusters or next_position > MAX_POSITION:
         return False
-    created = created_records(encoded, class_name, keys.CLUSTER.pack(database_id, cluster), position)
+    is_edge_class = bool(plan.vertex_fields)
+    created = created_records(encoded, class_name, keys.CLUSTER.pack(database_id, cluster), position, is_edge_class)
     if created is None:
         return False
     records, encoded_response, end_keys = created
-    if end_keys and not plan.vertex_fields:
-        return False
     draft.budget.pay_for_class(plan.prices)
     if plan.is_in_graph:
         graph.prepare_plain_creates(plan, records, end_keys, encoded)
@@ -189,7 +188,10 @@ class _WriteApplier:
             raise reasons.position_taken(cluster=cluster, expected=create.position, actual=position)
         if position > MAX_POSITION:
             raise InvalidRequest(detail=f"position {position} is over the limit of {MAX_POSITION}")
-        if (plan is not None and plan.is_in_graph) or create.HasField("out_key") or create.HasField("in_key"):
+        needs_edge_class = create.is_edge or create.HasField("out_key") or create.HasField("in_key")
+        if needs_edge_class and (plan is None or not plan.vertex_fields):
+            raise reasons.not_an_edge_class(class_name=plan.name if plan else "none")
+        if plan is not None and plan.is_in_graph:
             body = self.graph.prepare_create(plan, ENTRY_RID.pack(cluster, position), create, body)
         self._insert_record(plan, cluster, position, 1, create.kind, body, stored_before=False)
         self.write_set.counters[self.schema.id, cluster] = (position + 1, count + 1)

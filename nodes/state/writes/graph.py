@@ -79,15 +79,15 @@ class GraphWriter:
 
     # --- operations
 
-    def prepare_create(self, plan: ClassPlan | None, rid: bytes, create: Create, body: bytes) -> bytes:
-        """Return the body to store for a new record that is a vertex or an edge, or that has a vertex key."""
+    def prepare_create(self, plan: ClassPlan, rid: bytes, create: Create, body: bytes) -> bytes:
+        """Return the body to store for a new vertex or edge."""
         keyed_ends = (
             self._find_vertex(create.out_key) if create.HasField("out_key") else None,
             self._find_vertex(create.in_key) if create.HasField("in_key") else None,
         )
-        if keyed_ends != _NO_ENDS and (plan is None or not plan.vertex_fields or create.unsafe):
-            raise InvalidRequest(detail="`out_key` and `in_key` need an edge class, and cannot be used with `unsafe`")
-        if plan is None or create.unsafe:
+        if keyed_ends != _NO_ENDS and create.unsafe:
+            raise InvalidRequest(detail="`out_key` and `in_key` cannot be used with `unsafe`")
+        if create.unsafe:
             return body
         return self._prepare_new_body(plan, rid, body, keyed_ends)
 

@@ -124,14 +124,12 @@ class OperationPlan:
             self._new_ids[create.temporary_id] = rid
         write = RecordWrite(rid, 0, create.body, unsafe=create.unsafe)
         keys = {direction: key for direction, key in (("out", create.out_key), ("in", create.in_key)) if key.index_name}
-        if not keys:
-            self.writes.append(write)
-        elif is_edge(rid, self._schema):
+        if (keys or create.is_edge) and not is_edge(rid, self._schema):
+            raise reasons.not_an_edge_class(class_name=create.class_name)
+        if keys:
             self._keyed_edges.append((write, keys))
         else:
-            raise InvalidRequest(
-                detail=f"class `{create.class_name}` is not an edge class, so its records have no ends"
-            )
+            self.writes.append(write)
         return rid
 
     def _check_version(self, rid: RID, expected_version: int | None) -> int:

@@ -36,7 +36,7 @@ def _admit_write(data: bytes, max_elements: int) -> WriteRequest | None:
 
 def _check_write(data: bytes) -> None:
     sizes = _native.created_sizes(data)
-    created = _native.created_records(data, "A", bytes(6), 7)
+    created = _native.created_records(data, "A", bytes(6), 7, is_edge_class=True)
     # The guard counts the elements only if a request has more bytes than the limit.
     if (request := _admit_write(data, max(0, len(data) - 1))) is None:
         return

@@ -13,7 +13,6 @@ from quiesce.errors import (
     BatchTooLarge,
     EdgeFieldChanged,
     InvalidEdge,
-    InvalidRequest,
     StaleVersion,
     UnfitValue,
     UnknownRecord,
@@ -199,7 +198,7 @@ def test_record_operations_keep_the_graph_whole(graph: SqlDatabase, *, in_transa
         (create_edge(ADA, EDGE, class_name="Knows"), InvalidEdge),
         (create_edge(ADA, "#6:99", class_name="Knows"), UnknownRecord),
         (create_edge(ADA, Key("Person.name", "Nobody"), class_name="Knows"), UnknownVertexKey),
-        (create_edge(ADA, Key("Person.name", "Bob"), class_name="Person"), InvalidRequest),
+        (create_edge(ADA, Key("Person.name", "Bob"), class_name="Person"), InvalidEdge),
     ]:
         with pytest.raises(error):
             write([create_edge(CY, CY, class_name="Knows"), operation])

@@ -12,7 +12,7 @@ import pytest
 from nodes.state import replicated_state
 from nodes.state.writes import applier
 from quiesce.limits import RECORD_BYTES
-from quiesce.records import RID, LinkBag, LinkList, LinkSet, create, decode_document, delete, update
+from quiesce.records import RID, LinkBag, LinkList, LinkSet, create, create_edge, decode_document, delete, update
 from quiesce.v1.database_pb2 import IndexField, PropertyDefinition, SchemaChange
 from quiesce.v1.record_pb2 import Operation, Record, RecordId, Unlink, VertexKey
 from tests.support.nodes.entries import (
@@ -123,7 +123,9 @@ REFUSED = {
     "unknown key": ([knows_by_name("Ada", "Zoe")], "UNKNOWN_VERTEX_KEY"),
     "released key": ([update(EVE, person(name="Zoe")), knows_by_name("Ada", "Eve")], "UNKNOWN_VERTEX_KEY"),
     "key and field": ([knows_by_name("Ada", "Bob", out=EVE)], "INVALID_EDGE"),
-    "key without an edge": ([knows_by_name("Ada", "Bob", **person())], "INVALID_REQUEST"),
+    "key without an edge": ([knows_by_name("Ada", "Bob", **person())], "NOT_AN_EDGE_CLASS"),
+    "edge in a vertex class": ([create_edge(ADA, BOB, class_name="V")], "NOT_AN_EDGE_CLASS"),
+    "edge in an indexed class": ([create_edge(ADA, BOB, class_name="Person")], "NOT_AN_EDGE_CLASS"),
 }
 
 
