@@ -15,6 +15,7 @@ from quiesce.errors import InvalidDocument
 from quiesce.records.normalization import NAIVE_TIME_REMEDY, normalize_value
 from quiesce.records.shapes import SHAPE_SEPARATOR, format_list_shape, format_map_shape
 from quiesce.records.types import (
+    FORBIDDEN_NAME_CHARACTERS,
     RID,
     Byte,
     Custom,
@@ -34,8 +35,6 @@ from quiesce.records.types import (
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MILLISECOND = timedelta(milliseconds=1)
 _DAY_MS = 86_400_000
-# OrientDB refuses these characters in field names: they separate names and types in @fieldTypes, and words in queries.
-FORBIDDEN_NAME_CHARACTERS = frozenset(" ,=:")
 
 _encode_json = msgspec.json.Encoder().encode
 

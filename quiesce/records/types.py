@@ -22,6 +22,8 @@ MAX_POSITION = (1 << 63) - 1
 # The greatest position that a request may choose for a record. The upper half of the positions is reserved for new
 # records, because a record cluster that has reached MAX_POSITION is full.
 MAX_CHOSEN_POSITION = (1 << 62) - 1
+# OrientDB refuses these characters in field names: they separate names and types in @fieldTypes, and words in queries.
+FORBIDDEN_NAME_CHARACTERS = frozenset(" ,=:")
 
 # Negative numbers are allowed: OrientDB writes `#-1:-1` for a link without a target.
 _RID_PATTERN = re.compile(r"#(-?[0-9]{1,10}):(-?[0-9]{1,19})\Z")

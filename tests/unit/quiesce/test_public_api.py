@@ -76,6 +76,12 @@ def test_returned_types_are_public() -> None:
     assert not private_types
 
 
+@pytest.fixture(scope="module", autouse=True)
+def private_editor_cache(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Jedi does not write its cache atomically, so parallel test processes must not share it."""
+    jedi.settings.cache_directory = str(tmp_path_factory.mktemp("jedi"))
+
+
 def read_as_editor(expression: str) -> Any:
     source = f"import quiesce\n{expression}"
     return jedi.Script(source, project=jedi.Project(ROOT), environment=jedi.InterpreterEnvironment())

@@ -11,6 +11,7 @@ import pytest
 from quiesce import RID, AsyncDatabase, Key, create, create_edge, delete, update
 from quiesce.errors import (
     BatchTooLarge,
+    DuplicateKey,
     EdgeFieldChanged,
     InvalidEdge,
     StaleVersion,
@@ -270,3 +271,17 @@ def test_change_keeps_edges_and_drop_class_needs_unsafe(graph: SqlDatabase) -> N
 
     asyncio.run(check())
     assert graph.run("delete vertex Person") == 3
+
+
+def test_unique_index_prevents_the_same_edge_from_two_transactions(graph: SqlDatabase) -> None:
+    graph.run(
+        "create property Knows.out LINK",
+        "create property Knows.in LINK",
+        "create index Knows.ends on Knows (out, in) unique",
+    )
+    first = begin(graph, f"create edge Knows from {ADA} to {CY}")
+    second = begin(graph, f"create edge Knows from {ADA} to {CY}")
+    execute(first, "commit")
+    with pytest.raises(DuplicateKey):
+        execute(second, "commit")
+    assert check_edges(graph) == [("Ada", "Bob"), ("Ada", "Cy")]
