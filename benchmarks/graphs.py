@@ -153,6 +153,8 @@ async def measure(plan: Plan, directory: Path) -> Findings:
         rids = [record.rid for record in database.scan(class_name="P")]
         graphs = {"quiesce": Graph(partial(_connect_client, database), rids, plan)}
         if orientdb := servers.get("orientdb"):
+            # OrientDB may have dropped the connection, because it was idle during our scan.
+            orientdb.close()
             orientdb_rids = [row["r"] for row in orientdb.run(_DATABASE, "SELECT @rid AS r FROM P")]
             graphs["orientdb"] = Graph(partial(_connect_http, orientdb), orientdb_rids, plan)
         _measure_edges(graphs, plan, findings)
