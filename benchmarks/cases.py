@@ -285,10 +285,25 @@ def _list_failure_rows(writer_count: int) -> list[Row]:
     ]
 
 
-def _compare_bulk_loads(ends: str) -> Row:
-    text = f"Edges loaded in bulk, with their ends given by {ends}"
-    return Row(text, f"bulk edges by {ends} rate", "bulk records rate", "plain records", 1 / 3, is_rate=True)
+def _compare_bulk_loads(text: str, order: str) -> list[Row]:
+    baseline = f"{order} records rate"
+    return [
+        Row(f"{text}, ends by {ends}", f"{order} edges by {ends} rate", baseline, "plain records", 1 / 3, is_rate=True)
+        for ends in ("id", "key")
+    ]
 
+
+_BULK_EDGES = Case(
+    "bulk-edges",
+    "Edges loaded in bulk",
+    graphs.measure_bulk_loads,
+    minutes=2,
+    peers=[],
+    rows=[
+        *_compare_bulk_loads(f"Grouped by source, {graphs.EDGES_PER_SOURCE} edges each", "grouped"),
+        *_compare_bulk_loads("In random order", "random"),
+    ],
+)
 
 _HUB_EDGE = "One more edge at a vertex with {hub_edges} edges"
 _ONE_VERTEX = f"Edges from {graphs.THREADS} threads to one vertex"
@@ -298,7 +313,7 @@ _GRAPHS = Case(
     "graphs",
     "Graphs and scans",
     graphs.measure,
-    minutes=4,
+    minutes=8,
     peers=["orientdb"],
     rows=[
         Row(_HUB_EDGE, "quiesce hub_edge_ms", "quiesce first_edge_ms", "vertex without edges", 1 / 2),
@@ -319,8 +334,6 @@ _GRAPHS = Case(
         _compare_costs(_NEIGHBOURS, "many_neighbours_ms", "orientdb"),
         _compare_costs("Processor time of a scan with a condition", "scan processor_ms", "orientdb", 1 / 1.5),
         _compare_costs("Processor time of GROUP BY", "group processor_ms", "orientdb", 1 / 2),
-        _compare_bulk_loads("id"),
-        _compare_bulk_loads("key"),
     ],
 )
 
@@ -362,6 +375,7 @@ CASES = [
     _INTERRUPTIONS,
     _REQUESTS,
     _GRAPHS,
+    _BULK_EDGES,
     _STARTUP,
     _STANDBY,
     _INDEX_BUILD,

@@ -38,6 +38,9 @@ FIRST_NEIGHBOURS = 20
 _DATABASE = "graph"
 _EDGES_PER_STATEMENT = 500
 _RECORDS_PER_WRITE = 1_000
+EDGES_PER_SOURCE = 10
+# A round of a bulk load takes only seconds, so one flush of the store can distort it.
+_BULK_ROUNDS_FACTOR = 2
 _STATEMENTS_PER_ROUND = 30
 # Above 40 edges, OrientDB keeps the links of a vertex in a tree, where concurrent writers do not conflict.
 _TREE_EDGES = 50
@@ -159,7 +162,6 @@ async def measure(plan: Plan, directory: Path) -> Findings:
             graphs["orientdb"] = Graph(partial(_connect_http, orientdb), orientdb_rids, plan)
         _measure_edges(graphs, plan, findings)
         _measure_failures(graphs, plan, findings)
-        _measure_bulk_loads(database, rids, plan, findings)
         await asyncio.to_thread(turn_on, cluster)
         _measure_change_log(cluster, graphs["quiesce"], plan, findings)
     return findings
@@ -201,8 +203,30 @@ def _measure_failures(graphs: dict[str, Graph], plan: Plan, findings: Findings) 
             _add_exact_ratio(findings, ours, f"orientdb {writer_count} writers created_edges")
 
 
-def _measure_bulk_loads(database: Database, rids: Sequence[RID], plan: Plan, findings: Findings) -> None:
-    """Load edges between random small vertices. The plain records have the same fields as these edges."""
+async def measure_bulk_loads(plan: Plan, directory: Path) -> Findings:
+    """Load edges between small vertices, and plain records that have the same fields as these edges."""
+    findings = Findings()
+    with Cluster(directory / "quiesce") as cluster, cluster.client(timeout_s=OPERATION_TIMEOUT_S) as client:
+        database = client.create_database(_DATABASE)
+        database.create_class("P", extends="V", properties={"id": "INTEGER"})
+        database.create_index("P", ["id"], unique=True)
+        database.create_class("K", extends="E")
+        rids: list[RID] = []
+        for first in range(0, plan.small_records, _RECORDS_PER_WRITE):
+            numbers = range(first, first + _RECORDS_PER_WRITE)
+            vertices = [create({"id": number, "name": f"Person {number}"}, class_name="P") for number in numbers]
+            rids += [vertex.rid for vertex in database.write(vertices)]
+        _time_bulk_loads(database, rids, plan, findings)
+    return findings
+
+
+def _choose_ends(random: Random, vertex_count: int, edge_count: int, edges_per_source: int) -> list[tuple[int, int]]:
+    """Return the numbers of the source and the target of each edge. Edges with the same source are adjacent."""
+    sources = random.choices(range(vertex_count), k=edge_count // edges_per_source)
+    return [(source, random.randrange(vertex_count)) for source in sources for _ in range(edges_per_source)]
+
+
+def _time_bulk_loads(database: Database, rids: Sequence[RID], plan: Plan, findings: Findings) -> None:
     database.create_class("Plain")
     builders: dict[str, Callable[[int, int], Operation]] = {
         "records": lambda source, target: create({"out": rids[source], "in": rids[target]}, class_name="Plain"),
@@ -210,15 +234,16 @@ def _measure_bulk_loads(database: Database, rids: Sequence[RID], plan: Plan, fin
         "edges by key": lambda source, target: create_edge(Key("P.id", source), Key("P.id", target), class_name="K"),
     }
     random = Random(1)
-    # The large vertices are at the end of the list.
-    small_vertices = range(len(rids) * 9 // 10)
-    for _ in range(plan.rounds):
-        for name, build_operation in builders.items():
-            pairs = [random.sample(small_vertices, 2) for _ in range(plan.bulk_edges)]
+    # Random order is the worst case, because nearly every edge then rewrites two vertices of its own.
+    orders = {"grouped": EDGES_PER_SOURCE, "random": 1}
+    for _ in range(plan.rounds * _BULK_ROUNDS_FACTOR):
+        for order, name in itertools.product(orders, builders):
+            build_operation = builders[name]
+            pairs = _choose_ends(random, len(rids), plan.bulk_edges, orders[order])
             began_s = time.perf_counter()
             for first in range(0, len(pairs), _RECORDS_PER_WRITE):
                 database.write([build_operation(*pair) for pair in pairs[first : first + _RECORDS_PER_WRITE]])
-            findings.add(f"bulk {name}", rate=len(pairs) / (time.perf_counter() - began_s))
+            findings.add(f"{order} {name}", rate=len(pairs) / (time.perf_counter() - began_s))
 
 
 def _measure_change_log(cluster: Cluster, graph: Graph, plan: Plan, findings: Findings) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 from quiesce.errors import QuiesceError
 from quiesce.records import Document
 from quiesce.records.schema import Schema
+from quiesce.records.types import is_string
 from quiesce.sql.expressions.conversion import SCALAR_TYPES, get_type, is_collection, is_number, to_hashable
 from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
 from quiesce.sql.expressions.values import is_multi_value
@@ -152,7 +153,7 @@ def _inspect_stored_value(type_name: str, item_type: str, value: Any) -> Iterato
     ):
         yield NEW_RECORDS
     if type_name.endswith(("LIST", "SET")):
-        if not is_multi_value(value) and not isinstance(value, str):
+        if not is_multi_value(value) and not is_string(value):
             yield SINGLE_ITEMS
         if type_name.endswith("LIST") and is_unordered(value):
             yield sql_differences.ORDER_OF_SETS
@@ -164,11 +165,7 @@ def _inspect_stored_value(type_name: str, item_type: str, value: Any) -> Iterato
         yield sql_differences.EXTRA_DIGITS
     if type_name in SCALAR_TYPES and (is_collection(value) or isinstance(value, Document)) and len(value) == 1:
         yield sql_differences.SUBQUERIES
-    if (
-        type_name in ("DATE", "DATETIME")
-        and isinstance(value, str)
-        and sql_differences.OTHER_TIME_TEXT.fullmatch(value)
-    ):
+    if type_name in ("DATE", "DATETIME") and is_string(value) and sql_differences.OTHER_TIME_TEXT.fullmatch(value):
         yield sql_differences.TIME_TEXTS
 
 
