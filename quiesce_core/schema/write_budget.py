@@ -61,10 +61,10 @@ _LIST_ITEM, _MAP_ITEM = 300, 900
 _EXPECTED_KEY_FIELD = 15_000
 # A vertex or an edge that is searched for links or edited, in addition to the price of reading it.
 _GRAPH_RECORD = 15_000
-_GRAPH_BYTE = 12
+_GRAPH_BYTE = 18
 _MERGED_LINK = 4_000
 _LINK_CHANGE_BYTE = 20
-_CHECKED_VERTEX = 40_000
+_CHECKED_VERTEX = 70_000
 # A field of a vertex whose name is looked up among the edge classes.
 _EDGE_LABEL = 1_000
 # The key of a vertex. The price of a field covers a short value.
