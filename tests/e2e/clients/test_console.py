@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import errors, reasons
+from quiesce import RID, create, errors, reasons
 from quiesce.errors import ErrorKind
 from quiesce_core.orientdb import ExportReader
 from scripts.harness.cli import quiesce
@@ -115,8 +115,10 @@ def test_a_transaction_of_the_console_is_applied_completely_or_not_at_all(cluste
 def test_check_reports_inconsistencies(cluster: Cluster) -> None:
     run(
         cluster, "-c", f"CREATE DATABASE bad; {CLASSES} INSERT INTO Person (name) VALUES ('a'), ('b');"
-        "CREATE EDGE Knows FROM #6:0 TO #6:1; DELETE FROM #6:1 UNSAFE; INSERT INTO Knows SET out = #6:0",
+        "CREATE EDGE Knows FROM #6:0 TO #6:1; DELETE FROM #6:1 UNSAFE",
     )  # fmt: skip
+    with cluster.client() as client:
+        client.database("bad").write([create({"out": RID(6, 0)}, class_name="Knows", unsafe=True)])
     answer = console(cluster, "--database", "bad", "-c", "CHECK DATABASE")
     assert answer.failure is reasons.check_failed
     for problem in (
