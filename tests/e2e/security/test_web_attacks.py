@@ -248,7 +248,10 @@ def odd_database(site: AttackedSite) -> str:
     @settings(max_examples=150, **_GENERATE_ONLY)
     @given(st.sampled_from("VE"), FIELD_NAMES, JSON_VALUES)
     def insert(class_name: str, name: str, value: str) -> None:
-        site.ask("POST", "/document/odd", f'{{"@class":"{class_name}",{json.dumps(name)}:{value}}}', Authorization=root)
+        # An edge without ends would be refused. #6:0 is the vertex of class P.
+        ends = '"out":"#6:0","in":"#6:0",' if class_name == "E" else ""
+        document = f'{{"@class":"{class_name}",{ends}{json.dumps(name)}:{value}}}'
+        site.ask("POST", "/document/odd", document, Authorization=root)
 
     insert()
     with site.cluster.backups() as backups:
