@@ -46,7 +46,7 @@ help-all:
 
 .PHONY: demo
 demo: $(BUILT) ## Back up under load through gRPC and on a schedule, undo a wrong UPDATE, lose the cluster, restore it
-	@$(BIN)/python -m demo
+	@$(BIN)/python -m dev.demo
 
 # The scenarios come first, so that the other tests run while they wait.
 .PHONY: test
@@ -75,11 +75,11 @@ coverage: tools $(LINT_GROUP) $(DOCS_GROUP) ## Measure which lines and branches 
 
 .PHONY: tools
 tools: $(TEST_GROUP) ## Install the programs that tests need, such as MinIO and Helm, in build/tools
-	@$(BIN)/python scripts/install_tools.py test
+	@$(BIN)/python dev/scripts/install_tools.py test
 
 .PHONY: kubernetes
 kubernetes: $(TEST_GROUP) deb ## Run the chart on real kubelets, Compose on Docker, and the package under systemd; needs root, mmdebstrap and Go
-	@$(BIN)/python scripts/install_tools.py lab
+	@$(BIN)/python dev/scripts/install_tools.py lab
 	@$(BIN)/python -m pytest tests/compat/kubernetes --exitfirst -o faulthandler_timeout=0 $(OPTIONS)
 
 .PHONY: exhaustive
@@ -173,14 +173,14 @@ lint: lint-proto lint-page lint-workflows ## Check style, types, generated files
 	$(call say,mypy)
 	@$(BIN)/mypy
 	$(call say,generated files: quiesce/v1$(,) the SQL parser$(,) errors$(,) rights and limits in docs)
-	@$(BIN)/python scripts/generate_proto.py --check
-	@$(BIN)/python scripts/generate_parser.py --check
-	@$(BIN)/python scripts/generate_blocking.py --check
-	@$(BIN)/python scripts/generate_docs.py --check
+	@$(BIN)/python -m dev.scripts.generate_proto --check
+	@$(BIN)/python -m dev.scripts.generate_parser --check
+	@$(BIN)/python -m dev.scripts.generate_blocking --check
+	@$(BIN)/python -m dev.scripts.generate_docs --check
 	@$(BIN)/python -m tests.support.guarantees --check
 	$(call say,structure: layers$(,) cycles and names)
 	@$(BIN)/lint-imports --no-logo
-	@$(BIN)/python scripts/check_structure.py
+	@$(BIN)/python -m dev.scripts.check_structure
 	$(call say,Rust: format and clippy)
 	@cargo fmt $(CARGO_MANIFEST) --check
 	@cargo clippy --quiet --release --locked --all-targets $(CARGO_MANIFEST) -- -D warnings
@@ -202,7 +202,7 @@ lint-workflows: lint-tools
 	@$(BIN)/pre-commit validate-config .pre-commit-config.yaml
 
 lint-tools: $(LINT_GROUP)
-	@$(BIN)/python scripts/install_tools.py lint
+	@$(BIN)/python dev/scripts/install_tools.py lint
 
 .PHONY: hooks
 hooks: $(LINT_GROUP) ## Run the quick linters before each commit
@@ -215,10 +215,10 @@ docs: $(DOCS_GROUP) ## Build the documentation site in build/site; any warning i
 
 .PHONY: generate
 generate: $(LINT_GROUP) ## Generate quiesce/v1, the blocking clients, the tables of the SQL parser, and the lists of errors, rights, limits and tests in docs/
-	@$(BIN)/python scripts/generate_proto.py
-	@$(BIN)/python scripts/generate_parser.py
-	@$(BIN)/python scripts/generate_blocking.py
-	@$(BIN)/python scripts/generate_docs.py
+	@$(BIN)/python -m dev.scripts.generate_proto
+	@$(BIN)/python -m dev.scripts.generate_parser
+	@$(BIN)/python -m dev.scripts.generate_blocking
+	@$(BIN)/python -m dev.scripts.generate_docs
 	@$(BIN)/python -m tests.support.guarantees
 
 .PHONY: baseline
@@ -253,7 +253,7 @@ sbom: $(BUILT) ## Write dist/quiesce.cdx.json, a list of the dependencies in the
 PYTHON = 3.13
 .PHONY: deb
 deb: wheel ## Write a Debian package to dist/; needs Go. PYTHON=3.11 is for Debian 12
-	@scripts/build_deb.sh $(PYTHON)
+	@dev/scripts/build_deb.sh $(PYTHON)
 
 ENGINE ?= docker
 .PHONY: image
@@ -269,8 +269,8 @@ package: deb sbom ## Write the wheels, the Debian package and the SBOM to dist/
 
 .PHONY: bench
 bench: tools ## Measure beside etcd, PostgreSQL, OrientDB and restic for about 90 minutes, and write docs/benchmarks/results.md; needs Go, Java and root. CASES="requests" for a part
-	@$(BIN)/python scripts/install_tools.py bench
-	@$(BIN)/python -m benchmarks --publish $(CASES)
+	@$(BIN)/python dev/scripts/install_tools.py bench
+	@$(BIN)/python -m dev.benchmarks --publish $(CASES)
 
 .PHONY: format
 format: $(LINT_GROUP) ## Format Python and Rust
@@ -288,16 +288,16 @@ clean: ## Remove .venv and everything that was built or written by a run
 	rm -f quiesce_core/_native*.so
 
 $(CREATED):
-	@python=$$(scripts/check_machine.sh) && echo "Building in .venv. The first build takes some minutes." && "$$python" -m venv .venv
+	@python=$$(dev/scripts/check_machine.sh) && echo "Building in .venv. The first build takes some minutes." && "$$python" -m venv .venv
 	@touch $@
 
 $(BUILT): $(CREATED) pyproject.toml quiesce/pyproject.toml requirements.lock $(RUST)
-	@scripts/check_machine.sh >/dev/null
-	@$(BIN)/python scripts/build.py
+	@dev/scripts/check_machine.sh >/dev/null
+	@$(BIN)/python dev/scripts/build.py
 	@touch $@
 
 .venv/.group-%: pyproject.toml requirements.lock | $(BUILT)
-	@$(BIN)/python scripts/build.py $*
+	@$(BIN)/python dev/scripts/build.py $*
 	@touch $@
 
 # A comma inside an argument of `call`.

@@ -1,4 +1,4 @@
-"""The tables of Unicode 14.0.0. Written by scripts/generate_unicode.py. Never change them.
+"""The tables of Unicode 14.0.0. Written by dev/scripts/generate_unicode.py. Never change them.
 
 All code points are hexadecimal. A set has ranges `first-last`. A mapping has runs `first-last/step:target`, where
 `target` belongs to `first` and the other characters keep this distance. A `+` joins the characters of a longer target.

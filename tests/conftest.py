@@ -14,7 +14,7 @@ import structlog
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from scripts.harness.paths import ROOT
+from dev.harness.paths import ROOT
 from tests.support.graph_export import write_graph_export
 from tests.support.sampling import EXHAUSTIVE
 

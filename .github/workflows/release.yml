@@ -41,8 +41,8 @@ jobs:
             apt-get install --yes --no-install-recommends python3-venv
             export PATH=$PATH:/src/build/go/bin
             make package
-            scripts/build_deb.sh 3.11
-            scripts/build_deb.sh 3.12'
+            dev/scripts/build_deb.sh 3.11
+            dev/scripts/build_deb.sh 3.12'
       - name: Build the image
         run: |
           make image

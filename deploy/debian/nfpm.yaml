@@ -1,4 +1,4 @@
-# The Debian package, from the files in build/deb: see scripts/build_deb.sh.
+# The Debian package, from the files in build/deb: see dev/scripts/build_deb.sh.
 name: quiesce
 arch: ${ARCH}
 version: ${VERSION}

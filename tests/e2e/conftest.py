@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cluster import STABLE_LEADER, Cluster, use_test_certificate, without_test_certificate
+from dev.harness.daemon import Daemon
+from dev.harness.launcher import Launcher
 from quiesce import Client
 from quiesce.limits import CHANNEL_OPTIONS
-from scripts.harness.cluster import STABLE_LEADER, Cluster, use_test_certificate, without_test_certificate
-from scripts.harness.daemon import Daemon
-from scripts.harness.launcher import Launcher
 from tests.support.e2e.people import DATABASE, make_database
 from tests.support.e2e.production import Production, open_empty_site
 

@@ -14,16 +14,24 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.cgroups import Cgroup, Container, Limits, LimitsUnavailable, create_container, find_disk, find_parents
-from benchmarks.page_cache import evict_files
+from dev.benchmarks.cgroups import (
+    Cgroup,
+    Container,
+    Limits,
+    LimitsUnavailable,
+    create_container,
+    find_disk,
+    find_parents,
+)
+from dev.benchmarks.page_cache import evict_files
+from dev.harness.paths import ROOT
+from dev.harness.waiting import until
 from nodes.worker.priority import find_uncached_ranges
 from quiesce_core.base.cgroups import count_usable_cores
-from scripts.harness.paths import ROOT
-from scripts.harness.waiting import until
 
 CREATE_CONTAINER_AND_WAIT = """
 import sys
-from benchmarks.cgroups import create_container
+from dev.benchmarks.cgroups import create_container
 with create_container("killed", sys.argv[1]) as container:
     container.add_process(int(sys.argv[2]))
     print(container.cpu.directory, container.io.directory, flush=True)

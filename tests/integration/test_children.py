@@ -24,6 +24,8 @@ from coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from coordinator.jobs.recovery.process import RECOVERY
 from coordinator.standby.follower import FOLLOWER, FollowerTask
 from coordinator.upkeep.archive_state import ARCHIVER, ArchiverTask
+from dev.harness.paths import ROOT
+from dev.harness.waiting import async_until, until
 from nodes.index_build.builder import SORTER
 from nodes.scrub.progress import ScrubPosition, ScrubTask
 from nodes.scrub.scheduler import SCRUB
@@ -34,8 +36,6 @@ from quiesce.v1.verify_pb2 import ComputeContentIdRequest
 from quiesce_core.daemon import children
 from quiesce_core.daemon.children import ChildFailed, ChildProgram, run_child
 from quiesce_core.repository.storage.protection import Protection
-from scripts.harness.paths import ROOT
-from scripts.harness.waiting import async_until, until
 from tests.support.children import is_dead
 from tests.support.nodes.snapshots import build_worker_task
 

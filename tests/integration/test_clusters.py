@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.waiting import until
 from quiesce import Client, errors, reasons
 from quiesce.records import create, update
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED, SERVING_STATE_SERVING
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.waiting import until
 from tests.support.cluster import AnyCluster, InProcessCluster
 from tests.support.errors import raises_error
 

@@ -23,6 +23,7 @@ from ruamel.yaml import YAML
 
 from coordinator.config import KEYS as COORDINATOR_KEYS
 from coordinator.config import CoordinatorConfig, parse_coordinator_config
+from dev.harness.paths import program
 from nodes.config import KEYS as NODE_KEYS
 from nodes.config import NodeConfig, parse_node_config
 from quiesce.client.connections import split_addresses
@@ -33,7 +34,6 @@ from quiesce_tools.cli.commands.cluster.coordinator import start_coordinator
 from quiesce_tools.cli.commands.cluster.node import start_node
 from quiesce_tools.cli.main import cli
 from quiesce_tools.cli.options import TIMEOUT_S
-from scripts.harness.paths import program
 from tests.support.deploy_files import list_known_variables, parse_arguments
 from tests.support.e2e.metrics import dashboard_queries
 from tests.support.kubernetes import MANIFESTS

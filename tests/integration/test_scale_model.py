@@ -1,4 +1,4 @@
-"""Requests do not grow with the history of a repository. benchmarks/terabyte measures the same model at full size."""
+"""Requests do not grow with the history of a repository. dev/benchmarks/terabyte measures the same model at full size."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.terabyte import history
-from benchmarks.terabyte.history import CLUSTER_ID, ModelSize
-from benchmarks.terabyte.operations import PROCESSES, run_process
-from benchmarks.terabyte.store import CountingStore
+from dev.benchmarks.terabyte import history
+from dev.benchmarks.terabyte.history import CLUSTER_ID, ModelSize
+from dev.benchmarks.terabyte.operations import PROCESSES, run_process
+from dev.benchmarks.terabyte.store import CountingStore
+from dev.harness.archives import publish_empty_snapshot
+from dev.harness.waiting import until
 from quiesce import reasons
 from quiesce.errors import DamagedObject
 from quiesce_core.repository import open_repository
@@ -18,8 +20,6 @@ from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.outline import RELISTED_GROUPS, describe_archive
 from quiesce_core.repository.removal import remove_for_operator
 from quiesce_core.repository.storage import storage
-from scripts.harness.archives import publish_empty_snapshot
-from scripts.harness.waiting import until
 from tests.support.errors import raises_error
 
 pytestmark = pytest.mark.usefixtures("small_groups")

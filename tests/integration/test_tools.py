@@ -6,8 +6,8 @@ from unittest import SkipTest
 
 import pytest
 
-from scripts import install_tools
-from scripts.harness.paths import program
+from dev.harness.paths import program
+from dev.scripts import install_tools
 from tests.support.guarantees import ALL, CI, QUICK, Proof, find_gaps
 from tests.support.shards import run_shards
 from tests.support.skipped import summarize_skips

@@ -11,7 +11,7 @@ import random
 from pathlib import Path
 from typing import Any
 
-from scripts.harness.paths import EXAMPLES
+from dev.harness.paths import EXAMPLES
 
 VERTICES = 500
 EDGES = 10_000

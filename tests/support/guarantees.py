@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import pytest
 
-from scripts.harness.paths import ROOT
+from dev.harness.paths import ROOT
 
 PAGE = ROOT / "docs" / "promises.md"
 TESTS_PAGE = ROOT / "docs" / "reference" / "promise-tests.md"

@@ -10,7 +10,7 @@ from typing import Any
 
 import yaml
 
-from scripts.harness.paths import ROOT, program
+from dev.harness.paths import ROOT, program
 
 CHART = ROOT / "deploy" / "helm" / "quiesce"
 MANIFESTS = CHART / "manifests"

@@ -12,7 +12,7 @@ import time
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
-from scripts.harness.paths import ROOT
+from dev.harness.paths import ROOT
 
 _DIRECTORY = ROOT / "build" / "test-all"
 _PYTEST = ["-m", "pytest", "-n", "4", "--durations=10"]

@@ -9,7 +9,7 @@ import termios
 import time
 from collections.abc import Mapping, Sequence
 
-from scripts.harness.paths import ROOT
+from dev.harness.paths import ROOT
 
 ANSWERS_WITHIN_S = 60
 _CURSOR_QUERY, _CURSOR_ANSWER = b"\x1b[6n", "\x1b[1;1R"

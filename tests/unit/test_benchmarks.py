@@ -9,12 +9,12 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from benchmarks import page
-from benchmarks.cases import CASES
-from benchmarks.cycles import Recording, Window, add_p99_ratios
-from benchmarks.drain import LAYOUTS, build_timeline
-from benchmarks.drain_plot import draw_drain
-from benchmarks.estimates import (
+from dev.benchmarks import page
+from dev.benchmarks.cases import CASES
+from dev.benchmarks.cycles import Recording, Window, add_p99_ratios
+from dev.benchmarks.drain import LAYOUTS, build_timeline
+from dev.benchmarks.drain_plot import draw_drain
+from dev.benchmarks.estimates import (
     Estimate,
     Verdict,
     compute_pooled_p99,
@@ -23,11 +23,11 @@ from benchmarks.estimates import (
     is_within_noise,
     judge,
 )
-from benchmarks.load import Request
-from benchmarks.measure import Findings, Timeline, measure_processor_shares, read_processor_ticks
-from benchmarks.plot import draw_goals
-from benchmarks.records import RECORD_BYTES, body, choose_changes
-from benchmarks.summary import Row, render_summary
+from dev.benchmarks.load import Request
+from dev.benchmarks.measure import Findings, Timeline, measure_processor_shares, read_processor_ticks
+from dev.benchmarks.plot import draw_goals
+from dev.benchmarks.records import RECORD_BYTES, body, choose_changes
+from dev.benchmarks.summary import Row, render_summary
 
 FOLDER = page.FOLDER
 
@@ -197,7 +197,7 @@ def test_results_of_older_benchmarks_are_ignored(tmp_path: Path) -> None:
 
 def test_page_shows_the_stored_results() -> None:
     results, text = page.read_results(FOLDER), (FOLDER / page.PAGE_NAME).read_text()
-    assert page.render_page(results) == text, "run: .venv/bin/python -m benchmarks.page"
+    assert page.render_page(results) == text, "run: .venv/bin/python -m dev.benchmarks.page"
     assert (FOLDER / page.PLOT_NAME).read_text() == draw_goals(CASES, results)
     assert (FOLDER / page.DRAIN_PLOT_NAME).read_text() == draw_drain(results["drain"])
     assert page.render_page({}) != text

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from demo.backup import Backup
-from demo.report import Claims
-from demo.rotation import NodeCounters, Sample, report_rotation
+from dev.demo.backup import Backup
+from dev.demo.report import Claims
+from dev.demo.rotation import NodeCounters, Sample, report_rotation
 
 # Reads per second of nodes 1, 2 and 3.
 EVEN = (100, 100, 100)

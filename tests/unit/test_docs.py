@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from coordinator.policies.policies import format_suggested_policy
+from dev.harness.paths import EXAMPLES, ROOT
+from dev.scripts.generate_docs import render_stale_pages
+from dev.scripts.limit_pages import list_numbers, render_internal_limits, render_limits
 from quiesce import limits
-from scripts.generate_docs import render_stale_pages
-from scripts.harness.paths import EXAMPLES, ROOT
-from scripts.limit_pages import list_numbers, render_internal_limits, render_limits
 from tests.support.pages.output import ALL_LINES, DRAFT_GAP
 from tests.support.pages.steps import steps
 

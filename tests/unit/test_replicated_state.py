@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 
 from coordinator.state.jobs import JOB_CLASS_NAMES
+from dev.harness.paths import ROOT
 from nodes.store import engine, keys
 from nodes.store.metadata import StoreState
 from quiesce.v1.database_pb2 import Database
 from quiesce_core.schema.system import POLICY, PROTECTION
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED
-from scripts.harness.paths import ROOT
 
 
 def documented_rows() -> list[list[str]]:

@@ -1,4 +1,4 @@
-"""The structure of the product: layers, cycles, and the rules of scripts/check_structure.py."""
+"""The structure of the product: layers, cycles, and the rules of dev/scripts/check_structure.py."""
 
 import runpy
 import sys
@@ -9,9 +9,9 @@ from pathlib import Path
 import grimp
 import pytest
 
-from scripts.harness.paths import ROOT
+from dev.harness.paths import ROOT
 
-SCRIPT = runpy.run_path(str(ROOT / "scripts" / "check_structure.py"))
+SCRIPT = runpy.run_path(str(ROOT / "dev" / "scripts" / "check_structure.py"))
 
 
 def test_files_have_no_import_cycle() -> None:
@@ -55,7 +55,7 @@ def test_client_imports_only_its_dependencies_and_portable_modules() -> None:
         ({"nodes/a.py": "from subprocess import run"}, "starts a process"),
         ({"coordinator/a.py": "threading.Thread()"}, "creates threads"),
         ({"nodes/a.py": "def __init__(self, a, b, c, d, *, e, f, g, h, i): ..."}, "9 parameters"),
-        ({"benchmarks/a.py": "import tests.support"}, "move the imported code"),
+        ({"dev/benchmarks/a.py": "import tests.support"}, "move the imported code"),
         ({"tests/unit/test_a.py": "monkeypatch.setattr(module, '_run', None)"}, "_run is private"),
     ],
 )

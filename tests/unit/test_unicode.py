@@ -21,11 +21,11 @@ import quiesce.sql
 import quiesce_core.orientdb
 import quiesce_core.records
 import quiesce_tools.web
+from dev.harness.paths import ROOT
 from quiesce import unicode, unicode_tables
 from quiesce.indexing import InvalidKeyValue, KeyField, encode_value
 from quiesce.v1.database_pb2 import ClassDefinition
 from quiesce_core.schema import constraints
-from scripts.harness.paths import ROOT
 from tests.support.sampling import examples
 
 same_unicode = pytest.mark.skipif(

@@ -1,6 +1,6 @@
 """Loads the parser from tables.json.gz, because lark needs a second to compute these tables from the grammar.
 
-scripts/generate_parser.py writes that file. lark's own cache is a pickle in the shared temporary directory, so another
+dev/scripts/generate_parser.py writes that file. lark's own cache is a pickle in the shared temporary directory, so another
 user could run code through it.
 """
 

@@ -7,10 +7,10 @@ import sys
 import tempfile
 from pathlib import Path
 
-from scripts.harness.cluster import Cluster
-from scripts.harness.orientdb.engine import OrientDbEngine
-from scripts.harness.orientdb.jars import EngineUnavailable
-from scripts.harness.paths import ROOT
+from dev.harness.cluster import Cluster
+from dev.harness.orientdb.engine import OrientDbEngine
+from dev.harness.orientdb.jars import EngineUnavailable
+from dev.harness.paths import ROOT
 from tests.compat.interop.export_files import find_export_files
 from tests.compat.interop.report import render_page
 from tests.compat.interop.round_trip import RoundTripRunner

@@ -10,8 +10,8 @@ import re
 import tempfile
 from pathlib import Path
 
-from scripts.harness.orientdb.engine import OrientDbEngine
-from scripts.harness.paths import EXAMPLES, WORLD
+from dev.harness.orientdb.engine import OrientDbEngine
+from dev.harness.paths import EXAMPLES, WORLD
 
 TIMEOUT_S = 1_800
 _EDGE = re.compile(

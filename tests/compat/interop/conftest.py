@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from scripts.harness.cluster import Cluster, set_variables
-from scripts.harness.orientdb.engine import OrientDbEngine
-from scripts.harness.orientdb.jars import EngineUnavailable
-from scripts.harness.paths import skip_for_missing_tool
+from dev.harness.cluster import Cluster, set_variables
+from dev.harness.orientdb.engine import OrientDbEngine
+from dev.harness.orientdb.jars import EngineUnavailable
+from dev.harness.paths import skip_for_missing_tool
 from tests.compat.interop.round_trip import RoundTripRunner
 
 

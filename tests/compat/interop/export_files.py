@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from scripts.harness.paths import EXAMPLES, ROOT
+from dev.harness.paths import EXAMPLES, ROOT
 
 # Exports of other projects, which are not copied into this one. docs/contributing.md says where they come from.
 THIRD_PARTY = Path(os.environ.get("ORIENTDB_EXPORTS") or ROOT.parent / "shared" / "orientdb-exports")

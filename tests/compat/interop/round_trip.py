@@ -9,12 +9,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
 
+from dev.harness.cluster import Cluster
+from dev.harness.orientdb.engine import EngineFailed, OrientDbEngine
 from quiesce import AsyncClient, Client
 from quiesce_core.orientdb import Differences, compare_exports, export_database, import_database, survey_export
 from quiesce_core.orientdb.options import DEFAULT_ENGINE
 from quiesce_core.records.differences import Difference
-from scripts.harness.cluster import Cluster
-from scripts.harness.orientdb.engine import EngineFailed, OrientDbEngine
 from tests.compat.interop.known_differences import ExportContext, explain_difference
 from tests.support.comparison import compare_with_database
 

@@ -9,11 +9,11 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from dev.harness.cluster import Cluster
+from dev.harness.orientdb.engine import OrientDbEngine
 from quiesce.client import AsyncClient
 from quiesce.records import RID
 from quiesce_core.orientdb import import_database
-from scripts.harness.cluster import Cluster
-from scripts.harness.orientdb.engine import OrientDbEngine
 from tests.compat.interop.sql_generator import SCHEMA, SqlGenerator
 
 RECORD_COUNT = 12

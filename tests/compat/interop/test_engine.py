@@ -1,4 +1,4 @@
-"""scripts/harness/orientdb/engine.py: that what it says of the real OrientDB is so, and that it cannot hang."""
+"""dev/harness/orientdb/engine.py: that what it says of the real OrientDB is so, and that it cannot hang."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.orientdb import jars
-from scripts.harness.orientdb.engine import EngineFailed, EngineHung, OrientDbEngine
+from dev.harness.orientdb import jars
+from dev.harness.orientdb.engine import EngineFailed, EngineHung, OrientDbEngine
 
 
 def test_rows_keep_their_types(engine: OrientDbEngine) -> None:

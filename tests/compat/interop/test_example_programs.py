@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.cluster import Cluster, free_ports
-from scripts.harness.daemon import Daemon
-from scripts.harness.paths import ROOT, skip_for_missing_tool
-from scripts.harness.waiting import until
+from dev.harness.cluster import Cluster, free_ports
+from dev.harness.daemon import Daemon
+from dev.harness.paths import ROOT, skip_for_missing_tool
+from dev.harness.waiting import until
 from tests.support.pages.readers import open_local_reader
 
 BUILD_S = 600

@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from dev.harness.orientdb.engine import EngineFailed, OrientDbEngine
 from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue, UnknownRecord
 from quiesce.records import RID, RawRecord, RecordKind, encode_document
 from quiesce.sql.execution import run_command, run_query
@@ -23,7 +24,6 @@ from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.syntax import get_returning
 from quiesce.v1.database_pb2 import Database
 from quiesce_core.orientdb.survey import survey_export
-from scripts.harness.orientdb.engine import EngineFailed, OrientDbEngine
 from tests.compat.interop.change_differences import find_change_differences
 from tests.compat.interop.change_generator import CHANGE_SCHEMA, UPSERT_INDEX, ChangeGenerator
 from tests.compat.interop.sql_pair import create_engine_records

@@ -18,6 +18,8 @@ from typing import Any
 
 import pytest
 
+from dev.harness.cluster import Cluster
+from dev.harness.orientdb.engine import EngineFailed, OrientDbEngine
 from quiesce.client.raw import unpack_records
 from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue
 from quiesce.records import Row
@@ -28,8 +30,6 @@ from quiesce.sql.rows import SqlRow
 from quiesce.sql.scripts import build_plan_row
 from quiesce.sql.syntax import Select
 from quiesce.sql.variables import walk_syntax_tree
-from scripts.harness.cluster import Cluster
-from scripts.harness.orientdb.engine import EngineFailed, OrientDbEngine
 from tests.compat.interop.clause_generator import ClauseQueryGenerator
 from tests.compat.interop.index_generator import IndexQueryGenerator
 from tests.compat.interop.sql_differences import RunSelect, find_known_differences

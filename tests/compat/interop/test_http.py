@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from scripts.harness.cluster import Cluster
-from scripts.harness.orientdb.http_servers import run_orientdb_server, run_web_server
-from scripts.harness.orientdb.jars import EngineUnavailable, fetch_jars
-from scripts.harness.paths import ROOT, skip_for_missing_tool
+from dev.harness.cluster import Cluster
+from dev.harness.orientdb.http_servers import run_orientdb_server, run_web_server
+from dev.harness.orientdb.jars import EngineUnavailable, fetch_jars
+from dev.harness.paths import ROOT, skip_for_missing_tool
 from tests.compat.interop.http_requests import DIFFERENT, SAME, SQL, render_page
 
 PAGE = ROOT / "docs" / "http.md"

@@ -14,12 +14,12 @@ from typing import Any
 import duckdb
 import pytest
 
+from dev.harness.cluster import Cluster
+from dev.harness.paths import EXAMPLES
 from quiesce import Client, records
 from quiesce.records import RID, Byte, Document, Float, LinkBag, LinkList, LinkMap, LinkSet, Long, Short
 from quiesce.records.schema import Schema
 from quiesce_tools.cli.main import run
-from scripts.harness.cluster import Cluster
-from scripts.harness.paths import EXAMPLES
 
 IMPORTS = {
     "world": EXAMPLES / "world-3.2.49.json.gz",

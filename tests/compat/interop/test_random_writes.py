@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.orientdb.engine import OrientDbEngine
+from dev.harness.paths import EXAMPLES
 from quiesce.records import LinkList, create, delete
 from quiesce_core.orientdb import compare_exports
-from scripts.harness.orientdb.engine import OrientDbEngine
-from scripts.harness.paths import EXAMPLES
 from tests.compat.interop.random_writer import RandomWriter
 from tests.compat.interop.round_trip import OPTIONS, RoundTripRunner
 

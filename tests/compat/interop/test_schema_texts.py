@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from dev.harness.orientdb.engine import OrientDbEngine
 from quiesce.client import AsyncClient
 from quiesce_core.orientdb import ExportOptions, export_database, import_database
-from scripts.harness.orientdb.engine import OrientDbEngine
 from tests.compat.interop.export_files import CASES
 from tests.compat.interop.round_trip import RoundTripRunner
 

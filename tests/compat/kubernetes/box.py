@@ -9,8 +9,8 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from scripts.harness.paths import ROOT
-from scripts.harness.waiting import until
+from dev.harness.paths import ROOT
+from dev.harness.waiting import until
 
 _SCRIPT = Path(__file__).parent / "lab" / "box.sh"
 # The build of the image takes longest.

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.paths import ROOT, program
+from dev.harness.paths import ROOT, program
 from tests.compat.kubernetes.box import Box
 
 # With this directory, the downloads, the image and the running Kubernetes stay for the next run.

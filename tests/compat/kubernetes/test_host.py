@@ -7,7 +7,7 @@ import shlex
 
 import pytest
 
-from scripts.harness.paths import ROOT
+from dev.harness.paths import ROOT
 from tests.compat.kubernetes.box import Box, read_commands
 from tests.support.pages.steps import steps
 

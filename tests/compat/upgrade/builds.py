@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from dev.harness.daemon import Daemon
+from dev.harness.paths import ROOT
 from nodes.levels import FIRST_LEVEL, LEVEL
-from scripts.harness.daemon import Daemon
-from scripts.harness.paths import ROOT
 
 _RELEASED = re.compile(r"^## (\S+) \(([0-9a-f]{40})\)\n\nCluster level (\d+)\.$", re.MULTILINE)
 # A node starts its workers with this interpreter, and so with the code that belongs to it.

@@ -15,8 +15,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
+from dev.harness.cluster import Cluster, use_test_certificate
 from quiesce import Client, create
-from scripts.harness.cluster import Cluster, use_test_certificate
 
 ARCHIVES = Path(__file__).resolve().parent / "repositories"
 _SCHEMA = (

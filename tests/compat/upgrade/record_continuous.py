@@ -11,8 +11,8 @@ import sys
 import time
 from datetime import UTC, datetime
 
+from dev.harness import archiving
 from quiesce_core.repository import open_repository
-from scripts.harness import archiving
 from tests.compat.upgrade.record import CHANGES, back_up, read_content, record_cluster
 
 PASSWORD = "correct horse"  # noqa: S105

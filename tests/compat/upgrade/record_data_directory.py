@@ -13,7 +13,7 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from scripts.harness.cluster import Cluster, use_test_certificate
+from dev.harness.cluster import Cluster, use_test_certificate
 
 NAMES = ["Ada", "Grace"]
 

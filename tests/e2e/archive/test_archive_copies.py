@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.s3_server import LOCKED_BUCKET
+from dev.harness.waiting import until
 from quiesce_core.base.paths import build_past_address, normalize_utc_time
-from scripts.harness.s3_server import LOCKED_BUCKET
-from scripts.harness.waiting import until
 from tests.support.e2e.production import NAME, POLICY, open_empty_site, turn_on_in_production, wait_for_site_archive
 
 pytestmark = pytest.mark.long

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.archiving import CONTINUOUS_POLICY, turn_on, wait_for_report, wait_until_restorable
+from dev.harness.cli import Answer, quiesce, refused
+from dev.harness.cluster import Cluster
 from quiesce import reasons
 from quiesce.records import create
 from quiesce.records.changes import format_statement_id, generate_statement_id
 from quiesce.v1.database_pb2 import IndexDefinition, IndexField, SchemaChange
-from scripts.harness.archiving import CONTINUOUS_POLICY, turn_on, wait_for_report, wait_until_restorable
-from scripts.harness.cli import Answer, quiesce, refused
-from scripts.harness.cluster import Cluster
 from tests.support.e2e.small_disks import mount_small_disk, use_all_space
 from tests.support.errors import raises_error
 

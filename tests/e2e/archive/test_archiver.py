@@ -10,6 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.archiving import CONTINUOUS_POLICY, find_archiver, turn_on, wait_for_report, wait_until_restorable
+from dev.harness.cli import quiesce
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.waiting import until
 from quiesce import Client, reasons
 from quiesce.client import Coordinator
 from quiesce.client.blocking.coordinator import Policies
@@ -18,10 +22,6 @@ from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.health_pb2 import HealthReport
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
-from scripts.harness.archiving import CONTINUOUS_POLICY, find_archiver, turn_on, wait_for_report, wait_until_restorable
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.waiting import until
 from tests.robustness.deaths.archive_crashes import check_archive
 from tests.support.e2e.metrics import scrape, value
 from tests.support.e2e.people import DATABASE, make_database, person

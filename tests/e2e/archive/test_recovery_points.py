@@ -10,13 +10,13 @@ from typing import NamedTuple
 import pytest
 from playwright.sync_api import Page, expect
 
+from dev.harness.cli import refused
+from dev.harness.waiting import until
 from quiesce import Client, reasons
 from quiesce.errors import NotAllowed, QuiesceError
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import clock_ms, format_rfc3339
-from scripts.harness.cli import refused
-from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, contents, person
 from tests.support.e2e.production import NAME, POLICY, Production, turn_on_in_production, wait_for_site_archive
 from tests.support.e2e.web import create_user, log_in, page  # noqa: F401

@@ -15,15 +15,15 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.archiving import CONTINUOUS_POLICY, find_archiver, wait_until_restorable
+from dev.harness.cli import refused
+from dev.harness.cluster import Cluster
+from dev.harness.daemon import Daemon
+from dev.harness.waiting import until
 from quiesce import errors, reasons
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.window import compute_window
-from scripts.harness.archiving import CONTINUOUS_POLICY, find_archiver, wait_until_restorable
-from scripts.harness.cli import refused
-from scripts.harness.cluster import Cluster
-from scripts.harness.daemon import Daemon
-from scripts.harness.waiting import until
 from tests.support.e2e.production import has_window
 from tests.support.e2e.shop import Shop, open_shop
 

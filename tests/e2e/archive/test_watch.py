@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import refused
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
 from quiesce import RID, Client, create, delete, reasons, update
 from quiesce.client.admin import to_status_protos
 from quiesce.errors import ChangesTrimmed, NotAllowed, NotAuthenticated, OutcomeUnknown
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.v1.node_pb2 import NodeStatus
-from scripts.harness.cli import refused
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
 from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.people import DATABASE, contents, make_database, person
 from tests.support.e2e.production import open_empty_site, turn_on_in_production

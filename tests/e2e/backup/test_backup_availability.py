@@ -25,6 +25,10 @@ from typing import Any
 import grpc
 import pytest
 
+from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
+from dev.harness.daemon import Daemon
+from dev.harness.paths import ROOT, program
+from dev.harness.waiting import until
 from quiesce import RID, Client
 from quiesce.addresses import split_address
 from quiesce.client import calls
@@ -39,10 +43,6 @@ from quiesce.v1.database_pb2_grpc import DatabasesStub
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
 from quiesce.v1.query_pb2_grpc import QueryStub
 from quiesce.v1.record_pb2_grpc import RecordsStub
-from scripts.harness.cluster import STABLE_LEADER, Cluster, free_ports
-from scripts.harness.daemon import Daemon
-from scripts.harness.paths import ROOT, program
-from scripts.harness.waiting import until
 from tests.support.e2e.backup import Backup, wait_until_drainable
 from tests.support.e2e.metrics import scrape
 from tests.support.e2e.raw import blocking_channel

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
 from quiesce.client.admin import to_status_protos
 from quiesce.errors import QuiesceError
 from quiesce.v1 import job_pb2
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
 from tests.support.e2e.backup import PEOPLE, SLOW, Backup, serving, wait_until_drainable
 from tests.support.e2e.people import make_database
 

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import quiesce
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.waiting import until
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, LeaseInUse, QuiesceError, is_error
 from quiesce.records import create
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1 import job_pb2, node_pb2
 from quiesce_core.repository import open_repository
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.waiting import until
 from tests.support.e2e.backup import PEOPLE, SLOW, Backup, read_until, serving, wait_until_drainable
 from tests.support.e2e.people import DATABASE, Writer, contents, make_database, person
 from tests.support.errors import raises_error

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import quiesce
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.errors import ClusterDegraded, LeaseInUse, QuiesceError
 from quiesce.records import create
 from quiesce.v1 import job_pb2, node_pb2
 from quiesce_core.base.failpoints import ENVIRONMENT
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.waiting import until
 from tests.support.e2e.backup import Backup
 from tests.support.e2e.people import DATABASE, contents, make_database, person, write_people
 

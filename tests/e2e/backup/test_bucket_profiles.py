@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cluster import Cluster
+from dev.harness.s3_server import KEY, LOCKED_BUCKET, SECRET, running_s3
+from dev.harness.waiting import until
 from quiesce import create
 from quiesce.errors import RepositoryUnusable
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.repository import list_snapshot_objects
 from quiesce_tools.cli.main import run
-from scripts.harness.cluster import Cluster
-from scripts.harness.s3_server import KEY, LOCKED_BUCKET, SECRET, running_s3
-from scripts.harness.waiting import until
 
 
 @pytest.mark.long

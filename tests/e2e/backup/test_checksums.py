@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 
+from dev.harness.cli import Answer, quiesce
+from dev.harness.cluster import Cluster
+from dev.harness.daemon import Daemon
+from dev.harness.paths import ROOT
 from quiesce import Client, reasons
 from quiesce.records import create, delete, update
 from quiesce_core.repository import open_repository
-from scripts.harness.cli import Answer, quiesce
-from scripts.harness.cluster import Cluster
-from scripts.harness.daemon import Daemon
-from scripts.harness.paths import ROOT
 from tests.support.e2e.node_bugs import forget_stamps, leave_out_page, reuse_changed_pages
 from tests.support.e2e.people import DATABASE, contents, make_database, person
 from tests.support.e2e.replicas import restored_contents

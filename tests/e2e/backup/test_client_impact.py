@@ -10,12 +10,12 @@ from contextlib import contextmanager
 
 import pytest
 
+from dev.harness.cli import quiesce
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.waiting import until
 from quiesce.errors import QuiesceError
 from quiesce.records import create
 from quiesce.v1 import job_pb2
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.waiting import until
 from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.backup import Backup, read_until
 from tests.support.e2e.people import DATABASE, Writer, check_all, contents, make_database, person

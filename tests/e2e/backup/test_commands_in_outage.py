@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import user_environment
+from dev.harness.cluster import Cluster
+from dev.harness.s3_proxy import Outage, running_proxy
+from dev.harness.s3_server import running_s3
 from quiesce import Coordinator
 from quiesce.errors import RepositoryUnreachable
-from scripts.harness.cli import user_environment
-from scripts.harness.cluster import Cluster
-from scripts.harness.s3_proxy import Outage, running_proxy
-from scripts.harness.s3_server import running_s3
 from tests.support.repository.timeouts import set_store_timeouts
 
 

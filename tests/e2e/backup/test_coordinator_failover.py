@@ -7,11 +7,11 @@ from collections.abc import Iterator
 
 import pytest
 
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.waiting import until
 from quiesce.client.admin import to_status_protos
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1 import job_pb2
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.waiting import until
 from tests.support.e2e.backup import PEOPLE, SLOW, Backup, find_leading_coordinator, serving
 from tests.support.e2e.people import make_database
 

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import Answer, quiesce
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.waiting import until
 from quiesce import reasons
 from quiesce.client import Coordinator
 from quiesce.errors import DamagedObject, Unavailable, UnknownSnapshot
 from quiesce.records import RID, create
 from quiesce_core.base import failpoints
-from scripts.harness.cli import Answer, quiesce
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, make_database, person
 
 PEOPLE = 3_000

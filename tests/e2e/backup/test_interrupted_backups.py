@@ -12,6 +12,13 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.archiving import turn_on, wait_until_restorable
+from dev.harness.cli import quiesce
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.launcher import KEEP_PRIORITY_VARIABLE
+from dev.harness.s3_proxy import Fault, Proxy, running_proxy
+from dev.harness.s3_server import S3Server
+from dev.harness.waiting import until
 from quiesce import create
 from quiesce.errors import QuiesceError, RepositoryUnreachable
 from quiesce.text import DAY_MS, clock_ms
@@ -20,13 +27,6 @@ from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.garbage import collect_garbage, read_newest_garbage_list
-from scripts.harness.archiving import turn_on, wait_until_restorable
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.launcher import KEEP_PRIORITY_VARIABLE
-from scripts.harness.s3_proxy import Fault, Proxy, running_proxy
-from scripts.harness.s3_server import S3Server
-from scripts.harness.waiting import until
 from tests.support.repository.timeouts import set_store_timeouts
 from tests.support.repository.verification import verify_snapshot
 

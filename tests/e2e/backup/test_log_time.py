@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import quiesce
+from dev.harness.cluster import Cluster
 from nodes.store import keys
 from nodes.store.engine import META, Engine
 from nodes.store.store import StoreFileSystem, find_current_directory
 from quiesce.errors import LeaseInUse
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.repository import open_repository
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import Cluster
 
 
 def advance_log_time(cluster: Cluster, days: int) -> None:

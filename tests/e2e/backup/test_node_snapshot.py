@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.errors import LeaseLost, Unavailable, is_error
 from quiesce.v1 import database_pb2, node_pb2, record_pb2
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot.manifest import decode_manifest
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.waiting import async_until
 from tests.support.e2e.raw import collected, leader_of, raw_nodes, refusal, typed, wait_until_all_serve
 from tests.support.errors import raises_error
 

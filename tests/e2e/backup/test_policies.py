@@ -9,14 +9,14 @@ from collections.abc import Iterator
 
 import pytest
 
+from dev.harness.cli import Answer, quiesce
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.waiting import until
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, Unavailable
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1 import job_pb2
 from quiesce_core.repository import open_repository
-from scripts.harness.cli import Answer, quiesce
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.waiting import until
 from tests.support.e2e.people import contents, make_database
 
 PEOPLE = 2_000

@@ -9,6 +9,9 @@ from pathlib import Path
 import grpc
 import pytest
 
+from dev.harness.cli import quiesce
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.waiting import until
 from nodes.store.engine import RECORDS, Engine
 from nodes.store.keys import RECORD, get_database_range
 from nodes.store.store import StoreFileSystem, find_current_directory
@@ -19,9 +22,6 @@ from quiesce.v1 import node_pb2, verify_pb2
 from quiesce.v1.record_pb2 import READ_CONSISTENCY_STALE, GetRequest
 from quiesce.v1.record_pb2_grpc import RecordsStub
 from quiesce_core.repository import open_repository
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.waiting import until
 from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.backup import wait_until_drainable
 from tests.support.e2e.metrics import value

@@ -13,6 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import Answer, quiesce
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.paths import ROOT
+from dev.harness.waiting import until
 from quiesce import reasons
 from quiesce.client import Coordinator
 from quiesce.errors import DamagedObject, ErrorKind
@@ -20,10 +24,6 @@ from quiesce.records import create
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.removal import list_active_pins
 from quiesce_core.repository.storage import storage
-from scripts.harness.cli import Answer, quiesce
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.paths import ROOT
-from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, contents, make_database, person
 from tests.support.repository.verification import verify_snapshot
 

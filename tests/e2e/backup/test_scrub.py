@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from coordinator.health.conditions import ConditionKind
+from dev.harness.archiving import turn_on, wait_for_report, wait_until_restorable
+from dev.harness.cli import quiesce
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.waiting import until
 from quiesce import Client, reasons
 from quiesce.records import update
 from quiesce.v1.health_pb2 import HealthReport
-from scripts.harness.archiving import turn_on, wait_for_report, wait_until_restorable
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.waiting import until
 from tests.support.e2e.backup import wait_until_drainable
 from tests.support.e2e.metrics import value
 from tests.support.e2e.people import DATABASE, check_all, contents, hammer, make_database, person

@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import quiesce
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.errors import DamagedObject, InvalidRequest
 from quiesce.records import create, update
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage import storage
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, contents, person, write_people
 
 PAGE_POSITIONS = 1024

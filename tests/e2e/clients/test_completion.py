@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import quiesce, user_environment
+from dev.harness.cluster import Cluster
+from dev.harness.paths import program
+from dev.harness.waiting import until
 from quiesce import reasons
-from scripts.harness.cli import quiesce, user_environment
-from scripts.harness.cluster import Cluster
-from scripts.harness.paths import program
-from scripts.harness.waiting import until
 from tests.support.terminal import ANSWERS_WITHIN_S, PseudoTerminal
 
 

@@ -15,12 +15,12 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import quiesce
+from dev.harness.cluster import Cluster
+from dev.harness.paths import ROOT
 from quiesce import RID, create, errors, reasons
 from quiesce.errors import ErrorKind
 from quiesce_core.orientdb import ExportReader
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import Cluster
-from scripts.harness.paths import ROOT
 from tests.support.e2e.console_scripts import console, run, to_console
 from tests.support.e2e.people import make_database
 from tests.support.terminal import PseudoTerminal

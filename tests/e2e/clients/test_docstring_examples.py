@@ -20,9 +20,9 @@ from pathlib import Path
 import pytest
 
 import quiesce
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
 from quiesce import Client, Coordinator, create
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
 from tests.support.e2e.users import run_json
 
 

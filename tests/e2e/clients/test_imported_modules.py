@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from dev.harness.cluster import Cluster, without_test_certificate
 from quiesce_tools.cli.main import run
-from scripts.harness.cluster import Cluster, without_test_certificate
 
 PRODUCT = {"quiesce", "quiesce_core", "quiesce_tools", "nodes", "coordinator"}
 # The libraries that every command may use. What they import differs between versions, so it is not counted.

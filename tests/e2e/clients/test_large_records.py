@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cluster import Cluster, free_ports
+from dev.harness.daemon import Daemon
+from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.errors import BatchTooLarge
-from scripts.harness.cluster import Cluster, free_ports
-from scripts.harness.daemon import Daemon
-from scripts.harness.waiting import until
 from tests.support.e2e.console_scripts import run
 from tests.support.e2e.web import SQL, Web
 from tests.support.large_records import create_graph, format_ids, list_changes, list_queries

@@ -15,8 +15,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from scripts.harness.cluster import Cluster
-from scripts.harness.paths import ROOT
+from dev.harness.cluster import Cluster
+from dev.harness.paths import ROOT
 from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.people import DATABASE, make_database
 from tests.support.e2e.pythons import python_with_quiesce

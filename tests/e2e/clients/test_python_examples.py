@@ -16,10 +16,10 @@ from typing import Any
 
 import pytest
 
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import Cluster, free_ports
-from scripts.harness.paths import ROOT
-from scripts.harness.waiting import until
+from dev.harness.cli import quiesce
+from dev.harness.cluster import Cluster, free_ports
+from dev.harness.paths import ROOT
+from dev.harness.waiting import until
 from tests.support.e2e.users import run_json
 
 EXAMPLES = ROOT / "examples" / "python"

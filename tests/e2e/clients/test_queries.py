@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
 from quiesce import AsyncClient, reasons
 from quiesce.errors import NoAnswer, OutOfService, QuiesceError, UnknownClass, is_error
 from quiesce.records import Row, create, update
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
 from tests.support.errors import raises_error
 
 pytestmark = [pytest.mark.usefixtures("fixed_window")]

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from scripts.harness.cluster import Cluster, free_ports
-from scripts.harness.daemon import Daemon
-from scripts.harness.paths import ROOT, program, skip_for_missing_tool
-from scripts.harness.waiting import until
+from dev.harness.cluster import Cluster, free_ports
+from dev.harness.daemon import Daemon
+from dev.harness.paths import ROOT, program, skip_for_missing_tool
+from dev.harness.waiting import until
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page, Route

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from dev.harness.cluster import Cluster
 from quiesce import AsyncClient, Client, reasons
 from quiesce.client import WriteResult
 from quiesce.client.raw import AsyncRawClient
@@ -18,7 +19,6 @@ from quiesce.records import RID
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.v1.record_pb2 import Operation
 from quiesce_tools.cli.console.session import ConsoleSession
-from scripts.harness.cluster import Cluster
 from tests.support.errors import raises_error
 
 CLIENTS = 8

@@ -17,6 +17,11 @@ from urllib.parse import quote
 import grpc
 import pytest
 
+from dev.harness.cli import quiesce
+from dev.harness.cluster import Cluster, free_ports
+from dev.harness.daemon import Daemon
+from dev.harness.paths import EXAMPLES
+from dev.harness.waiting import until
 from quiesce import AsyncClient
 from quiesce.limits import HTTP_IMPORTS_EXPORTS
 from quiesce.rpc import from_rpc_error
@@ -26,11 +31,6 @@ from quiesce.v1 import query_pb2_grpc
 from quiesce.v1.query_pb2 import CommandRequest, CommandResponse, SelectRequest
 from quiesce_core.orientdb import export_database
 from quiesce_core.server.certificates import create_authority, issue_certificate
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import Cluster, free_ports
-from scripts.harness.daemon import Daemon
-from scripts.harness.paths import EXAMPLES
-from scripts.harness.waiting import until
 from tests.support.e2e.web import HEADERS, SQL, Web
 
 AT = '{"n": 5, "at": 1766534400123, "@fieldTypes": "at=t"}'

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import quiesce, refused
+from dev.harness.cluster import Cluster
+from dev.harness.daemon import Daemon
 from quiesce.errors import UnknownClass
 from quiesce.reasons import list_error_kinds
-from scripts.harness.cli import quiesce, refused
-from scripts.harness.cluster import Cluster
-from scripts.harness.daemon import Daemon
 
 
 def test_errors_have_their_messages() -> None:

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cluster import Cluster
+from dev.harness.daemon import Daemon
+from dev.harness.waiting import until
 from quiesce import reasons
 from quiesce.v1.node_pb2 import SERVING_STATE_CATCHING_UP
-from scripts.harness.cluster import Cluster
-from scripts.harness.daemon import Daemon
-from scripts.harness.waiting import until
 from tests.support.e2e.people import contents, make_database
 
 WAITS = "waiting for all initial members"

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import PATIENCE
 from quiesce import Client
 from quiesce.records import create
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import PATIENCE
 from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, person
 
 

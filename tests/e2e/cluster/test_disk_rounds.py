@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import quiesce
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.limits import MEBIBYTE
 from quiesce.v1.database_pb2 import SchemaChange
 from quiesce_core.base.paths import read_free_bytes
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
 from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.small_disks import (
     BLOB_BYTES,

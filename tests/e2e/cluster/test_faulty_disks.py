@@ -9,14 +9,14 @@ import grpc
 import pytest
 from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict
 
+from dev.harness.cli import quiesce
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.paths import program
+from dev.harness.waiting import until
 from quiesce import Client, create
 from quiesce.errors import DiskFailed, ExitCode, OutOfService
 from quiesce.rpc import from_rpc_error
 from quiesce.v1 import node_pb2, record_pb2, record_pb2_grpc
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.paths import program
-from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, make_database
 from tests.support.e2e.raw import blocking_channel
 

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import quiesce
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
 from quiesce import Client, reasons
 from quiesce.errors import QuiesceError, is_error
 from quiesce.records import create
 from quiesce.v1 import node_pb2
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, person, write_people
 
 pytestmark = [pytest.mark.timeout(240)]

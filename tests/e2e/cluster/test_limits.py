@@ -10,13 +10,13 @@ import pytest
 from google.rpc import error_details_pb2
 from grpc_status import rpc_status
 
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.client.connections import CLUSTER_ID_KEY
 from quiesce.errors import DatabaseExists, DeadlineExceeded, NotLeader, WrongCluster, is_error, suppress_errors
 from quiesce.rpc import from_rpc_error
 from quiesce.v1 import database_pb2, node_pb2, record_pb2
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.waiting import async_until
 from tests.support.e2e.raw import collected, leader_of, raw_nodes, read_to_end, refusal, typed, wait_until_all_serve
 
 SERVING = node_pb2.SERVING_STATE_SERVING

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.waiting import until
 from quiesce import Client, reasons
 from quiesce.client.writes import ClientSession
 from quiesce.errors import NotApplied, OutcomeUnknown, Unavailable, suppress_errors
@@ -16,8 +18,6 @@ from quiesce.records import create
 from quiesce.text import clock_ms
 from quiesce.v1 import record_pb2
 from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.waiting import until
 from tests.support.e2e.raw import RawNode, typed
 
 SHOP = "shop"

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cluster import Cluster
 from quiesce import reasons
-from scripts.harness.cluster import Cluster
 from tests.support.e2e.people import check_all, contents, hammer, make_database
 
 

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import Answer, quiesce, refused
+from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
+from dev.harness.waiting import until
 from quiesce import Client, errors, reasons
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING
-from scripts.harness.cli import Answer, quiesce, refused
-from scripts.harness.cluster import STABLE_LEADER, Cluster, free_ports
-from scripts.harness.waiting import until
 from tests.support.e2e.people import contents, make_database
 from tests.support.errors import raises_error
 

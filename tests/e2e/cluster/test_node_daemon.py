@@ -9,6 +9,8 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.errors import (
     BatchTooLarge,
@@ -24,8 +26,6 @@ from quiesce.errors import (
 from quiesce.rpc import open_channel
 from quiesce.v1 import database_pb2, node_pb2, record_pb2
 from quiesce_core.repository import open_repository
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.waiting import async_until
 from tests.support.e2e.raw import collected, leader_of, raw_nodes, read_to_end, refusal, typed, wait_until_all_serve
 from tests.support.errors import raises_error
 

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import Answer, quiesce, refused
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
 from quiesce import reasons
 from quiesce.errors import DamagedStore, QuiesceError
 from quiesce_core.base.failpoints import ENVIRONMENT
-from scripts.harness.cli import Answer, quiesce, refused
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
 from tests.support.e2e.people import advanced, check_all, contents, hammer, make_database
 
 pytestmark = pytest.mark.timeout(300)

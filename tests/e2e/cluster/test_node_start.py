@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cluster import free_ports
+from dev.harness.daemon import Daemon
+from dev.harness.waiting import until
 from quiesce import reasons
 from quiesce.errors import InvalidConfiguration
-from scripts.harness.cluster import free_ports
-from scripts.harness.daemon import Daemon
-from scripts.harness.waiting import until
 
 
 class Starter:

@@ -9,17 +9,17 @@ from pathlib import Path
 import pytest
 
 from coordinator.health.conditions import ConditionKind
+from dev.harness.archiving import turn_on, wait_for_report, wait_until_restorable
+from dev.harness.cluster import Cluster, RunningCluster, set_variables
+from dev.harness.s3_proxy import running_proxy
+from dev.harness.s3_server import LOCKED_BUCKET
+from dev.harness.waiting import until
 from nodes.data_directory import DataDirectory
 from quiesce import RID, Client, reasons
 from quiesce.errors import QuiesceError
 from quiesce.records import create, update
 from quiesce.v1.health_pb2 import HealthReport
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED, SERVING_STATE_SERVING
-from scripts.harness.archiving import turn_on, wait_for_report, wait_until_restorable
-from scripts.harness.cluster import Cluster, RunningCluster, set_variables
-from scripts.harness.s3_proxy import running_proxy
-from scripts.harness.s3_server import LOCKED_BUCKET
-from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, make_database, person
 from tests.support.e2e.production import DATABASES, NAME, open_empty_site, turn_on_in_production, wait_for_site_archive
 from tests.support.e2e.replicas import backup, flip_silently, read_restored_records, restored_contents

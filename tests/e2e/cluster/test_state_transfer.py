@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.waiting import until
 from quiesce import RID, Client
 from quiesce.records import create, update
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.waiting import until
 from tests.support.e2e.people import check_all, contents, hammer, make_database
 
 RATE = 1 << 20

@@ -25,6 +25,9 @@ import pytest
 from msgspec.structs import replace
 
 from coordinator.health.conditions import Condition, ConditionKind
+from dev.harness.archiving import find_archiver
+from dev.harness.daemon import Daemon
+from dev.harness.waiting import until
 from nodes.store import keys
 from nodes.store.engine import PAGES, Engine
 from nodes.store.store import StoreFileSystem, find_current_directory
@@ -38,9 +41,6 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import read_key_file
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import encode_manifest
-from scripts.harness.archiving import find_archiver
-from scripts.harness.daemon import Daemon
-from scripts.harness.waiting import until
 from tests.support.authorities import change_authority_end
 from tests.support.e2e.people import make_database
 from tests.support.e2e.production import DAILY, NAME, POLICY, Host, Production, wait_for_site_archive

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from coordinator.health.conditions import Condition, Severity
+from dev.harness.cli import quiesce
+from dev.harness.daemon import Daemon
+from dev.harness.waiting import until
 from quiesce.errors import ExitCode
-from scripts.harness.cli import quiesce
-from scripts.harness.daemon import Daemon
-from scripts.harness.waiting import until
 from tests.e2e.conditions.condition_cases import (
     CASES,
     LOCAL,

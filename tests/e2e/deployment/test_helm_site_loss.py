@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.daemon import Daemon
+from dev.harness.waiting import until
 from quiesce import reasons
 from quiesce.errors import NotAuthenticated
 from quiesce_core.server.certificates import create_authority, issue_certificate
-from scripts.harness.daemon import Daemon
-from scripts.harness.waiting import until
 from tests.support.e2e.helm_site import HelmSite, Pod
 from tests.support.e2e.production import NAME, POLICY, has_window, open_empty_site, turn_on_in_production
 from tests.support.e2e.site_data import probe, read_databases, write_and_back_up, write_person

@@ -15,12 +15,12 @@ from urllib.request import urlopen
 
 import pytest
 
+from dev.harness.cluster import free_ports
+from dev.harness.daemon import Daemon
+from dev.harness.waiting import until
 from quiesce import Client, reasons
 from quiesce.client import Coordinator
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED
-from scripts.harness.cluster import free_ports
-from scripts.harness.daemon import Daemon
-from scripts.harness.waiting import until
 from tests.support.e2e.backup import SLOW
 from tests.support.e2e.people import contents, make_database
 from tests.support.errors import raises_error

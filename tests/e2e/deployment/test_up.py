@@ -13,16 +13,16 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import quiesce, user_environment
+from dev.harness.cluster import free_port_range, without_test_certificate
+from dev.harness.daemon import Daemon
+from dev.harness.waiting import until
 from quiesce import Client, reasons
 from quiesce.client.admin import to_status_protos
 from quiesce.contexts import ClusterContext, Contexts
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.server.certificates import create_authority
 from quiesce_tools.context_file import write_contexts
-from scripts.harness.cli import quiesce, user_environment
-from scripts.harness.cluster import free_port_range, without_test_certificate
-from scripts.harness.daemon import Daemon
-from scripts.harness.waiting import until
 from tests.compat.upgrade.record import ARCHIVES
 
 READY_WITHIN_S = 60.0

@@ -14,9 +14,9 @@ from zipfile import ZipFile
 
 import pytest
 
-from scripts.harness.cluster import free_port_range
-from scripts.harness.daemon import Daemon
-from scripts.harness.paths import ROOT
+from dev.harness.cluster import free_port_range
+from dev.harness.daemon import Daemon
+from dev.harness.paths import ROOT
 from tests.support.pages.steps import program, with_ports
 
 pytestmark = [pytest.mark.xdist_group("wheels"), pytest.mark.timeout(600)]

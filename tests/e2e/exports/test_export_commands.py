@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import quiesce, user_environment
+from dev.harness.cluster import Cluster
+from dev.harness.paths import EXAMPLES, ROOT, WORLD
 from quiesce import reasons
 from quiesce.errors import FileUnusable, UnknownClass
 from quiesce_core.orientdb import survey_export
-from scripts.harness.cli import quiesce, user_environment
-from scripts.harness.cluster import Cluster
-from scripts.harness.paths import EXAMPLES, ROOT, WORLD
 
 GUIDE = ROOT / "docs" / "guide" / "orientdb.md"
 

@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import quiesce
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
 from quiesce import RID, Client
 from quiesce.errors import QuiesceError
 from quiesce.records import create, delete, update
 from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
 from quiesce_core.orientdb import ExportReader
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
 
 WRITERS = 4
 EXPORTS = 2

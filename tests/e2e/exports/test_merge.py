@@ -7,6 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import Answer, quiesce
+from dev.harness.cluster import Cluster
+from dev.harness.daemon import Daemon
+from dev.harness.paths import WORLD
+from dev.harness.waiting import until
 from quiesce import Client, reasons
 from quiesce.errors import DuplicateKey, InvalidDocument
 from quiesce.records import create
@@ -14,11 +19,6 @@ from quiesce.records.decoding import decode_document
 from quiesce.records.types import RID, Document
 from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
 from quiesce_core.orientdb.reader import ExportReader
-from scripts.harness.cli import Answer, quiesce
-from scripts.harness.cluster import Cluster
-from scripts.harness.daemon import Daemon
-from scripts.harness.paths import WORLD
-from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, contents, make_database
 
 

@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import Cluster
-from scripts.harness.paths import EXAMPLES
+from dev.harness.cli import quiesce
+from dev.harness.cluster import Cluster
+from dev.harness.paths import EXAMPLES
 
 RID = re.compile(r"#-?\d+:-?\d+")
 

@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 
+from dev.harness.cli import quiesce
+from dev.harness.cluster import Cluster
+from dev.harness.daemon import Daemon
+from dev.harness.paths import ROOT, SMALL_EXPORTS, WORLD
+from dev.harness.waiting import until
 from quiesce import AsyncClient, Client
 from quiesce.errors import DatabaseExists, QuiesceError, UnknownDatabase
 from quiesce_core.orientdb import compare_exports
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import Cluster
-from scripts.harness.daemon import Daemon
-from scripts.harness.paths import ROOT, SMALL_EXPORTS, WORLD
-from scripts.harness.waiting import until
 from tests.support.comparison import compare_with_database
 
 

@@ -10,13 +10,13 @@ from pathlib import Path
 import duckdb
 import pytest
 
+from dev.harness.archiving import turn_on, wait_until_restorable
+from dev.harness.cli import quiesce
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
 from quiesce import RID, Client
 from quiesce.records import create, update
 from quiesce.text import clock_ms, format_rfc3339
-from scripts.harness.archiving import turn_on, wait_until_restorable
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 DATABASE = "bank"

@@ -12,16 +12,16 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import Answer, quiesce
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.daemon import Daemon
+from dev.harness.paths import WORLD
+from dev.harness.waiting import until
 from quiesce import models, reasons
 from quiesce.client import AsyncCoordinator
 from quiesce.errors import ErrorKind, Unavailable, UnknownDatabase
 from quiesce.v1.orientdb_pb2 import ImportResponse
 from quiesce_core.orientdb import survey_export
-from scripts.harness.cli import Answer, quiesce
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.daemon import Daemon
-from scripts.harness.paths import WORLD
-from scripts.harness.waiting import until
 from tests.support.errors import raises_error
 
 LIMIT = 40 << 20

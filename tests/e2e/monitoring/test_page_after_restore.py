@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect, sync_playwright
 
-from scripts.harness.archiving import CONTINUOUS_POLICY
-from scripts.harness.cluster import Cluster, free_ports, without_test_certificate
-from scripts.harness.daemon import Daemon
-from scripts.harness.paths import program
-from scripts.harness.waiting import until
+from dev.harness.archiving import CONTINUOUS_POLICY
+from dev.harness.cluster import Cluster, free_ports, without_test_certificate
+from dev.harness.daemon import Daemon
+from dev.harness.paths import program
+from dev.harness.waiting import until
 from tests.support.e2e.shop import Shop, open_shop
 
 

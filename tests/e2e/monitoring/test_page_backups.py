@@ -17,6 +17,8 @@ from typing import Any
 import pytest
 from playwright.sync_api import Browser, Locator, Page, expect
 
+from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports, without_test_certificate
+from dev.harness.waiting import until
 from quiesce.client import Coordinator
 from quiesce.errors import QuiesceError
 from quiesce.records import create
@@ -25,8 +27,6 @@ from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
 from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from quiesce_tools.json_forms import to_json
-from scripts.harness.cluster import STABLE_LEADER, Cluster, free_ports, without_test_certificate
-from scripts.harness.waiting import until
 from tests.support.e2e.backup import read_until
 from tests.support.e2e.people import DATABASE, make_database
 from tests.support.e2e.web import PASSWORD, log_in, open_browser, open_page, running_web

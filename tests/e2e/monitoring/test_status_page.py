@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Locator, Page, expect
 
+from dev.harness.waiting import until
 from quiesce.text import format_size
-from scripts.harness.waiting import until
 from tests.support.e2e.production import (
     NAME,
     POLICY,

@@ -19,10 +19,10 @@ from typing import Any
 import pytest
 
 from coordinator.health.conditions import ConditionKind
+from dev.harness.waiting import PATIENCE, until
 from quiesce.text import clock_ms
 from quiesce_core.repository.keys.keys import CLUSTER_LABEL, create_repository, generate_key
 from quiesce_core.server.certificates import issue_certificate
-from scripts.harness.waiting import PATIENCE, until
 from tests.e2e.conditions.condition_cases import add_startup_code, get_host, list_daemons
 from tests.support.e2e.people import make_database
 from tests.support.e2e.production import NAME, POLICY, Production, open_empty_site

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.paths import ROOT
+from dev.harness.paths import ROOT
 from tests.support.pages.readers import Reader, open_local_reader, open_loopback_reader, open_site_reader
 from tests.support.pages.steps import program
 

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import refused
+from dev.harness.paths import ROOT
+from dev.harness.s3_server import LOCKED_BUCKET, S3Server
+from dev.harness.waiting import until
 from quiesce import create
 from quiesce.errors import NotAuthenticated
-from scripts.harness.cli import refused
-from scripts.harness.paths import ROOT
-from scripts.harness.s3_server import LOCKED_BUCKET, S3Server
-from scripts.harness.waiting import until
 from tests.support.e2e.people import contents
 from tests.support.e2e.production import DAILY, NAME, Host, wait_for_site_archive
 from tests.support.e2e.second_site import open_second_site

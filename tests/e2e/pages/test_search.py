@@ -7,7 +7,7 @@ from urllib.parse import quote
 import pytest
 from playwright.sync_api import sync_playwright
 
-from scripts.harness.paths import ROOT, program
+from dev.harness.paths import ROOT, program
 
 _QUERIES_BY_PAGE = {
     "runbooks/disk-full": ["low disk space", "volume 97% full writes fail"],

@@ -7,11 +7,11 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
+from dev.harness.cli import refused
+from dev.harness.waiting import until
 from quiesce import Client, reasons
 from quiesce.records.changes import format_statement_id
 from quiesce.text import clock_ms, format_exact_time
-from scripts.harness.cli import refused
-from scripts.harness.waiting import until
 from tests.support.e2e.people import contents
 from tests.support.e2e.production import Production, turn_on_in_production, wait_for_site_archive
 

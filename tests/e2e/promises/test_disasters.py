@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cluster import Cluster
+from dev.harness.standby import wait_for_standby
+from dev.harness.waiting import until
 from quiesce import errors, reasons
 from quiesce_core.repository import open_repository
-from scripts.harness.cluster import Cluster
-from scripts.harness.standby import wait_for_standby
-from scripts.harness.waiting import until
 from tests.support.e2e.production import DAILY, NAME, POLICY, Production, wait_for_site_archive
 from tests.support.e2e.second_site import open_second_site
 from tests.support.e2e.shop import Shop

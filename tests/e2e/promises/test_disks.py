@@ -8,8 +8,8 @@ import os
 import pytest
 
 from coordinator.health.conditions import ConditionKind
+from dev.harness.waiting import until
 from quiesce import Client
-from scripts.harness.waiting import until
 from tests.support.e2e.people import contents
 from tests.support.e2e.production import Production
 

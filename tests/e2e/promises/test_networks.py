@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from scripts.harness.s3_server import find_minio
+from dev.harness.s3_server import find_minio
 from tests.robustness.networks.plans import STALL_TIMEOUT_S, Operation, draw_plan
 from tests.robustness.networks.runner import PASSED, run_seeds
 

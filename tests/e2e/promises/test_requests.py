@@ -8,14 +8,14 @@ from typing import Any
 import grpc
 import pytest
 
+from dev.harness.cli import refused
+from dev.harness.cluster import open_blocking_channel
+from dev.harness.paths import EXAMPLES
+from dev.harness.waiting import until
 from quiesce import Client, create, errors, reasons
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.v1.record_pb2 import OpenViewRequest, Operation, WriteRequest
 from quiesce_core.orientdb.compare import compare_exports
-from scripts.harness.cli import refused
-from scripts.harness.cluster import open_blocking_channel
-from scripts.harness.paths import EXAMPLES
-from scripts.harness.waiting import until
 from tests.support.e2e.people import contents, person
 from tests.support.e2e.production import Production
 from tests.support.e2e.site_data import create_token

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import quiesce
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
 from quiesce import create, reasons
 from quiesce.client import Coordinator
 from quiesce.errors import WrongCluster
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
 from tests.support.e2e.production import DAILY
 from tests.support.errors import raises_error
 

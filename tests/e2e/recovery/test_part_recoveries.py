@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
+from dev.harness.cli import refused
+from dev.harness.waiting import until
 from quiesce import RID, Client, create, reasons
 from quiesce.errors import NotAllowed, QuiesceError
 from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Operation, Put
 from quiesce_core.base import failpoints
-from scripts.harness.cli import refused
-from scripts.harness.waiting import until
 from tests.support.e2e.people import LONG_PAUSE_S, advanced, check_all, contents, hammer, person
 from tests.support.e2e.production import POLICY, Production
 from tests.support.e2e.site_data import DATABASE, create_token, read_documents

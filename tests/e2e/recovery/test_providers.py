@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.cloud_servers import running_azure, running_google
-from scripts.harness.s3_server import BucketServer
-from scripts.harness.waiting import until
+from dev.harness.cloud_servers import running_azure, running_google
+from dev.harness.s3_server import BucketServer
+from dev.harness.waiting import until
 from tests.support.e2e.production import NAME, POLICY, open_empty_site, turn_on_in_production
 from tests.support.e2e.site_data import read_databases, write_and_back_up, write_person
 

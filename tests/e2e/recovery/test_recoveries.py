@@ -15,6 +15,10 @@ from typing import Any
 
 import pytest
 
+from dev.harness.cli import quiesce, refused
+from dev.harness.cluster import Cluster
+from dev.harness.paths import ROOT
+from dev.harness.waiting import until
 from quiesce import RID, Client, create, reasons, update
 from quiesce.client import Coordinator
 from quiesce.client.blocking.coordinator import Recoveries
@@ -22,10 +26,6 @@ from quiesce.errors import InvalidRequest, NotAllowed, StaleVersion, WrongCluste
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1.database_pb2 import PublishRecoveredRequest
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED
-from scripts.harness.cli import quiesce, refused
-from scripts.harness.cluster import Cluster
-from scripts.harness.paths import ROOT
-from scripts.harness.waiting import until
 from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.people import DATABASE, LONG_PAUSE_S, advanced, check_all, contents, hammer, person
 from tests.support.e2e.production import NAME, Production, turn_on_in_production

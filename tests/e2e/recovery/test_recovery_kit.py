@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cluster import Cluster
 from quiesce import create
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE
 from quiesce_tools.cli.main import run
-from scripts.harness.cluster import Cluster
 
 
 def run_ok(command: str) -> None:

@@ -11,6 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import quiesce, refused
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
 from quiesce import Client, create, reasons
 from quiesce.errors import NotAllowed
 from quiesce_core.repository import open_repository
@@ -20,9 +23,6 @@ from quiesce_core.repository.snapshots.users import read_user_table
 from quiesce_core.server.access import hash_token
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.signed_tokens import sign_token
-from scripts.harness.cli import quiesce, refused
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, make_database, person
 from tests.support.e2e.users import is_accepted, run_json
 

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import refused
+from dev.harness.daemon import Daemon
+from dev.harness.s3_server import LOCKED_BUCKET
+from dev.harness.waiting import until
 from quiesce import Client, reasons
 from quiesce.errors import NotAuthenticated, QuiesceError, Unavailable, UnknownSnapshot
-from scripts.harness.cli import refused
-from scripts.harness.daemon import Daemon
-from scripts.harness.s3_server import LOCKED_BUCKET
-from scripts.harness.waiting import until
 from tests.support.e2e.production import DAILY, NAME, POLICY, Production, open_empty_site
 from tests.support.e2e.site_data import probe, read_databases, write_and_back_up, write_person
 

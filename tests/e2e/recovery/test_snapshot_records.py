@@ -11,6 +11,9 @@ from random import Random
 
 import pytest
 
+from dev.harness.cli import quiesce, refused
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
 from quiesce import RID, Client, reasons
 from quiesce.client import Coordinator
 from quiesce.errors import ErrorKind, InvalidStatement, NotAllowed, NotAuthenticated, StatementNotSupported, UnfitValue
@@ -21,9 +24,6 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
-from scripts.harness.cli import quiesce, refused
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
 from tests.compat.interop.sql_generator import INDEXES, SCHEMA, SqlGenerator
 from tests.compat.interop.sql_pair import create_engine_records
 from tests.compat.interop.sql_rows import format_row

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
+from dev.harness.cli import refused
+from dev.harness.waiting import until
 from quiesce import Client, create, reasons
 from quiesce.errors import InvalidRequest, NotAllowed
 from quiesce_core.base import failpoints
-from scripts.harness.cli import refused
-from scripts.harness.waiting import until
 from tests.support.e2e.people import LONG_PAUSE_S, advanced, check_all, contents, hammer, person
 from tests.support.e2e.production import Production, turn_on_in_production
 from tests.support.e2e.site_data import DATABASE, create_token, read_documents

@@ -16,6 +16,8 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from dev.harness.cluster import STABLE_LEADER, Cluster, open_blocking_channel
+from dev.harness.waiting import until
 from quiesce import Client, create, update
 from quiesce.errors import BatchTooLarge, QuiesceError
 from quiesce.limits import BATCH_OPERATIONS, BATCHED_REQUESTS
@@ -23,8 +25,6 @@ from quiesce.records import expect
 from quiesce.v1.record_pb2 import CombineRequest, OpenSessionRequest, WriteRequest
 from quiesce.v1.record_pb2_grpc import RecordsStub
 from quiesce_core.base.failpoints import ENVIRONMENT
-from scripts.harness.cluster import STABLE_LEADER, Cluster, open_blocking_channel
-from scripts.harness.waiting import until
 from tests.support.e2e.bystanders import Bystanders
 from tests.support.e2e.metrics import value
 from tests.support.e2e.users import channel_to

@@ -18,6 +18,9 @@ from typing import Any
 import grpc
 import pytest
 
+from dev.harness.cli import quiesce
+from dev.harness.cluster import STABLE_LEADER, Cluster, open_blocking_channel
+from dev.harness.waiting import until
 from quiesce.addresses import split_address, to_internal_address
 from quiesce.errors import InvalidRequest
 from quiesce.limits import MEBIBYTE, OPEN_CALLS, PEER_CONNECTIONS
@@ -25,9 +28,6 @@ from quiesce.rpc import from_rpc_error
 from quiesce.v1.access_pb2 import LogInRequest
 from quiesce.v1.record_pb2 import OpenViewRequest
 from quiesce_core.daemon.process import read_resident_bytes
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import STABLE_LEADER, Cluster, open_blocking_channel
-from scripts.harness.waiting import until
 from tests.support.e2e.bystanders import Bystanders
 from tests.support.e2e.metrics import scrape
 

@@ -22,6 +22,8 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
+from dev.harness.cluster import STABLE_LEADER, Cluster, without_test_certificate
+from dev.harness.waiting import async_until
 from quiesce import AsyncClient
 from quiesce.client import AsyncCoordinator
 from quiesce.errors import ServerOverloaded
@@ -29,8 +31,6 @@ from quiesce.limits import MESSAGE_BYTES, METRICS_CONNECTIONS, REQUEST_BYTES, RE
 from quiesce.records import create
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce_core.daemon.process import read_resident_bytes
-from scripts.harness.cluster import STABLE_LEADER, Cluster, without_test_certificate
-from scripts.harness.waiting import async_until
 from tests.support.e2e.frames import Connection
 from tests.support.e2e.metrics import scrape
 

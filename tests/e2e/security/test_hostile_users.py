@@ -12,6 +12,8 @@ from typing import Any
 import grpc
 import pytest
 
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
 from quiesce import Client, create
 from quiesce.errors import InvalidSchemaChange
 from quiesce.rpc.credentials import build_auth_metadata
@@ -21,8 +23,6 @@ from quiesce.v1.database_pb2 import CreateProperty, PropertyDefinition, SchemaCh
 from quiesce.v1.record_pb2 import READ_CONSISTENCY_STALE, CombineRequest, GetRequest, OpenViewRequest, WriteRequest
 from quiesce.v1.record_pb2_grpc import RecordsStub
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
 from tests.support.e2e.bystanders import Bystanders
 from tests.support.e2e.users import channel_to, refusal
 

@@ -12,14 +12,14 @@ from pathlib import Path
 import grpc
 import pytest
 
+from dev.harness.cli import quiesce, refused
+from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
+from dev.harness.paths import WORLD
 from quiesce import Client, errors, reasons
 from quiesce.errors import ErrorKind
 from quiesce.limits import RECORD_BYTES
 from quiesce.records import create, update
 from quiesce.v1 import record_pb2, record_pb2_grpc
-from scripts.harness.cli import quiesce, refused
-from scripts.harness.cluster import STABLE_LEADER, Cluster, free_ports
-from scripts.harness.paths import WORLD
 from tests.support.e2e.people import DATABASE, contents, make_database, person
 from tests.support.e2e.raw import blocking_channel
 from tests.support.errors import raises_error

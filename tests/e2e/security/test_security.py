@@ -11,6 +11,10 @@ from pathlib import Path
 import grpc
 import pytest
 
+from dev.harness.cli import quiesce
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
+from dev.scripts.generate_docs import list_methods
 from quiesce import Client, create, reasons
 from quiesce.errors import DuplicateKey, NotAllowed, NotAuthenticated, QuiesceError
 from quiesce.rpc.conversion import to_protos
@@ -18,10 +22,6 @@ from quiesce.v1.access_pb2 import RIGHT_CONNECT, RIGHT_PUBLIC
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce_core.server.access import get_required_right
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
-from scripts.generate_docs import list_methods
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
 from tests.support.e2e.people import contents, make_database
 from tests.support.e2e.users import channel_to, refusal
 from tests.support.errors import raises_error

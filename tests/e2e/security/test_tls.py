@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.waiting import until
 from quiesce import Client, create, reasons
 from quiesce.addresses import INTERNAL_PORT_OFFSET
 from quiesce.errors import QuiesceError
@@ -22,8 +24,6 @@ from quiesce_core.base.durable_files import write_durably
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_tools.cli.main import run
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.waiting import until
 
 
 @pytest.fixture(scope="module")

@@ -21,6 +21,11 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from playwright.sync_api import sync_playwright
 
+from dev.harness.cli import quiesce, user_environment
+from dev.harness.cluster import Cluster, free_ports
+from dev.harness.daemon import Daemon
+from dev.harness.paths import EXAMPLES, program
+from dev.harness.waiting import until
 from quiesce.errors import QuiesceError
 from quiesce.limits import HTTP_CONNECTIONS, HTTP_IMPORTS_EXPORTS
 from quiesce.rpc.conversion import to_protos
@@ -29,11 +34,6 @@ from quiesce.v1.query_pb2 import SelectRequest
 from quiesce.v1.query_pb2_grpc import QueryStub
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.server import reserve_connection_limit
-from scripts.harness.cli import quiesce, user_environment
-from scripts.harness.cluster import Cluster, free_ports
-from scripts.harness.daemon import Daemon
-from scripts.harness.paths import EXAMPLES, program
-from scripts.harness.waiting import until
 from tests.support.e2e.bystanders import DATABASE, Bystanders
 from tests.support.http_requests import FIELD_NAMES, JSON_VALUES, TEXTS, HttpRequest, generate_requests, list_routes
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.archiving import turn_on
-from scripts.harness.cluster import Cluster
-from scripts.harness.standby import open_standby
+from dev.harness.archiving import turn_on
+from dev.harness.cluster import Cluster
+from dev.harness.standby import open_standby
 from tests.support.e2e.people import make_database
 
 

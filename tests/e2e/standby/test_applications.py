@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.archiving import CONTINUOUS_POLICY, wait_until_restorable
+from dev.harness.cluster import Cluster
+from dev.harness.standby import read_newest_status, seed_standby, wait_for_standby
+from dev.harness.waiting import until
 from quiesce import Client, create, reasons
 from quiesce.errors import ClusterReplaced, OutcomeUnknown
-from scripts.harness.archiving import CONTINUOUS_POLICY, wait_until_restorable
-from scripts.harness.cluster import Cluster
-from scripts.harness.standby import read_newest_status, seed_standby, wait_for_standby
-from scripts.harness.waiting import until
 from tests.support.e2e.people import DATABASE, contents
 from tests.support.e2e.shop import Shop
 from tests.support.errors import raises_error

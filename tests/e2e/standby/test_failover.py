@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.archiving import wait_until_restorable
+from dev.harness.cluster import Cluster
+from dev.harness.standby import open_standby, seed_standby
 from quiesce import RID
 from quiesce.errors import PartlyApplied, StaleVersion
 from quiesce.records import create, update
 from quiesce_core.repository.storage.storage import ARCHIVE_ENDS
-from scripts.harness.archiving import wait_until_restorable
-from scripts.harness.cluster import Cluster
-from scripts.harness.standby import open_standby, seed_standby
 from tests.support.e2e.people import DATABASE, contents, person
 from tests.support.e2e.shop import Shop
 

@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
+from dev.harness.archiving import CONTINUOUS_POLICY, wait_until_restorable
+from dev.harness.cli import refused
+from dev.harness.cluster import Cluster
+from dev.harness.standby import open_standby, read_newest_status, wait_for_standby
 from quiesce import AsyncCoordinator, reasons
 from quiesce.records.changes import format_statement_id
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_tools.web.history import fetch_history
-from scripts.harness.archiving import CONTINUOUS_POLICY, wait_until_restorable
-from scripts.harness.cli import refused
-from scripts.harness.cluster import Cluster
-from scripts.harness.standby import open_standby, read_newest_status, wait_for_standby
 from tests.support.e2e.people import DATABASE
 from tests.support.e2e.shop import Shop
 

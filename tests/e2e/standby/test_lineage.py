@@ -7,16 +7,16 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.archiving import CONTINUOUS_POLICY, read_report, wait_for_report
+from dev.harness.cluster import Cluster
+from dev.harness.standby import open_standby, read_newest_status
+from dev.harness.waiting import until
 from quiesce import reasons
 from quiesce.records.recovery_target import parse_target
 from quiesce.text import clock_ms, format_exact_time
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.promotions import PromotionMarkers
-from scripts.harness.archiving import CONTINUOUS_POLICY, read_report, wait_for_report
-from scripts.harness.cluster import Cluster
-from scripts.harness.standby import open_standby, read_newest_status
-from scripts.harness.waiting import until
 from tests.support.e2e.shop import Shop, open_shop
 
 pytestmark = pytest.mark.promise("P17")

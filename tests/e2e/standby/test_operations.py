@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.daemon import Daemon
-from scripts.harness.standby import wait_for_standby
-from scripts.harness.waiting import until
+from dev.harness.daemon import Daemon
+from dev.harness.standby import wait_for_standby
+from dev.harness.waiting import until
 from tests.support.e2e.people import make_database
 from tests.support.e2e.production import (
     DAILY,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from dev.harness.standby import wait_for_standby
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import KeyFile, read_kit
 from quiesce_core.repository.storage.storage import PROMOTIONS
-from scripts.harness.standby import wait_for_standby
 from tests.support.e2e.production import Production
 from tests.support.e2e.second_site import open_second_site
 from tests.support.e2e.site_data import create_token, read_databases, write_person

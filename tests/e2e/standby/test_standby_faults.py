@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.archiving import turn_on, wait_until_restorable
+from dev.harness.cluster import STABLE_LEADER, Cluster
+from dev.harness.standby import open_standby, wait_for_indexes, wait_for_standby
 from quiesce import Client
 from quiesce.records import create
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
-from scripts.harness.archiving import turn_on, wait_until_restorable
-from scripts.harness.cluster import STABLE_LEADER, Cluster
-from scripts.harness.standby import open_standby, wait_for_indexes, wait_for_standby
 from tests.support.e2e.people import DATABASE, LONG_PAUSE_S, advanced, check_all, contents, hammer, make_database
 from tests.support.e2e.second_site import compute_content_id
 from tests.support.e2e.shop import Shop

@@ -14,6 +14,12 @@ import pytest
 
 from coordinator.health.conditions import ConditionKind as Kind
 from coordinator.standby.fencing import sign_marker
+from dev.harness.archiving import CONTINUOUS_POLICY, read_report, turn_on, wait_for_report, wait_until_restorable
+from dev.harness.cluster import Cluster
+from dev.harness.s3_proxy import running_proxy
+from dev.harness.s3_server import running_s3
+from dev.harness.standby import open_standby, read_newest_status, wait_for_standby
+from dev.harness.waiting import until
 from quiesce import reasons
 from quiesce.errors import NotAuthenticated, is_error, suppress_errors
 from quiesce.records import create
@@ -22,12 +28,6 @@ from quiesce_core.base import failpoints
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
 from quiesce_core.server.signed_tokens import verify_token
-from scripts.harness.archiving import CONTINUOUS_POLICY, read_report, turn_on, wait_for_report, wait_until_restorable
-from scripts.harness.cluster import Cluster
-from scripts.harness.s3_proxy import running_proxy
-from scripts.harness.s3_server import running_s3
-from scripts.harness.standby import open_standby, read_newest_status, wait_for_standby
-from scripts.harness.waiting import until
 from tests.support.e2e.metrics import scrape
 from tests.support.e2e.people import DATABASE, Writer, advanced, check_all, contents, make_database
 from tests.support.e2e.shop import Shop

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from coordinator.health.conditions import ConditionKind as Kind
+from dev.harness.archiving import CONTINUOUS_POLICY, wait_for_report
+from dev.harness.cluster import Cluster
+from dev.harness.daemon import Daemon
+from dev.harness.standby import read_newest_status, seed_standby
+from dev.harness.waiting import until
 from quiesce.errors import ExitCode
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY
-from scripts.harness.archiving import CONTINUOUS_POLICY, wait_for_report
-from scripts.harness.cluster import Cluster
-from scripts.harness.daemon import Daemon
-from scripts.harness.standby import read_newest_status, seed_standby
-from scripts.harness.waiting import until
 from tests.support.e2e.metrics import scrape
 from tests.support.e2e.shop import Shop, open_shop
 from tests.support.http_receiver import HttpReceiver, running_receiver

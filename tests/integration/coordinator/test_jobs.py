@@ -17,6 +17,7 @@ from coordinator.jobs.drill.drill import DrillTimeouts
 from coordinator.jobs.drill.jobs import DrillHandler, build_drill_job
 from coordinator.jobs.recovery.jobs import RecoveryHandler, build_recovery_job
 from coordinator.state.leadership import run_while_leading
+from dev.harness.waiting import async_until
 from quiesce import errors, reasons
 from quiesce.errors import suppress_errors
 from quiesce.v1.access_pb2 import ROLE_BACKUP, ROLE_MONITOR, ROLE_OPERATOR, User
@@ -26,7 +27,6 @@ from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_SUCCEEDED, Job, Jo
 from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce_core.server.access import CALLER, Caller, get_required_right
 from quiesce_core.server.shares import AdmissionController
-from scripts.harness.waiting import async_until
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.drills import FakeTemporaryCluster, put_snapshot
 from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, new_repository

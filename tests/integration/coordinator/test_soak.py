@@ -26,12 +26,12 @@ from coordinator.state.jobs import MAX_ENDED_JOBS, is_running
 from coordinator.upkeep import scheduler as scheduler_module
 from coordinator.upkeep.results import UpkeepResults
 from coordinator.upkeep.scheduler import Scheduler
+from dev.harness.waiting import async_until
 from quiesce import errors
 from quiesce.v1 import policy_pb2
 from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JobState
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage.storage import format_manifest_name
-from scripts.harness.waiting import async_until
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import LeadingJobs, make_context, new_repository
 from tests.support.coordinator.specs import make_spec

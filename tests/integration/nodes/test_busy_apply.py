@@ -11,6 +11,7 @@ from unittest import mock
 import grpc.aio
 import pytest
 
+from dev.harness.waiting import async_until
 from nodes.raft import Consensus
 from nodes.serving import gate
 from nodes.state import ReplicatedState, user_work
@@ -21,7 +22,6 @@ from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.v1.record_pb2 import OpenSessionRequest, WriteRequest, WriteResponse
 from quiesce.v1.record_pb2_grpc import RecordsStub
 from quiesce_core.schema import write_budget
-from scripts.harness.waiting import async_until
 from tests.support.errors import raises_error
 from tests.support.nodes.whole_node import run_node
 

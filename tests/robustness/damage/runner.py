@@ -15,10 +15,10 @@ from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
 from pathlib import Path
 
+from dev.harness.cluster import set_variables, use_test_certificate
+from dev.harness.daemon import Daemon
+from dev.harness.launcher import FORK_CHILDREN_VARIABLE, KEEP_PRIORITY_VARIABLE, MEMTABLE_VARIABLE, Launcher
 from quiesce_core.base.parent_death import set_parent_death_signal
-from scripts.harness.cluster import set_variables, use_test_certificate
-from scripts.harness.daemon import Daemon
-from scripts.harness.launcher import FORK_CHILDREN_VARIABLE, KEEP_PRIORITY_VARIABLE, MEMTABLE_VARIABLE, Launcher
 from tests.robustness.damage.cases import Case
 from tests.robustness.damage.files import Damage, Target
 from tests.robustness.damage.scenario import STEPS_FILE, Outcome, start_scenario

@@ -17,6 +17,11 @@ from pathlib import Path
 from random import Random
 from typing import TypeVar
 
+from dev.harness import archiving
+from dev.harness.cli import quiesce
+from dev.harness.cluster import Cluster, set_variables
+from dev.harness.daemon import Daemon
+from dev.harness.waiting import PATIENCE, async_until, until
 from quiesce import AsyncClient, reasons
 from quiesce.client.connections import ConnectionPool
 from quiesce.errors import QuiesceError
@@ -27,11 +32,6 @@ from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, GetStatusRequest, NodeSta
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.repository.snapshots.targets import resolve_target
-from scripts.harness import archiving
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import Cluster, set_variables
-from scripts.harness.daemon import Daemon
-from scripts.harness.waiting import PATIENCE, async_until, until
 from tests.robustness.damage.application import DATABASE, Application, Item, assert_equal, decode_records, is_refusal
 from tests.robustness.damage.cases import Case, NodeState, Sequel
 from tests.robustness.damage.files import (

@@ -18,9 +18,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from scripts.harness.cluster import use_test_certificate
-from scripts.harness.daemon import Daemon
-from scripts.harness.launcher import Launcher
+from dev.harness.cluster import use_test_certificate
+from dev.harness.daemon import Daemon
+from dev.harness.launcher import Launcher
 from tests.robustness.deaths.archive_crashes import list_archive_cases
 from tests.robustness.deaths.crash_case import (
     COORDINATOR,

@@ -10,6 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 
+from dev.harness.archives import read_timeline
+from dev.harness.archiving import CONTINUOUS_POLICY, find_archiver, read_report, wait_until_restorable
+from dev.harness.cluster import Cluster
+from dev.harness.daemon import Daemon
 from quiesce import RID, Client
 from quiesce.client import Coordinator
 from quiesce.client.admin import to_status_protos
@@ -21,10 +25,6 @@ from quiesce.rpc.conversion import to_protos
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.repository.archive.archive import Archive
-from scripts.harness.archives import read_timeline
-from scripts.harness.archiving import CONTINUOUS_POLICY, find_archiver, read_report, wait_until_restorable
-from scripts.harness.cluster import Cluster
-from scripts.harness.daemon import Daemon
 from tests.robustness.deaths.harness import (
     CHANGE_LOG_BYTES,
     JOB_ENDS_S,

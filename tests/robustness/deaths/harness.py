@@ -11,13 +11,13 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from dev.harness.cluster import Cluster
+from dev.harness.daemon import Daemon
+from dev.harness.waiting import until
 from quiesce.errors import CoordinatorNotLeader, DeadlineExceeded, QuiesceError, Unavailable
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1 import job_pb2, node_pb2
 from quiesce_core.base.failpoints import ENVIRONMENT
-from scripts.harness.cluster import Cluster
-from scripts.harness.daemon import Daemon
-from scripts.harness.waiting import until
 from tests.robustness.deaths.history import RecordingWriter, judge
 from tests.support.e2e.people import make_database
 

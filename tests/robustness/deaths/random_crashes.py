@@ -10,10 +10,10 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from dev.harness.daemon import Daemon
+from dev.harness.waiting import until
 from quiesce.errors import QuiesceError
 from quiesce.v1 import job_pb2
-from scripts.harness.daemon import Daemon
-from scripts.harness.waiting import until
 from tests.robustness.deaths.harness import JOB_ENDS_S, LEASE_S, MARGIN_S, RATE, CrashHarness, InvariantViolated
 
 # After so many deaths everything is let come to rest, and looked at.

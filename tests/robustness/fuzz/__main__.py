@@ -9,7 +9,7 @@ import os
 import sys
 import time
 
-from scripts.harness.paths import ROOT
+from dev.harness.paths import ROOT
 from tests.robustness.fuzz import TARGETS
 
 BUILD = ROOT / "build" / "fuzz"

@@ -11,13 +11,13 @@ from unittest import mock
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
+from dev.harness.reference_segments import decode_segment, encode_page
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, suppress_errors
 from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Record, ScanResponse, WriteRequest
 from quiesce_core import _native
 from quiesce_core.server import admission
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
-from scripts.harness.reference_segments import decode_segment, encode_page
 from tests.support.nodes import raft_messages as raft
 
 _parse_write = admission.make_bounded_parser("/quiesce.v1.Records/Write", WriteRequest.FromString)

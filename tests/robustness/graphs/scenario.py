@@ -12,11 +12,11 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
+from dev.harness.daemon import Daemon
+from dev.harness.standby import read_newest_status, wait_for_indexes, wait_for_standby
+from dev.harness.waiting import until
 from quiesce import RID, Coordinator, Database, Record, create, errors
 from quiesce.records.changes import ChangePosition, WatchToken
-from scripts.harness.daemon import Daemon
-from scripts.harness.standby import read_newest_status, wait_for_indexes, wait_for_standby
-from scripts.harness.waiting import until
 from tests.robustness.graphs.actions import EDGE_CLASSES, HUBS, MIN_VERTICES, ActionGenerator
 from tests.robustness.graphs.model import (
     Action,

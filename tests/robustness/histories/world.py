@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from coordinator.repositories.lineage import LineageDecisions
 from coordinator.state.change_log import has_diverged
 from coordinator.upkeep import pruner
+from dev.harness.archives import MemoryObjects
 from nodes.state import change_log
 from nodes.store.change_log import ChangeLogState, build_change_log_status
 from quiesce.errors import DamagedObject
@@ -41,7 +42,6 @@ from quiesce_core.repository.upkeep.damage import scrub_repository
 from quiesce_core.snapshot.checksums import RecordTally
 from quiesce_core.snapshot.lineage import Lineage, build_takeover
 from quiesce_core.snapshot.manifest import ManifestPosition, build_snapshot_id
-from scripts.harness.archives import MemoryObjects
 from tests.support.coordinator.specs import make_rules
 from tests.support.nodes.snapshots import MemoryStore, take_snapshot
 

@@ -16,14 +16,14 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from scripts.harness.paths import ROOT
+from dev.harness.paths import ROOT
 from tests.robustness.mutants.catalog import MUTANTS
 from tests.robustness.mutants.mutant import DoesNotApply, Mutant
 
 # What the tests read. The compiled Rust part is in `quiesce_core`.
 _COPIED = (
     "coordinator",
-    "demo",
+    "dev",
     "docs",
     "CHANGELOG.md",
     "examples",
@@ -34,7 +34,6 @@ _COPIED = (
     "quiesce_core",
     "quiesce_tools",
     "README.md",
-    "scripts",
     "tests",
 )
 _TIMEOUT_S = 600.0

@@ -16,7 +16,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from scripts.harness.cluster import use_test_certificate
+from dev.harness.cluster import use_test_certificate
 from tests.robustness.nemesis.backup_site import open_bucket
 from tests.robustness.nemesis.faults.schedule import ARCHIVE_FAULTS, FAULTS
 from tests.robustness.nemesis.namespaces import NO_NAMESPACES, NamespacesUnavailable, reenter

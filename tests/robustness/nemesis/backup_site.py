@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from scripts.harness.cluster import Cluster
-from scripts.harness.s3_proxy import Proxy, running_proxy
-from scripts.harness.s3_server import LOCKED_BUCKET, S3Server, running_s3
+from dev.harness.cluster import Cluster
+from dev.harness.s3_proxy import Proxy, running_proxy
+from dev.harness.s3_server import LOCKED_BUCKET, S3Server, running_s3
 from tests.robustness.nemesis.network import CLIENTS, Network
 from tests.robustness.nemesis.recorder import Recorder
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from random import Random
 
-from scripts.harness.waiting import PATIENCE, async_until
+from dev.harness.waiting import PATIENCE, async_until
 from tests.robustness.nemesis.backup_site import BackupSite
 from tests.robustness.nemesis.monitor import NodeMonitor
 from tests.robustness.nemesis.network import Network

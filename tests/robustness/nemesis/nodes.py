@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
+from dev.harness.cluster import Cluster
 from quiesce import reasons
-from scripts.harness.cluster import Cluster
 from tests.robustness.nemesis.network import Network
 
 PORT = 7100

@@ -16,6 +16,9 @@ from collections.abc import Sequence
 from datetime import timedelta
 from pathlib import Path
 
+from dev.harness.archives import read_timeline
+from dev.harness.daemon import Daemon
+from dev.harness.waiting import until
 from quiesce import AsyncClient
 from quiesce.client import Coordinator
 from quiesce.client.admin import to_status_protos
@@ -35,9 +38,6 @@ from quiesce_core.repository.upkeep.copying import copy_snapshot
 from quiesce_core.repository.upkeep.damage import report_damage
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.daemon_client import DaemonClient
-from scripts.harness.archives import read_timeline
-from scripts.harness.daemon import Daemon
-from scripts.harness.waiting import until
 from tests.robustness.nemesis.backup_site import ARCHIVE_REPOSITORY, COORDINATOR, USUAL_FAILURE_SHARE, FailingBucket
 from tests.robustness.nemesis.workload_context import Contents, HistoryCut, Workload, WorkloadContext
 

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from scripts.harness.s3_proxy import Fault, Outage, Proxy
+from dev.harness.s3_proxy import Fault, Outage, Proxy
 from tests.robustness.networks.plans import OUTAGE_LIMIT_S, Quality, Step
 
 _TRANSIENT_FAULTS = (

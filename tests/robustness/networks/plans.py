@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from random import Random
 
-from scripts.harness.s3_proxy import Outage
+from dev.harness.s3_proxy import Outage
 
 SILENCE_S = 1.5
 # On a busy machine, a worker may need ten seconds to start.

@@ -18,11 +18,11 @@ from multiprocessing import get_context
 from multiprocessing.queues import Queue
 from pathlib import Path
 
+from dev.harness.cluster import set_variables, use_test_certificate
+from dev.harness.daemon import Daemon
+from dev.harness.launcher import FORK_CHILDREN_VARIABLE, Launcher
+from dev.harness.s3_server import S3Server, running_s3
 from quiesce_core.base.parent_death import set_parent_death_signal
-from scripts.harness.cluster import set_variables, use_test_certificate
-from scripts.harness.daemon import Daemon
-from scripts.harness.launcher import FORK_CHILDREN_VARIABLE, Launcher
-from scripts.harness.s3_server import S3Server, running_s3
 from tests.robustness.networks.plans import Plan
 from tests.robustness.networks.scenario import run_seed
 

@@ -16,6 +16,12 @@ from datetime import timedelta
 from pathlib import Path
 from random import Random
 
+from dev.harness.cli import quiesce, user_environment
+from dev.harness.cluster import Cluster, set_variables
+from dev.harness.launcher import KEEP_PRIORITY_VARIABLE
+from dev.harness.s3_proxy import Proxy, running_proxy
+from dev.harness.s3_server import BUCKET, S3Server
+from dev.harness.waiting import PATIENCE, until
 from quiesce import Client, reasons
 from quiesce.client import Coordinator
 from quiesce.client.admin import to_status_protos
@@ -29,12 +35,6 @@ from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.repository import list_snapshot_objects
 from quiesce_core.repository.storage.storage import PACKS, TABLES
-from scripts.harness.cli import quiesce, user_environment
-from scripts.harness.cluster import Cluster, set_variables
-from scripts.harness.launcher import KEEP_PRIORITY_VARIABLE
-from scripts.harness.s3_proxy import Proxy, running_proxy
-from scripts.harness.s3_server import BUCKET, S3Server
-from scripts.harness.waiting import PATIENCE, until
 from tests.robustness.networks.application import DATABASE, Application, Contents
 from tests.robustness.networks.links import Disturbance
 from tests.robustness.networks.plans import OUTAGE_LIMIT_S, STALL_TIMEOUT_S, Operation, Plan, Step

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from scripts.harness.cluster import set_variables, use_test_certificate, without_test_certificate
-from scripts.harness.daemon import Daemon
-from scripts.harness.launcher import KEEP_PRIORITY_VARIABLE, Launcher
+from dev.harness.cluster import set_variables, use_test_certificate, without_test_certificate
+from dev.harness.daemon import Daemon
+from dev.harness.launcher import KEEP_PRIORITY_VARIABLE, Launcher
 from tests.robustness.power_cuts.machine import Machine, enter_mount_namespace
 from tests.robustness.power_cuts.sync_monitor import SyncMonitor
 from tests.support.sampling import EXHAUSTIVE

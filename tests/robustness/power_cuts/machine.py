@@ -18,7 +18,7 @@ import uuid
 from collections import defaultdict
 from pathlib import Path
 
-from scripts.harness.waiting import until
+from dev.harness.waiting import until
 
 _CLONE_NEWNS = 0x20000
 _FS_IOC_SHUTDOWN = 0x8004587D

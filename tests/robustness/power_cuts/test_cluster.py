@@ -10,6 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness import archiving
+from dev.harness.cli import quiesce
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
 from quiesce import RID
 from quiesce.errors import QuiesceError
 from quiesce.records import create
@@ -19,10 +23,6 @@ from quiesce.v1.job_pb2 import JOB_STATE_RUNNING
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.repository.snapshots.targets import resolve_target
-from scripts.harness import archiving
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
 from tests.robustness.deaths.history import RecordingWriter, judge
 from tests.robustness.power_cuts.machine import Machine
 from tests.robustness.power_cuts.sync_monitor import SyncMonitor

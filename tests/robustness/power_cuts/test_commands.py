@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
 from tests.robustness.power_cuts.commands import COMMANDS, DISKS, PEOPLE, Command, Source, Workspace
 from tests.robustness.power_cuts.machine import Machine
 from tests.robustness.power_cuts.sync_audit import SyncAudit

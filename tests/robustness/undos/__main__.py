@@ -6,9 +6,9 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
-from scripts.harness.cluster import use_test_certificate
-from scripts.harness.daemon import Daemon
-from scripts.harness.launcher import Launcher
+from dev.harness.cluster import use_test_certificate
+from dev.harness.daemon import Daemon
+from dev.harness.launcher import Launcher
 from tests.robustness.undos.backends import Backend, InProcess, RealProcesses
 from tests.robustness.undos.history import run_history
 

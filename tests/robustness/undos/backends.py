@@ -17,6 +17,10 @@ from typing import Any
 
 import pytest
 
+from dev.harness.archiving import turn_on
+from dev.harness.cli import Answer, quiesce, user_environment
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
 from quiesce import Client, reasons
 from quiesce.client import Coordinator
 from quiesce.errors import QuiesceError
@@ -33,10 +37,6 @@ from quiesce_core.recovery import worksheet, writer
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_target
 from quiesce_tools.json_forms import to_json
-from scripts.harness.archiving import turn_on
-from scripts.harness.cli import Answer, quiesce, user_environment
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
 from tests.robustness.deaths.recovery_crashes import list_recovery_children
 from tests.robustness.undos.model import Key, Link, Recover, Undo
 from tests.support.core.archived_site import ArchivedSite

@@ -7,9 +7,9 @@ from collections.abc import Callable, Generator
 from types import SimpleNamespace
 from typing import Any
 
+from dev.harness.paths import ROOT
 from quiesce import RID, Record
 from quiesce.records.changes import WatchToken
-from scripts.harness.paths import ROOT
 
 Follow = Callable[[Any], Generator[tuple[dict[RID, Record], WatchToken], None, None]]
 

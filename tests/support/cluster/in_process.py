@@ -37,7 +37,7 @@ Result = TypeVar("Result")
 
 
 class AnyCluster(Protocol):
-    """What a test may use if it runs on both `InProcessCluster` and `scripts.harness.cluster.Cluster`."""
+    """What a test may use if it runs on both `InProcessCluster` and `dev.harness.cluster.Cluster`."""
 
     members: dict[int, str]
 

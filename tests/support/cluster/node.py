@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from concurrent.futures import Executor, Future
 from typing import Any, NoReturn
 
+from dev.harness.waiting import async_until
 from nodes.api.changes import ChangesService
 from nodes.api.databases import DatabasesService
 from nodes.api.node import NodeService
@@ -34,7 +35,6 @@ from quiesce.v1 import change_pb2_grpc, database_pb2_grpc, node_pb2_grpc, record
 from quiesce.v1.node_pb2 import CheckpointPosition, DiskLatency, ScrubStatus
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.snapshot.lineage import Lineage
-from scripts.harness.waiting import async_until
 from tests.support.cluster.network import Services
 from tests.support.nodes.entries import Replica, sort_index
 

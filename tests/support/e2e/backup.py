@@ -8,6 +8,8 @@ from collections.abc import Callable
 from typing import Any
 
 from coordinator.state.jobs import decode_job
+from dev.harness.cluster import RunningCluster
+from dev.harness.waiting import PATIENCE, until
 from quiesce import Client
 from quiesce.client.connections import ConnectionPool
 from quiesce.client.loop_thread import run_coroutine
@@ -17,8 +19,6 @@ from quiesce.rpc.conversion import to_protos
 from quiesce.v1 import job_pb2, node_pb2
 from quiesce.v1.job_pb2 import JobProgress
 from quiesce_core.schema.system import SYSTEM
-from scripts.harness.cluster import RunningCluster
-from scripts.harness.waiting import PATIENCE, until
 from tests.support.e2e.people import DATABASE, contents
 
 PEOPLE = 4_000

@@ -14,10 +14,10 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
+from dev.harness.cli import quiesce, user_environment
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
 from quiesce import Client, create
-from scripts.harness.cli import quiesce, user_environment
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
 
 DATABASE = "bystanders"
 # The library repeats refused calls for this long. Generous, because other tests also need the processors.

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from scripts.harness.cli import Answer, quiesce
-from scripts.harness.cluster import Cluster
+from dev.harness.cli import Answer, quiesce
+from dev.harness.cluster import Cluster
 
 
 def to_console(cluster: Cluster, *arguments: str) -> list[str]:

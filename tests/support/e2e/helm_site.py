@@ -12,10 +12,10 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from scripts.harness.cli import Answer, quiesce
-from scripts.harness.daemon import Daemon
-from scripts.harness.s3_server import KEY, SECRET, S3Server
-from scripts.harness.waiting import until
+from dev.harness.cli import Answer, quiesce
+from dev.harness.daemon import Daemon
+from dev.harness.s3_server import KEY, SECRET, S3Server
+from dev.harness.waiting import until
 from tests.support.e2e.production import NAME, Production
 from tests.support.kubernetes import (
     COORDINATORS,

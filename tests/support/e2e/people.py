@@ -6,11 +6,11 @@ import random
 import threading
 from dataclasses import dataclass, field
 
+from dev.harness.waiting import until
 from quiesce import RID, Client
 from quiesce.errors import OutcomeUnknown, QuiesceError
 from quiesce.records import create, update
 from quiesce.v1.database_pb2 import ClassDefinition, IndexDefinition, IndexField, PropertyDefinition, SchemaChange
-from scripts.harness.waiting import until
 
 DATABASE = "people"
 # Without a pause between their writes, writers would take most of the processor from what is tested.

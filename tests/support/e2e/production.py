@@ -16,15 +16,15 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from dev.harness.cli import Answer, quiesce
+from dev.harness.cluster import RunningCluster, reserve_loopback_subnet
+from dev.harness.daemon import Daemon
+from dev.harness.s3_server import LOCKED_BUCKET, S3Server, running_s3
+from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.rpc.credentials import Credentials
 from quiesce_core.base.store_timeouts import TEST_VARIABLE
 from quiesce_core.server.daemon_certificate import DaemonCertificate
-from scripts.harness.cli import Answer, quiesce
-from scripts.harness.cluster import RunningCluster, reserve_loopback_subnet
-from scripts.harness.daemon import Daemon
-from scripts.harness.s3_server import LOCKED_BUCKET, S3Server, running_s3
-from scripts.harness.waiting import until
 from tests.support.e2e.people import make_database
 from tests.support.http_receiver import HttpReceiver, running_receiver
 

@@ -9,8 +9,8 @@ import sys
 import sysconfig
 from pathlib import Path
 
-from scripts.harness.paths import ROOT
-from scripts.install_tools import install_from_conda_forge
+from dev.harness.paths import ROOT
+from dev.scripts.install_tools import install_from_conda_forge
 
 _INSTALL_S = 600
 

@@ -10,13 +10,13 @@ from typing import Any, Self, TypeVar, cast
 
 import grpc
 
+from dev.harness.cluster import Cluster, open_blocking_channel
+from dev.harness.waiting import async_until
 from quiesce.errors import QuiesceError
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.credentials import Metadata, build_auth_metadata
 from quiesce.v1 import database_pb2_grpc, node_pb2, node_pb2_grpc, record_pb2_grpc
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
-from scripts.harness.cluster import Cluster, open_blocking_channel
-from scripts.harness.waiting import async_until
 
 T = TypeVar("T")
 

@@ -6,14 +6,14 @@ import json
 from pathlib import Path
 from typing import Any
 
+from dev.harness.cli import Answer, quiesce
+from dev.harness.cluster import Cluster
 from nodes.store import keys
 from nodes.store.engine import RECORDS, Engine
 from nodes.store.keys import RECORD
 from nodes.store.store import StoreFileSystem, find_current_directory
 from quiesce import RID
 from quiesce_core.repository import open_repository
-from scripts.harness.cli import Answer, quiesce
-from scripts.harness.cluster import Cluster
 
 
 def restored_contents(cluster: Cluster, snapshot_id: str) -> dict[RID, tuple[int, bytes]]:

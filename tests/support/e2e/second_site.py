@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from dev.harness.waiting import until
 from nodes.store import CheckpointReader
 from nodes.store.store import find_current_directory
 from nodes.worker.walk import compute_store_table
 from quiesce_core.snapshot.pages import compute_table_content_id
-from scripts.harness.waiting import until
 from tests.support.e2e.production import Production, has_window, turn_on_in_production
 
 

@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from dev.harness.archiving import CONTINUOUS_POLICY, turn_on, wait_until_restorable
+from dev.harness.cli import Answer, quiesce, user_environment
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
 from quiesce.text import format_exact_time
-from scripts.harness.archiving import CONTINUOUS_POLICY, turn_on, wait_until_restorable
-from scripts.harness.cli import Answer, quiesce, user_environment
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
 
 
 class Shop:

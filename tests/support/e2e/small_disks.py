@@ -13,14 +13,14 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cluster import Cluster
+from dev.harness.daemon import SMALL_BALLAST, Daemon
 from quiesce import Client, reasons
 from quiesce.errors import DeadlineExceeded, NoLeader, OutcomeUnknown, QuiesceError, is_error
 from quiesce.records import RID, create_blob
 from quiesce.v1.database_pb2 import RecordCluster, SchemaChange
 from quiesce.v1.node_pb2 import DiskSpace
 from quiesce_core.base.paths import read_free_bytes
-from scripts.harness.cluster import Cluster
-from scripts.harness.daemon import SMALL_BALLAST, Daemon
 
 BLOB_BYTES, BLOB_CLUSTER = 100_000, 20
 _MAX_SILENCE_S = 120

@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import grpc
 
-from scripts.harness.cli import quiesce
+from dev.harness.cli import quiesce
 
 
 def run_json(*arguments: str) -> Any:

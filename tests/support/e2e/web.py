@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
+from dev.harness.cli import quiesce
+from dev.harness.daemon import Daemon
+from dev.harness.paths import program
+from dev.harness.waiting import until
 from quiesce import reasons
-from scripts.harness.cli import quiesce
-from scripts.harness.daemon import Daemon
-from scripts.harness.paths import program
-from scripts.harness.waiting import until
 from tests.support.e2e.production import Production
 
 SQL = "/command/shop/sql"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 
+from dev.harness.reference_segments import Record, SnapshotRecord, decode_segment
 from nodes.store import SnapshotReader, keys
-from scripts.harness.reference_segments import Record, SnapshotRecord, decode_segment
 
 
 def encode_rows(database: int, cluster: int, records: Iterable[Record]) -> Iterator[list[tuple[bytes, bytes]]]:

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from hypothesis import strategies as st
 
+from dev.harness.reference_segments import PAGE_POSITIONS, decode_segment, encode_page, encode_segments
 from nodes.levels import LEVEL
 from nodes.store import Store, StoreLoader
 from nodes.store.keys import RECORD_HEADER
@@ -33,7 +34,6 @@ from quiesce_core.repository.storage.storage import BALLAST_FILE
 from quiesce_core.repository.upkeep.garbage import WriterLease, find_unreusable_objects, find_writer_start_ms
 from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
 from quiesce_core.snapshot.manifest import Manifest, ManifestPosition
-from scripts.harness.reference_segments import PAGE_POSITIONS, decode_segment, encode_page, encode_segments
 from tests.support.sampling import sample
 
 

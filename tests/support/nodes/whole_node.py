@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cluster import free_ports
+from dev.harness.waiting import async_until
 from nodes import daemon
 from nodes.config import parse_node_config
-from scripts.harness.cluster import free_ports
-from scripts.harness.waiting import async_until
 
 
 @contextlib.asynccontextmanager

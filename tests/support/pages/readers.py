@@ -27,14 +27,14 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from dev.harness.cluster import CREDENTIAL_VARIABLES, STABLE_LEADER, free_port_range, reserve_loopback_subnet
+from dev.harness.daemon import SMALL_BALLAST, Daemon
+from dev.harness.paths import ROOT
+from dev.harness.s3_server import running_s3
+from dev.harness.waiting import until
 from quiesce import reasons
 from quiesce.errors import ExitCode
 from quiesce_core.base.paths import is_bucket_address, parse_repository_address, strip_profile
-from scripts.harness.cluster import CREDENTIAL_VARIABLES, STABLE_LEADER, free_port_range, reserve_loopback_subnet
-from scripts.harness.daemon import SMALL_BALLAST, Daemon
-from scripts.harness.paths import ROOT
-from scripts.harness.s3_server import running_s3
-from scripts.harness.waiting import until
 from tests.support.e2e.production import Host, Production, has_window, open_empty_site, turn_on_in_production
 from tests.support.pages.output import record
 from tests.support.pages.steps import Step, section, steps, with_ports

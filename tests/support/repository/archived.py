@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from dev.harness.archives import get_position
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.snapshot.manifest import Manifest
-from scripts.harness.archives import get_position
 from tests.support.nodes.changes import LoggingReplica
 from tests.support.nodes.entries import tick
 from tests.support.nodes.restored import back_up

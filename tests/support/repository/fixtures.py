@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
+from dev.harness.cloud_servers import AzureServer, GoogleServer, running_azure, running_google
+from dev.harness.s3_proxy import Proxy, running_proxy
+from dev.harness.s3_server import BucketServer, S3Server, running_s3
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.keys.keys import create_repository, generate_key
-from scripts.harness.cloud_servers import AzureServer, GoogleServer, running_azure, running_google
-from scripts.harness.s3_proxy import Proxy, running_proxy
-from scripts.harness.s3_server import BucketServer, S3Server, running_s3
 from tests.support.repository.timeouts import set_store_timeouts
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from dev.harness.reference_segments import PAGE_POSITIONS
 from nodes.worker.reuse import find_reusable_content
 from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
 from quiesce import reasons
@@ -34,7 +35,6 @@ from quiesce_core.repository.upkeep.garbage import (
     find_unreusable_objects,
 )
 from quiesce_core.snapshot.manifest import ManifestPosition
-from scripts.harness.reference_segments import PAGE_POSITIONS
 from tests.support.nodes.snapshots import MemoryStore
 from tests.support.repository.stepped_actors import Actor
 from tests.support.repository.verification import verify_snapshot

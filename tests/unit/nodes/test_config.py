@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.paths import ROOT
 from nodes.config import KEYS, NodeConfig, parse_node_config
 from nodes.data_directory import IDENTITY_FILE, DataDirectory, NodeIdentity, read_identity, write_identity
 from nodes.membership.addresses import (
@@ -19,7 +20,6 @@ from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce.v1.peer_pb2 import Membership
 from quiesce_core.daemon.configuration import read_toml
 from quiesce_core.snapshot.containers import seal_json, unseal_json
-from scripts.harness.paths import ROOT
 from tests.support.errors import raises_error
 from tests.support.sampling import sample
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.paths import ROOT
 from nodes import levels
 from nodes.levels import compute_next_level
 from nodes.serving.proposals import Proposer
@@ -16,7 +17,6 @@ from quiesce import reasons
 from quiesce.errors import NotLeader
 from quiesce.v1.node_pb2 import ClusterLevel, HoldLevelRequest, ReleaseLeaseRequest
 from quiesce.v1.peer_pb2 import AdvanceClock, Command, Outcome
-from scripts.harness.paths import ROOT
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import Replica, command, tick
 

@@ -10,9 +10,9 @@ import jedi
 import pytest
 
 import quiesce
+from dev.harness.paths import ROOT
 from quiesce.client.blocking import cluster, coordinator
 from quiesce.reasons import list_error_kinds
-from scripts.harness.paths import ROOT
 
 EXPORTED = [getattr(quiesce, name) for name in quiesce.__all__]
 BLOCKING_CLASSES = [

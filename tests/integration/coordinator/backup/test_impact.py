@@ -12,13 +12,13 @@ import pytest
 from coordinator.jobs.backup import impact as impact_module
 from coordinator.jobs.backup.impact import TIMELINE_POINTS, ImpactTracker, LatencyMonitor, LatencyTimeline
 from coordinator.jobs.backup.timeouts import BackupStep
+from dev.harness.waiting import async_until
 from quiesce import errors
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED
 from quiesce.v1.latency_pb2 import ClientImpact, ClientWait, GetClientLatencyResponse
 from quiesce_core.repository import open_repository
 from quiesce_core.server.measurements import Latencies
-from scripts.harness.waiting import async_until
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import LeadingJobs, new_repository
 

@@ -17,11 +17,11 @@ from coordinator.repositories.access import RepositoryHandle
 from coordinator.repositories.threads import MAX_THREADS, BackgroundThreads
 from coordinator.state.documents import StoredDocument
 from coordinator.state.jobs import MAX_ENDED_JOBS, JobStore, is_running
+from dev.harness.waiting import async_until
 from quiesce import errors
 from quiesce.v1.backup_pb2 import BackupReport, CreateBackupRequest
 from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_STATE_FAILED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from quiesce_core.server.daemon_client import DaemonAdmin
-from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.faults import hang

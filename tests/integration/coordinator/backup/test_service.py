@@ -17,6 +17,7 @@ from coordinator.jobs import manager
 from coordinator.jobs.backup.jobs import build_backup_job
 from coordinator.jobs.feed import BACKLOG, ProgressFeed
 from coordinator.repositories.access import RepositoryHandle
+from dev.harness.waiting import async_until
 from quiesce import errors, models, reasons
 from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.backups import AsyncBackups
@@ -29,7 +30,6 @@ from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, JobProgress
 from quiesce.v1.node_pb2 import RepositoryWait, SnapshotProgress
 from quiesce_core.repository import open_repository
 from quiesce_tools.cli.formatting import format_job
-from scripts.harness.waiting import async_until
 from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.parts import LeadingJobs, make_pruner, make_snapshots_service, new_repository

@@ -10,7 +10,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from coordinator.health.heartbeats import Heartbeats
-from scripts.harness.waiting import async_until
+from dev.harness.waiting import async_until
 from tests.support.http_receiver import running_receiver
 
 

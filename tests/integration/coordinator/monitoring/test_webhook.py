@@ -16,8 +16,8 @@ from coordinator.health import webhook as webhook_module
 from coordinator.health.alerts import HOLD_MS, REPEAT_MS, AlertTracker, ClockReading
 from coordinator.health.conditions import Condition, ConditionKind, Severity
 from coordinator.health.webhook import FOLLOWER_DELAY_MS, Webhook
+from dev.harness.waiting import async_until
 from quiesce.errors import NoLeader
-from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.faults import hang
 from tests.support.http_receiver import HttpReceiver, running_receiver

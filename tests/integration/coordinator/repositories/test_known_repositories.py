@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.repositories.access import Repositories
+from dev.harness.s3_server import LOCKED_BUCKET, S3Server
 from quiesce import reasons
 from quiesce.errors import NoLeader, NotAllowed, RepositoryMissing
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR, User
@@ -20,7 +21,6 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
 from quiesce_core.server.access import Caller, get_required_right
 from quiesce_core.snapshot.containers import seal_json
-from scripts.harness.s3_server import LOCKED_BUCKET, S3Server
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.copies import HOUR, CopierFixture
 from tests.support.coordinator.parts import make_draft, make_monitor

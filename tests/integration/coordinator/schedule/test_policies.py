@@ -23,6 +23,7 @@ from coordinator.policies.timing import Cron
 from coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from coordinator.upkeep.queue import WorkQueue
 from coordinator.upkeep.scheduler import Scheduler
+from dev.harness.waiting import async_until
 from quiesce import errors, models, reasons
 from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.policies import AsyncPolicies
@@ -34,7 +35,6 @@ from quiesce.v1 import job_pb2, policy_pb2, policy_pb2_grpc
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.job_pb2 import JobState
 from quiesce_core.snapshot.manifest import PolicyDocument
-from scripts.harness.waiting import async_until
 from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, make_context, make_draft, new_repository

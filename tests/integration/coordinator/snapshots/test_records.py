@@ -19,6 +19,7 @@ from coordinator.api import snapshot_records as records
 from coordinator.api.snapshot_records import SnapshotRecordsService
 from coordinator.repositories.access import Repositories
 from coordinator.repositories.statements import StatementSearch
+from dev.harness.waiting import async_until
 from quiesce import models, reasons
 from quiesce.client import AsyncCoordinator, Coordinator
 from quiesce.client.coordinator.snapshot_records import ServedDatabase
@@ -39,7 +40,6 @@ from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, CallerClass, Principal
 from quiesce_core.snapshot.containers import compress
 from quiesce_core.snapshot.manifest import PolicyDocument, decode_manifest
-from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import make_pruner, make_snapshots_service
 from tests.support.errors import raises_error

@@ -8,6 +8,7 @@ from pathlib import Path
 import grpc
 import pytest
 
+from dev.harness.waiting import async_until
 from nodes.api.databases import strip_definition_if_too_large
 from nodes.api.records import SCAN_RESPONSE_BYTES, SCAN_RESPONSE_RECORDS, generate_scan_responses, stream_messages
 from nodes.config import parse_node_config
@@ -23,7 +24,6 @@ from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.v1 import access_pb2, access_pb2_grpc, database_pb2, node_pb2, node_pb2_grpc, record_pb2, record_pb2_grpc
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, AdmissionController, CallerClass, Principal
-from scripts.harness.waiting import async_until
 from tests.robustness.simulation.engine import SimulatedIterator, Table
 from tests.support.errors import raises_error
 from tests.support.nodes.records_node import new_scheduler

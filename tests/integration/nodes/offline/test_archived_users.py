@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from dev.harness.archives import read_plain_text, read_timeline, write_archive
 from nodes.offline.restore import restore_node
 from quiesce.errors import DamagedObject
 from quiesce.text import format_exact_time, format_time
@@ -25,7 +26,6 @@ from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
 from quiesce_core.repository.upkeep.damage import repair_repository, report_damage
 from quiesce_core.snapshot.manifest import encode_manifest
 from quiesce_tools.cli.main import run
-from scripts.harness.archives import read_plain_text, read_timeline, write_archive
 from tests.support.nodes.accounts import (
     HASHES,
     KEY,

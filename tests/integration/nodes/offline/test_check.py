@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.reference_segments import encode_segments
 from nodes.data_directory import DataDirectory, read_identity
 from nodes.offline.check import DirectoryCheckResult, check_data_directory, measure_extent
 from nodes.offline.check_files import NON_DATA_FILES, Findings, check_raft_log
@@ -26,7 +27,6 @@ from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core.orientdb.sections import sort_super_classes_first
 from quiesce_core.records.links import collect_property_types
 from quiesce_core.snapshot.containers import MalformedObject
-from scripts.harness.reference_segments import encode_segments
 from tests.support.errors import raises_error
 from tests.support.nodes.damages import INCONSISTENCIES, alter_store, flip_bit, set_row
 from tests.support.nodes.directories import KilledNode, make_killed_node, start_state

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dev.harness.waiting import async_until
 from nodes.raft.applier import CommittedEntry
 from nodes.raft.disk import Disk
 from nodes.raft.node import AppendedProposals, Proposal, RaftNode, pack_proposals
@@ -26,7 +27,6 @@ from quiesce.errors import (
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER
 from quiesce.v1.peer_pb2 import Command, LogEntry
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, CallerClass, Principal
-from scripts.harness.waiting import async_until
 from tests.support.errors import raises_error
 from tests.support.nodes.raft_group import CLUSTER_ID, RaftGroup, command, send
 

@@ -10,10 +10,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+from dev.harness.paths import ROOT
+from dev.harness.waiting import async_until
 from nodes.raft.transport import call_peer
 from quiesce.v1.peer_pb2 import GetAcknowledgedRequest, GetAcknowledgedResponse, PeerHello
-from scripts.harness.paths import ROOT
-from scripts.harness.waiting import async_until
 from tests.support.nodes.raft_group import CLUSTER_ID, RaftGroup, RaftMember, send
 from tests.support.nodes.raft_messages import (
     LEARNER,

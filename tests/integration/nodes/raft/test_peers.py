@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.waiting import async_until
 from nodes.raft.peers import DiskState, PeerClocks, PeerLink
 from nodes.raft.transport import IncomingCall, PeerServer
 from quiesce.addresses import to_internal_address
 from quiesce.v1.peer_pb2 import PeerHello, RaftBatch
-from scripts.harness.waiting import async_until
 from tests.support.nodes.raft_group import RaftGroup, RaftMember, free_address
 
 

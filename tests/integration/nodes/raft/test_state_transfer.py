@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 import structlog
 
+from dev.harness.waiting import async_until
 from nodes.raft.applier import CheckpointMetadata
 from nodes.raft.checkpoint_receiver import CheckpointWriter
 from nodes.serving.pacing import ProposalPacer
 from quiesce import reasons
 from quiesce.errors import DamagedStore, is_error, suppress_errors
 from quiesce.v1.peer_pb2 import StateChunk
-from scripts.harness.waiting import async_until
 from tests.support.nodes.raft_group import DictStateMachine, RaftGroup, command
 
 KIB = 1024

@@ -14,6 +14,7 @@ import uvloop
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dev.harness.waiting import async_until
 from nodes.raft import transport
 from nodes.raft.transport import (
     MAGIC,
@@ -32,7 +33,6 @@ from quiesce.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello, RaftBatch,
 from quiesce_core.server import certificates
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.shares import CallerClass
-from scripts.harness.waiting import async_until
 from tests.support.errors import raises_error
 from tests.support.nodes.raft_group import free_address
 

@@ -16,6 +16,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from dev.harness.waiting import async_until
 from nodes.data_directory import DataDirectory, NodeIdentity
 from nodes.disk.watermark import Watermark
 from nodes.offline.check_content import ContentCheck
@@ -29,7 +30,6 @@ from quiesce.errors import DiskFailed
 from quiesce.text import DAY_MS
 from quiesce.v1.database_pb2 import IndexField
 from quiesce.v1.peer_pb2 import Command
-from scripts.harness.waiting import async_until
 from tests.support.nodes import damages, entries
 from tests.support.nodes.checksums import add_people, record_verification
 from tests.support.nodes.directories import make_killed_node

@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from dev.harness.paths import ROOT
 from nodes.data_directory import DataDirectory
 from nodes.state import ReplicatedState, replicated_state
 from nodes.store import CheckpointReader
@@ -19,7 +20,6 @@ from nodes.store.engine import Engine
 from quiesce.errors import DamagedStore, DiskFailed
 from quiesce.v1 import database_pb2, record_pb2
 from quiesce_core.base import durable_files
-from scripts.harness.paths import ROOT
 from tests.support.nodes.entries import (
     Entry,
     Replica,

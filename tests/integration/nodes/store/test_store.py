@@ -16,6 +16,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from dev.harness.paths import ROOT
+from dev.harness.reference_segments import encode_segments
+from dev.harness.waiting import until
 from nodes.store import CheckpointReader, Store, StoreLoader, keys
 from nodes.store.engine import META, PAGES, RECORDS, Engine
 from nodes.store.store import encode_current_file
@@ -27,9 +30,6 @@ from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import record_pb2
 from quiesce.v1.record_pb2 import RecordId
-from scripts.harness.paths import ROOT
-from scripts.harness.reference_segments import encode_segments
-from scripts.harness.waiting import until
 from tests.robustness.simulation.engine import SimulatedIterator, Table
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import (

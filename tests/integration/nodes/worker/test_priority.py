@@ -10,10 +10,10 @@ import tempfile
 
 import pytest
 
+from dev.harness.paths import ROOT
 from nodes.worker import priority
 from nodes.worker.priority import NICE, SHARE_WINDOW_S, ProcessorShare, YieldingThrottle, lower_priority
 from quiesce.v1.node_pb2 import SnapshotProgress
-from scripts.harness.paths import ROOT
 from tests.support.nodes import busy_machine
 
 _NOBODY = 65534

@@ -17,6 +17,9 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from dev.harness.paths import ROOT
+from dev.harness.reference_segments import decode_segment, encode_page
+from dev.harness.waiting import until
 from nodes.daemon import run_until_first_completes
 from nodes.store import Store
 from nodes.worker.orders import WorkerOrder
@@ -33,9 +36,6 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.snapshot.checksums import digest_definitions
 from quiesce_core.snapshot.manifest import ManifestPosition, decode_manifest
-from scripts.harness.paths import ROOT
-from scripts.harness.reference_segments import decode_segment, encode_page
-from scripts.harness.waiting import until
 from tests.support.children import is_dead, list_children
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_worker_task, list_object_files, make_checkpoint

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
+from dev.harness.waiting import async_until
 from quiesce.client import AsyncClient, batching
 from quiesce.records import RID, create
-from scripts.harness.waiting import async_until
 from tests.support.client.scripted_servers import ScriptedServers
 
 

@@ -15,6 +15,7 @@ import grpc
 import pytest
 from grpc.aio import AioRpcError, Metadata
 
+from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.client import AsyncClient, AsyncCoordinator, Client, writes
 from quiesce.client import calls as calls_module
@@ -43,7 +44,6 @@ from quiesce.limits import RECORD_BYTES
 from quiesce.records import RID, create
 from quiesce.v1 import job_pb2, job_pb2_grpc, node_pb2, policy_pb2, policy_pb2_grpc, record_pb2
 from quiesce_core.server.server import RpcServer
-from scripts.harness.waiting import async_until
 from tests.support.client.scripted_servers import NodeService, ScriptedServers, drop_response, hang, refuse
 from tests.support.errors import raises_error
 from tests.support.sampling import examples

@@ -13,6 +13,7 @@ from typing import Any
 import grpc.aio
 import pytest
 
+from dev.harness.paths import ROOT
 from quiesce import AsyncClient, Client, reasons
 from quiesce.client import Coordinator
 from quiesce.client.blocking import cluster as blocking
@@ -23,7 +24,6 @@ from quiesce.errors import InvalidRequest, NoAnswer
 from quiesce.v1 import job_pb2, job_pb2_grpc, node_pb2, node_pb2_grpc
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_tools.context_file import write_contexts
-from scripts.harness.paths import ROOT
 from tests.support.client.scripted_servers import ScriptedServers
 from tests.support.errors import raises_error
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from dev.harness.waiting import async_until
 from quiesce import RID, AsyncClient, Client, create, reasons
 from quiesce.client import sites
 from quiesce.errors import (
@@ -23,7 +24,6 @@ from quiesce.v1.node_pb2 import MemberList
 from quiesce.v1.record_pb2 import WriteResponse
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor, Takeover
-from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.errors import raises_error
 from tests.support.nodes import entries

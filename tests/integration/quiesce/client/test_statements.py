@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.client import AsyncClient, Client
 from quiesce.client.sql.statements import StatementThread
 from quiesce.errors import DeadlineExceeded, InvalidRequest, OutOfService
-from scripts.harness.waiting import async_until
 from tests.support.client.scripted_servers import ScriptedServers, hang, refuse
 from tests.support.errors import raises_error
 

@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from scripts.harness.paths import ROOT
+from dev.harness.paths import ROOT
 
 # `interrupt_main` marks the signal as received, but wakes no thread. The same happens if it arrives just before a wait.
 _WAIT_AN_HOUR = """

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from dev.harness.paths import EXAMPLES, ROOT
 from quiesce import reasons
 from quiesce.errors import UnknownClass
 from quiesce.records import RID, LinkBag, LinkList, LinkSet, decode_document
@@ -22,7 +23,6 @@ from quiesce_core.orientdb import (
 )
 from quiesce_core.orientdb.json_text import escape_double_quotes_in_regexp, replace_double_quotes_in_default
 from quiesce_core.orientdb.options import ENGINES
-from scripts.harness.paths import EXAMPLES, ROOT
 from tests.support.cluster import InProcessCluster
 from tests.support.core.sample_database import add_sample_database
 from tests.support.errors import raises_error

@@ -15,6 +15,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from dev.harness.paths import EXAMPLES, SMALL_EXPORTS
 from quiesce import reasons
 from quiesce.errors import FileUnusable, InvalidRequest, Unavailable, UnknownDatabase, suppress_errors
 from quiesce.v1.database_pb2 import ClassDefinition, RecordCluster
@@ -37,7 +38,6 @@ from quiesce_core.orientdb.options import ENGINES, parse_engine_version, parse_e
 from quiesce_core.orientdb.reader import ByteSource
 from quiesce_core.records.lossless_json import quote_json_string
 from quiesce_tools.cli.commands.data.export import build_export_options
-from scripts.harness.paths import EXAMPLES, SMALL_EXPORTS
 from tests.support.cluster import InProcessCluster
 from tests.support.comparison import compare_with_database
 from tests.support.core.sample_database import add_database

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from dev.harness.paths import EXAMPLES, SMALL_EXPORTS, WORLD
 from quiesce import reasons
 from quiesce.errors import DatabaseExists, FileUnusable, InvalidRequest, NoLeader, QuiesceError, UnknownDatabase
 from quiesce.records import create
@@ -22,7 +23,6 @@ from quiesce.v1.record_pb2 import Operation, RecordKind
 from quiesce_core.orientdb import ExportSurvey, ImportOptions, ImportProgress, OnError, import_database
 from quiesce_core.orientdb.imports import plan as import_plan
 from quiesce_core.records import loader
-from scripts.harness.paths import EXAMPLES, SMALL_EXPORTS, WORLD
 from tests.support.cluster import InProcessCluster
 from tests.support.comparison import compare_with_database
 from tests.support.core.export_builder import CLUSTERS, INDEXES, SCHEMA, build_record_json, write_export

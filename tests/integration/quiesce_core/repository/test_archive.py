@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.archives import START_MS, get_position, make_change, read_timeline, write_archive
 from quiesce import reasons
 from quiesce.errors import DamagedObject
 from quiesce.limits import CHANGE_BYTES
@@ -25,7 +26,6 @@ from quiesce_core.repository.archive.history import (
     read_record_changes,
 )
 from quiesce_core.repository.archive.outline import describe_archive, summarize_full_groups
-from scripts.harness.archives import START_MS, get_position, make_change, read_timeline, write_archive
 from tests.support.errors import raises_error
 
 pytestmark = pytest.mark.usefixtures("no_power_is_lost", "small_groups")

@@ -14,6 +14,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from dev.harness.cloud_servers import AzureServer, HttpAnswer, serving_http
 from quiesce.errors import ObjectArchived, RepositoryMissing, RepositoryUnusable, UnsupportedAddress
 from quiesce_core.base.paths import build_past_address, parse_repository_address
 from quiesce_core.repository import ObjectStore, open_repository
@@ -24,7 +25,6 @@ from quiesce_core.repository.storage.format_file import FormatFile, create_forma
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.repository.upkeep.copying import open_copy_target
 from quiesce_core.repository.upkeep.damage import report_damage
-from scripts.harness.cloud_servers import AzureServer, HttpAnswer, serving_http
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import read_live_records, read_snapshot_records
 

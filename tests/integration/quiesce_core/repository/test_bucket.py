@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.s3_proxy import Fault, Proxy
+from dev.harness.s3_server import S3Server
 from quiesce.errors import ObjectArchived, QuiesceError, RepositoryFull, RepositoryUnusable
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.base.paths import parse_repository_address
@@ -22,8 +24,6 @@ from quiesce_core.repository.storage.format_file import open_store
 from quiesce_core.repository.upkeep.copying import copy_snapshot
 from quiesce_core.repository.upkeep.damage import report_damage
 from quiesce_core.repository.upkeep.garbage import collect_garbage
-from scripts.harness.s3_proxy import Fault, Proxy
-from scripts.harness.s3_server import S3Server
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import Bodies, read_live_records, read_snapshot_records
 from tests.support.repository.verification import verify_snapshot

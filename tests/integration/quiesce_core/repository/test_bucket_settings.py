@@ -21,13 +21,13 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from dev.harness.s3_proxy import Proxy, running_proxy
+from dev.harness.s3_server import KEY, SECRET, S3Server
 from quiesce.errors import RepositoryUnusable
 from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.repository import ObjectStore, open_repository
 from quiesce_core.repository.repository import open_store
 from quiesce_core.repository.storage import bucket_settings
-from scripts.harness.s3_proxy import Proxy, running_proxy
-from scripts.harness.s3_server import KEY, SECRET, S3Server
 from tests.support.repository.timeouts import set_store_timeouts
 
 pytestmark = pytest.mark.xdist_group("s3")

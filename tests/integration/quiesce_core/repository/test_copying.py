@@ -9,6 +9,8 @@ from random import Random
 
 import pytest
 
+from dev.harness.s3_proxy import Fault, Proxy
+from dev.harness.s3_server import S3Server
 from quiesce.errors import RepositoryUnusable
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.repository import Repository, open_repository
@@ -17,8 +19,6 @@ from quiesce_core.repository.storage.link import MAX_PARALLEL_UPLOADS
 from quiesce_core.repository.upkeep.copying import copy_snapshot
 from quiesce_core.repository.upkeep.garbage import WriterLease, collect_garbage
 from quiesce_tools.cli.main import run
-from scripts.harness.s3_proxy import Fault, Proxy
-from scripts.harness.s3_server import S3Server
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.timeouts import set_store_timeouts
 from tests.support.repository.verification import verify_snapshot

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.s3_server import LOCKED_BUCKET, S3Server
 from quiesce import reasons
 from quiesce.errors import DamagedObject, RepositoryMissing
 from quiesce_core.repository import open_repository
@@ -20,7 +21,6 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE, Protection
 from quiesce_core.snapshot.containers import seal_json
 from quiesce_tools.cli.main import run
-from scripts.harness.s3_server import LOCKED_BUCKET, S3Server
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.verification import verify_snapshot

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.s3_server import LOCKED_BUCKET, S3Server
 from quiesce import reasons
 from quiesce.errors import DamagedObject
 from quiesce.text import clock_ms
@@ -21,7 +22,6 @@ from quiesce_core.repository.upkeep.garbage import collect_garbage
 from quiesce_core.repository.upkeep.lock_check import check_locks
 from quiesce_core.snapshot.containers import COMPRESSIONS, Compression
 from quiesce_tools.cli.main import run
-from scripts.harness.s3_server import LOCKED_BUCKET, S3Server
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.contents import list_object_names, overwrite_object

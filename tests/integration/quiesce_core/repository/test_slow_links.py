@@ -15,15 +15,15 @@ from functools import partial
 
 import pytest
 
+from dev.harness.s3_proxy import Fault, Outage, Proxy, running_proxy
+from dev.harness.s3_server import BucketServer, S3Server
+from dev.harness.waiting import until
 from quiesce.errors import RepositoryUnreachable
 from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.repository import ObjectStore, RetryLimit, open_repository
 from quiesce_core.repository.storage import retries
 from quiesce_core.repository.storage.format_file import open_store
 from quiesce_core.repository.storage.link import MAX_PARALLEL_UPLOADS, get_link
-from scripts.harness.s3_proxy import Fault, Outage, Proxy, running_proxy
-from scripts.harness.s3_server import BucketServer, S3Server
-from scripts.harness.waiting import until
 from tests.support.repository.timeouts import set_store_timeouts
 
 pytestmark = [pytest.mark.xdist_group("s3"), pytest.mark.timeout(120)]

@@ -11,13 +11,13 @@ from pathlib import Path
 import obstore
 import pytest
 
+from dev.harness.s3_proxy import Fault, Proxy, running_proxy
+from dev.harness.s3_server import BucketServer
 from quiesce.errors import DamagedObject, RepositoryUnusable
 from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.repository import ObjectStore, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.storage.format_file import open_store
-from scripts.harness.s3_proxy import Fault, Proxy, running_proxy
-from scripts.harness.s3_server import BucketServer
 from tests.support.repository.fixtures import PROVIDERS
 from tests.support.repository.timeouts import set_store_timeouts
 

@@ -10,6 +10,7 @@ import grpc
 import grpc.aio
 import pytest
 
+from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.errors import (
     DeadlineExceeded,
@@ -31,7 +32,6 @@ from quiesce_core.server import access, admission, receiving
 from quiesce_core.server.access import Caller
 from quiesce_core.server.measurements import get_cancellation_code
 from quiesce_core.server.server import RpcServer
-from scripts.harness.waiting import async_until
 from tests.support.errors import raises_error
 
 MIB = 1 << 20

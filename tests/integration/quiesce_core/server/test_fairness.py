@@ -10,6 +10,8 @@ import grpc.aio
 import pytest
 from google.protobuf import descriptor_pool, message_factory
 
+from dev.harness.waiting import async_until
+from dev.scripts.generate_docs import list_methods
 from quiesce.errors import NotAuthenticated, ServerOverloaded
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
@@ -20,8 +22,6 @@ from quiesce_core.server import admission, receiving, server
 from quiesce_core.server.access import ALL_RIGHTS, Authorizer, Caller, get_required_right
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, SOLE_USER, CallerClass, Principal
-from scripts.generate_docs import list_methods
-from scripts.harness.waiting import async_until
 
 CHECK, WATCH = "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"
 REFLECTION = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"

@@ -12,6 +12,7 @@ import grpc
 import pytest
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
+from dev.harness.cluster import free_port_range
 from quiesce.addresses import join_address
 from quiesce.errors import InvalidRequest
 from quiesce_core.base.network import list_listener_hosts
@@ -21,7 +22,6 @@ from quiesce_tools.cli.commands.cluster import up
 from quiesce_tools.cli.main import run
 from quiesce_tools.helm_release import write_release_files
 from quiesce_tools.host_directories import ClusterPlan
-from scripts.harness.cluster import free_port_range
 
 LOOPBACK = ["localhost", "127.0.0.1", "::1"]
 

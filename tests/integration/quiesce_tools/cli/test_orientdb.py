@@ -16,6 +16,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from dev.harness.paths import EXAMPLES, ROOT
 from quiesce import reasons
 from quiesce.errors import FileUnusable, NoLeader
 from quiesce.v1.database_pb2 import SchemaChange
@@ -25,7 +26,6 @@ from quiesce_tools.cli.commands.data.export import ExportProgressPrinter, format
 from quiesce_tools.cli.commands.data.import_ import ImportProgressPrinter, import_report_to_json, print_import_report
 from quiesce_tools.cli.main import run
 from quiesce_tools.cli.output import Output
-from scripts.harness.paths import EXAMPLES, ROOT
 from tests.support.cluster import InProcessCluster
 from tests.support.core.export_builder import build_record_json, write_export
 from tests.support.core.sample_database import add_database

@@ -13,6 +13,8 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from dev.harness.cluster import free_port_range
+from dev.harness.waiting import async_until, until
 from nodes.offline.cluster_layout import ClusterLayout, build_layout, lock_cluster_directory, read_layout, write_layout
 from quiesce import models, reasons
 from quiesce.addresses import INTERNAL_PORT_OFFSET
@@ -24,8 +26,6 @@ from quiesce_tools.cli.commands.cluster.up import build_daemon_commands, check_a
 from quiesce_tools.cli.doctor.support_bundle import redact_secrets
 from quiesce_tools.cli.main import run
 from quiesce_tools.cli.supervisor import COORDINATOR, HEALTHY_AFTER_S, Supervisor
-from scripts.harness.cluster import free_port_range
-from scripts.harness.waiting import async_until, until
 from tests.support.errors import raises_error
 from tests.support.virtual_time import in_virtual_time
 

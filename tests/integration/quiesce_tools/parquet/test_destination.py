@@ -14,13 +14,13 @@ from typing import Any
 import duckdb
 import pytest
 
+from dev.harness.s3_server import BucketServer
 from quiesce import reasons
 from quiesce.errors import FileUnusable
 from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.repository.storage.bucket import BucketStore
 from quiesce_tools.parquet import destination, files
 from quiesce_tools.parquet.destination import MANIFEST, ExportDestination
-from scripts.harness.s3_server import BucketServer
 from tests.support.core.parquet_exports import ScannedDatabase
 from tests.support.errors import raises_error
 

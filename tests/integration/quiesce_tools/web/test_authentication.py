@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.waiting import async_until
 from quiesce.client import AsyncClient
 from quiesce.client.access import AsyncUsers
 from quiesce.client.raw import AsyncRawClient
@@ -23,7 +24,6 @@ from quiesce_core.server.server import open_listening_socket
 from quiesce_tools.web import authentication, capacity, connections
 from quiesce_tools.web.connections import CountingListener, HttpServer
 from quiesce_tools.web.server import WebServer
-from scripts.harness.waiting import async_until
 from tests.support.tools.asgi import LOGGED_IN, send_request
 
 

@@ -12,6 +12,7 @@ from typing import Any, cast
 
 import pytest
 
+from dev.harness.waiting import async_until
 from quiesce.client import AsyncClient
 from quiesce.errors import DeadlineExceeded, NotAuthenticated
 from quiesce.limits import HTTP_STATEMENT_S
@@ -22,7 +23,6 @@ from quiesce_core.server.certificates import create_authority
 from quiesce_tools.web.capacity import WebCapacity
 from quiesce_tools.web.query import QueryService, row_to_message
 from quiesce_tools.web.sessions import WebSessions
-from scripts.harness.waiting import async_until
 
 
 def test_record_row_has_its_id_and_stored_body() -> None:

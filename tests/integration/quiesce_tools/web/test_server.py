@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.client.access import AsyncUsers
@@ -26,7 +27,6 @@ from quiesce_tools.web.authentication import Authenticator
 from quiesce_tools.web.requests import WebSession
 from quiesce_tools.web.server import Studio, WebServer
 from quiesce_tools.web.sessions import WebSessions
-from scripts.harness.waiting import async_until
 from tests.support.client.scripted_servers import ScriptedServers
 from tests.support.tools.asgi import LOGGED_IN, send_request
 

@@ -8,7 +8,7 @@ import os
 import signal
 from random import Random
 
-from scripts.harness.archiving import find_archiver
+from dev.harness.archiving import find_archiver
 from tests.robustness.nemesis.backup_site import USUAL_FAILURE_SHARE, FailingBucket
 from tests.robustness.nemesis.fault_context import FaultContext, FaultIneffective
 from tests.robustness.nemesis.faults.fault import Fault

@@ -12,10 +12,10 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
+from dev.harness.cli import quiesce, user_environment
 from quiesce import AsyncClient
 from quiesce.text import clock_ms, format_exact_time
 from quiesce_core.schema.system import SYSTEM
-from scripts.harness.cli import quiesce, user_environment
 from tests.robustness.nemesis.backup_site import ARCHIVE_REPOSITORY, COORDINATOR
 from tests.robustness.nemesis.workload_context import WorkloadContext
 

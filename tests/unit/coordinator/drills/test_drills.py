@@ -20,6 +20,7 @@ from coordinator.state.jobs import is_running
 from coordinator.upkeep.queue import WorkQueue
 from coordinator.upkeep.results import UpkeepResults
 from coordinator.upkeep.scheduler import Scheduler
+from dev.harness.waiting import async_until
 from quiesce import errors, reasons
 from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.backups import AsyncDrills
@@ -33,7 +34,6 @@ from quiesce_core.repository.storage.storage import format_manifest_name
 from quiesce_core.repository.upkeep.summary import read_verified_times
 from quiesce_core.server.access import CALLER, Caller
 from quiesce_tools.cli.commands.backups.drills import get_outcome_name
-from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.drills import FakeTemporaryCluster, put_snapshot

@@ -25,6 +25,7 @@ from coordinator.jobs.runner import JobRunner
 from coordinator.state.documents import StoredDocument
 from coordinator.state.jobs import is_running
 from coordinator.state.scratch import ScratchDirectory
+from dev.harness.waiting import async_until
 from quiesce import errors, reasons
 from quiesce.errors import ErrorKind, FileUnusable, is_error
 from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
@@ -35,7 +36,6 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.repository.upkeep.summary import DrillRecord
-from scripts.harness.waiting import async_until
 from tests.support.coordinator.drills import RECORDS, FakeTemporaryCluster, put_snapshot, release_file_locks
 from tests.support.coordinator.parts import new_repository
 from tests.support.errors import raises_error

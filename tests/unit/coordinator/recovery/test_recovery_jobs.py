@@ -22,6 +22,7 @@ from coordinator.jobs.results import build_failure
 from coordinator.state.jobs import MAX_ENDED_JOBS
 from coordinator.state.leadership import Leadership, run_while_leading
 from coordinator.state.spool import Spool
+from dev.harness.waiting import async_until
 from quiesce import errors, reasons
 from quiesce.errors import ErrorKind, is_error
 from quiesce.v1 import job_pb2
@@ -32,7 +33,6 @@ from quiesce.v1.recovery_pb2 import RecoverRequest, Recovery
 from quiesce_core.recovery.hidden import format_hidden_name
 from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, AdmissionController
-from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.errors import raises_error
 from tests.support.nodes import entries

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from coordinator.repositories.threads import MAX_THREADS
+from dev.harness.waiting import async_until
 from quiesce.errors import RepositoryBusy, RepositoryMissing, RepositoryStalled
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.storage import ObjectStore
-from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.copies import CopierFixture
 from tests.support.coordinator.parts import AnyRepositories, new_repository

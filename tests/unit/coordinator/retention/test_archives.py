@@ -12,6 +12,7 @@ import pytest
 from coordinator.policies.policies import BackupPolicy
 from coordinator.upkeep import copier
 from coordinator.upkeep.copier import CHANGE_COPY_INTERVAL_MS, IDLE_COPY_INTERVAL_MS
+from dev.harness.archives import START_MS, make_change, publish_empty_snapshot, read_timeline, write_archive
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce.v1.change_pb2 import ChangeLogStatus
@@ -20,7 +21,6 @@ from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.upkeep.archive_upkeep import ABANDONED_ARCHIVE_MS
-from scripts.harness.archives import START_MS, make_change, publish_empty_snapshot, read_timeline, write_archive
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.copies import CopierFixture
 from tests.support.coordinator.parts import new_repository

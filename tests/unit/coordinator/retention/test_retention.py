@@ -24,6 +24,7 @@ from coordinator.policies.policies import BackupPolicy, CopyState, PolicyRuns, R
 from coordinator.policies.retention import RetentionCandidate, plan_retention
 from coordinator.policies.timetable import Timetable
 from coordinator.upkeep.pruner import CopyConstraints, SnapshotOwner, StillRetained, remove_expired_snapshot
+from dev.harness.waiting import async_until
 from quiesce import errors, reasons
 from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.policies import AsyncRetention
@@ -34,7 +35,6 @@ from quiesce.v1 import retention_pb2_grpc, snapshot_pb2_grpc
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import pin_snapshot, pin_while_reading
 from quiesce_core.snapshot.manifest import decode_manifest
-from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.parts import make_snapshots_service, new_repository

@@ -13,12 +13,12 @@ import pytest
 
 from coordinator.policies.policies import RunKind
 from coordinator.upkeep import copier
+from dev.harness.waiting import async_until
 from quiesce.errors import DamagedObject
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.removal import pin_snapshot, read_pin_reasons, remove_snapshot
 from quiesce_core.snapshot.manifest import Manifest, decode_manifest
-from scripts.harness.waiting import async_until
 from tests.support.coordinator.copies import HOUR, START, CopierFixture
 from tests.support.coordinator.parts import make_draft
 from tests.support.virtual_time import ThreadGate

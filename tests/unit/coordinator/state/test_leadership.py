@@ -9,8 +9,8 @@ import pytest
 
 from coordinator.state.documents import DocumentClass, DocumentStore
 from coordinator.state.leadership import LEASES, LeaderLease, Leadership, LeaseWatch
+from dev.harness.waiting import async_until
 from quiesce import errors
-from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.faults import hang
 

@@ -13,13 +13,13 @@ from unittest import mock
 
 import pytest
 
+from dev.harness.waiting import async_until
 from nodes.api import records, views
 from nodes.store import StoreView, keys
 from nodes.store.engine import INDEXES, RECORDS, get_from_snapshot
 from quiesce import reasons
 from quiesce.v1.record_pb2 import CombineRequest, GetRequest
 from quiesce_core.server.shares import PRINCIPAL, CallerClass, Principal
-from scripts.harness.waiting import async_until
 from tests.robustness.costs.cases import Case
 from tests.support.errors import raises_error
 from tests.support.nodes.records_node import IDS, FakeCallContext, FakeRecordsNode

@@ -15,6 +15,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from dev.harness.waiting import async_until
 from nodes.api import users
 from nodes.api.databases import filter_visible_databases
 from nodes.api.users import UsersService
@@ -56,7 +57,6 @@ from quiesce_core.server.access import (
     hash_token,
 )
 from quiesce_core.server.shares import AdmissionController, Principal
-from scripts.harness.waiting import async_until
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import Replica, command
 from tests.support.nodes.records_node import FakeCallContext

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dev.harness.paths import ROOT
 from nodes.raft.disk import Disk
 from nodes.raft.log import (
     INITIAL_INDEX,
@@ -24,7 +25,6 @@ from nodes.raft.options import ConsensusOptions
 from nodes.raft.startup import align_log_with_store, recover_log
 from quiesce import reasons
 from quiesce.errors import DamagedStore
-from scripts.harness.paths import ROOT
 from tests.robustness.simulation.disk import PowerLoss, SimulatedDisk
 from tests.support.errors import raises_error
 from tests.support.nodes.durable_logs import entry, recover, write

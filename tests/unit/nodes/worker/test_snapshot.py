@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from dev.harness.reference_segments import PAGE_POSITIONS
 from nodes.worker import snapshot as snapshot_module
 from nodes.worker.reuse import SPARSE_FRACTION, find_reusable_content
 from nodes.worker.snapshot import SegmentPipeline, SnapshotBuilder, SnapshotRequest
@@ -26,7 +27,6 @@ from quiesce_core.snapshot.containers import PackBuilder
 from quiesce_core.snapshot.manifest import GUARANTEED_PACKS, ManifestPosition, PackSummary, encode_manifest
 from quiesce_core.snapshot.pages import GUARANTEED_TABLE_ROWS, MAX_TABLE_BYTES, DeltaBase, SegmentRow
 from quiesce_tools.cli.main import run
-from scripts.harness.reference_segments import PAGE_POSITIONS
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import (
     RECORD_CHANGES,

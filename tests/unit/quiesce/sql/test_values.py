@@ -14,6 +14,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from dev.harness.paths import ROOT
 from quiesce.client.sql.statements import ClientView
 from quiesce.errors import InvalidRequest, InvalidStatement, ReadTooLarge, StatementNotSupported, UnfitValue
 from quiesce.records import RID, Byte, Document, EmbeddedSet, Float, Instant, LinkBag, Long, Short
@@ -25,7 +26,6 @@ from quiesce.sql.expressions.values import are_equal, compare_values, make_sort_
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.parsing.tables import get_parser
 from quiesce.sql.syntax import Comparator
-from scripts.harness.paths import ROOT
 from tests.compat.interop.change_differences import CHANGE_DIFFERENCES
 from tests.compat.interop.sql_differences import ALL_DIFFERENCES
 from tests.support.cluster.database import SqlDatabase

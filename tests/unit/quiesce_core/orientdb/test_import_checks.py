@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from hypothesis import example, given
 
+from dev.harness.paths import ROOT
 from quiesce import reasons
 from quiesce.errors import ErrorKind, InvalidDocument, InvalidRequest, InvalidSchemaChange, QuiesceError
 from quiesce.records import Byte, Document, decode_document, encode_document
@@ -31,7 +32,6 @@ from quiesce_core.orientdb.json_text import mask_unsafe_byte_fields, unmask_unsa
 from quiesce_core.orientdb.record_text import parse_record
 from quiesce_core.records import loader
 from quiesce_tools.cli.main import run
-from scripts.harness.paths import ROOT
 from tests.support.client.strategies import documents, typed
 from tests.support.cluster import InProcessCluster
 from tests.support.core.export_builder import SCHEMA, build_record_json, write_export

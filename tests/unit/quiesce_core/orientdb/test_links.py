@@ -11,6 +11,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from dev.harness.paths import EXAMPLES, ROOT
 from quiesce.records import LinkBag, encode_document
 from quiesce.records.decoding import decode_document
 from quiesce.records.types import RID, Document
@@ -26,7 +27,6 @@ from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord
 from quiesce_core.orientdb.sections import ExportInfo
 from quiesce_core.records.links import LinkChecker, LinkWalker
 from quiesce_core.records.lossless_json import parse_json, to_json
-from scripts.harness.paths import EXAMPLES, ROOT
 from tests.support.cluster import InProcessCluster
 from tests.support.comparison import compare_with_database
 from tests.support.core.export_builder import CLUSTERS, SCHEMA, build_record_json, write_export

@@ -14,10 +14,10 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from dev.harness.paths import EXAMPLES, SMALL_EXPORTS, WORLD
 from quiesce import reasons
 from quiesce.errors import FileUnusable, QuiesceError, is_error
 from quiesce_core.orientdb.reader import ExportReader
-from scripts.harness.paths import EXAMPLES, SMALL_EXPORTS, WORLD
 from tests.support.core.reference_parser import assert_same_as_reference, read_sections_and_records
 from tests.support.errors import raises_error
 from tests.support.sampling import choose_seeds, examples, sample

@@ -13,6 +13,7 @@ from google.protobuf.message import DecodeError
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from dev.harness.paths import EXAMPLES
 from quiesce.errors import InvalidRequest
 from quiesce.records import encode_document
 from quiesce.records.types import MAX_POSITION
@@ -24,7 +25,6 @@ from quiesce_core.orientdb.dates import parse_date_ms
 from quiesce_core.orientdb.export_text import ENGINE_RECORD_STUBS, ClusterIdMapper, format_record
 from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord, RecordParseError, parse_record
 from quiesce_core.records.lossless_json import parse_json
-from scripts.harness.paths import EXAMPLES
 from tests.support.client.strategies import documents
 from tests.support.cluster import InProcessCluster
 from tests.support.core.export_builder import CLUSTERS, build_record_json, write_export

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.archives import START_MS, make_change, publish_empty_snapshot, read_timeline, write_archive
 from quiesce import reasons
 from quiesce.errors import DamagedObject, RepositoryUnusable
 from quiesce.records.changes import ChangePosition
@@ -28,7 +29,6 @@ from quiesce_core.repository.upkeep.archive_upkeep import copy_archive, find_fir
 from quiesce_core.repository.upkeep.damage import repair_repository, report_damage
 from quiesce_core.repository.upkeep.garbage import collect_garbage
 from quiesce_tools.cli.main import run
-from scripts.harness.archives import START_MS, make_change, publish_empty_snapshot, read_timeline, write_archive
 from tests.support.errors import raises_error
 
 pytestmark = pytest.mark.usefixtures("no_power_is_lost", "small_groups")

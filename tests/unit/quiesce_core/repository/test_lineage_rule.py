@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from dev.harness.archives import START_MS, make_change, publish_empty_snapshot, write_archive
 from quiesce import reasons
 from quiesce.records.changes import END_OF_ENTRY, ChangePosition
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
@@ -19,7 +20,6 @@ from quiesce_core.snapshot.containers import seal_json
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor, Takeover
 from quiesce_tools.cli.main import run
-from scripts.harness.archives import START_MS, make_change, publish_empty_snapshot, write_archive
 from tests.support.errors import raises_error
 
 pytestmark = pytest.mark.promise("P17")

@@ -18,6 +18,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dev.harness.waiting import until
 from quiesce.errors import DamagedObject, RepositoryUnusable, UnknownDatabase
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
@@ -26,7 +27,6 @@ from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, Snap
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import Manifest
 from quiesce_core.snapshot.pages import PAGE_POSITIONS, SegmentRow
-from scripts.harness.waiting import until
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.points import build_point
 from tests.support.repository.stores import WatchedStore

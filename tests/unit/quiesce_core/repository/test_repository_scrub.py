@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator
 
+from dev.harness.archives import publish_empty_snapshot
 from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.storage.storage import ObjectInfo, format_manifest_name
-from scripts.harness.archives import publish_empty_snapshot
 from tests.robustness.histories.world import Site
 
 

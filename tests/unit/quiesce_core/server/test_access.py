@@ -14,6 +14,8 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from google.protobuf.message import Message
 
+from dev.harness.waiting import async_until
+from dev.scripts.generate_docs import list_methods
 from quiesce import reasons
 from quiesce.errors import NoLeader, NotAllowed, NotAuthenticated, OutcomeUnknown, QuiesceError
 from quiesce.limits import STREAM_GRACE_S
@@ -55,8 +57,6 @@ from quiesce_core.server.access import (
 )
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.daemon_certificate import ON_BEHALF_OF_VARIABLE, DaemonCertificate
-from scripts.generate_docs import list_methods
-from scripts.harness.waiting import async_until
 from tests.support.virtual_time import in_virtual_time
 
 

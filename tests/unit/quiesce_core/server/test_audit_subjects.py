@@ -11,6 +11,7 @@ from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
+from dev.scripts.generate_docs import list_methods
 from quiesce import reasons
 from quiesce.errors import UnknownDatabase, suppress_errors
 from quiesce.v1.access_pb2 import RIGHT_SCHEMA, ROLE_ADMIN, ROLE_PURGER, CreateUserRequest, LogInRequest
@@ -22,7 +23,6 @@ from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import ALL_RIGHTS, CALLER, Authorizer, Caller, MethodAccess, authorize_stream_header
 from quiesce_core.server.audit_subjects import SECRET_FIELDS, describe_request
-from scripts.generate_docs import list_methods
 
 
 def test_a_subject_has_the_fields_of_the_request() -> None:

@@ -8,13 +8,13 @@ import pytest
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
+from dev.scripts.generate_docs import list_methods
 from quiesce import reasons
 from quiesce.errors import suppress_errors
 from quiesce.v1.access_pb2 import RevokeTokensRequest
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_STANDBY, Replication
 from quiesce.v1.retention_pb2 import CollectGarbageRequest
 from quiesce_core.server.role_guard import build_role_check
-from scripts.generate_docs import list_methods
 
 USERS = {f"Users/{name}" for name in ("Create", "Update", "SetPassword", "Delete", "CreateToken", "RevokeTokens")}
 POLICIES = {f"Policies/{name}" for name in ("Create", "Update", "Pause", "Resume", "Delete")}

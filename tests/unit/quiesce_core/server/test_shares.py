@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from dev.harness.waiting import async_until
 from quiesce.errors import ServerOverloaded
 from quiesce_core.server.shares import AdmissionController, CallerClass, Pool, Principal, Slot
-from scripts.harness.waiting import async_until
 from tests.support.virtual_time import in_virtual_time
 
 ADA, BOB = Principal(CallerClass.USER, "ada"), Principal(CallerClass.USER, "bob")

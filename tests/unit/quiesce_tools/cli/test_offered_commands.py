@@ -13,9 +13,9 @@ from collections.abc import Iterator
 import click
 import pytest
 
+from dev.harness.paths import ROOT
 from quiesce import reasons
 from quiesce_tools.cli.main import cli
-from scripts.harness.paths import ROOT
 
 _PACKAGES = ("quiesce", "quiesce_core", "quiesce_tools", "nodes", "coordinator")
 # Between backticks, or after a colon until the end of the sentence.

@@ -1,0 +1,194 @@
+"""`python -m dev.benchmarks NAME…`: measure, and with `--publish` write docs/benchmarks/results.md."""
+
+from __future__ import annotations
+
+import asyncio
+import compileall
+import os
+import shutil
+import signal
+import time
+import traceback
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, replace
+from pathlib import Path
+
+import click
+import pytest
+
+from dev.benchmarks import (
+    archiver,
+    busy_undo,
+    change_log,
+    large_import,
+    orientdb_cases,
+    page,
+    parquet_export,
+    quiet_day,
+    recovery,
+    repositories,
+    scale,
+)
+from dev.benchmarks.cases import CASES
+from dev.benchmarks.cgroups import LimitsUnavailable
+from dev.benchmarks.etcd.cluster import require_etcd
+from dev.benchmarks.go_programs import build_load_generator
+from dev.benchmarks.measure import (
+    TRIAL,
+    Plan,
+    ProgramMissing,
+    fresh_directory,
+    machine_noise,
+    measure_processor_shares,
+    read_processor_ticks,
+)
+from dev.benchmarks.postgresql import require_postgresql
+from dev.benchmarks.profile import require_profiler
+from dev.benchmarks.report import write_json
+from dev.benchmarks.restic import require_restic
+from dev.benchmarks.summary import Case, render_summary
+from dev.benchmarks.terabyte import operations as terabyte
+from dev.harness.paths import ROOT
+
+PEERS = {
+    "etcd": require_etcd,
+    "postgresql": require_postgresql,
+    "orientdb": orientdb_cases.require_orientdb,
+    "restic": require_restic,
+}
+CASES_BY_NAME = {case.name: case for case in CASES}
+DEFAULT = [case.name for case in CASES if case.is_default]
+# These do not compare systems, and report by themselves.
+OTHERS: dict[str, Callable[[Path], None]] = {
+    "archiver": archiver.run,
+    "busy-undo": busy_undo.run,
+    "change-log": change_log.run,
+    "large-import": large_import.run,
+    "parquet": parquet_export.run,
+    "quiet-day": quiet_day.run,
+    "recover": recovery.run_recoveries,
+    "recover-ten-million": recovery.run_tenfold,
+    "replay": recovery.run_replay,
+    "repositories": repositories.run,
+    "scale": scale.run,
+    "terabyte": terabyte.run,
+}
+
+
+@click.command()
+@click.argument("names", nargs=-1, type=click.Choice([*CASES_BY_NAME, *OTHERS]))
+@click.option("--rounds", type=click.IntRange(1, 50), help="Rounds of each case. More give narrower intervals.")
+@click.option("--cycles", type=click.IntRange(1, 200), help="Backups of each kind in the cases under load.")
+@click.option("--without", type=click.Choice(list(PEERS)), multiple=True, help="Leave out this system. Repeatable.")
+@click.option("--trial", is_flag=True, help="Use tiny sizes, to see whether the cases of the table run.")
+@click.option(
+    "--directory",
+    type=click.Path(file_okay=False, path_type=Path),
+    default=Path("build/benchmarks"),
+    show_default=True,
+    help="Directory for data and results, on the disk to be measured.",
+)
+@click.option("--profile", is_flag=True, help="Sample a server with py-spy in the cases requests and sql; slow.")
+@click.option("--publish", is_flag=True, help="Keep the results and their page in docs/benchmarks/.")
+def main(
+    names: Sequence[str],
+    rounds: int | None,
+    cycles: int | None,
+    without: Sequence[str],
+    trial: bool,
+    directory: Path,
+    profile: bool,
+    publish: bool,
+) -> None:
+    """Measure NAMES and print their rows. Without NAMES, measure the main cases, in about 90 minutes.
+
+    Each result is saved when its case ends. Without --publish, the page is written into the directory.
+    """
+    if publish and (trial or profile):
+        raise click.UsageError("The figures of --trial and --profile must not be published.")
+    signal.signal(signal.SIGTERM, _interrupt_once)
+    names, directory = names or DEFAULT, directory.resolve()
+    cases = [CASES_BY_NAME[name] for name in names if name in CASES_BY_NAME]
+    versions = _prepare_programs(cases, without, profile)
+    # Commands must not find the user's contexts, which belong to other clusters. Go has needed its settings until here.
+    os.environ["XDG_CONFIG_HOME"] = str(directory)
+    plan = replace(TRIAL if trial else Plan(), peers=list(versions), profiles=directory if profile else None)
+    plan = replace(plan, rounds=rounds or plan.rounds, long_rounds=rounds or plan.long_rounds)
+    plan = replace(plan, cycles=cycles or plan.cycles)
+    directory.mkdir(parents=True, exist_ok=True)
+    page_path = (page.FOLDER if publish else directory) / page.PAGE_NAME
+    failed = []
+    for name in names:
+        try:
+            if name in OTHERS:
+                OTHERS[name](directory)
+                continue
+            result = _measure(name, plan, versions, directory)
+            if publish:
+                shutil.copy(result, page.FOLDER)
+            page.write_page(page_path.parent)
+        except LimitsUnavailable as error:
+            click.echo(f"{name} cannot run on this machine. {error}", err=True)
+            failed.append(name)
+        # The other cases take minutes, and do not depend on this one. The helpers of the tests raise pytest's errors.
+        except (Exception, pytest.fail.Exception, pytest.skip.Exception):  # noqa: BLE001
+            traceback.print_exc()
+            failed.append(name)
+    if cases:
+        stored = page.read_results(page_path.parent)
+        # The file of a failed case is from an earlier run.
+        results = {name: result for name, result in stored.items() if name in names and name not in failed}
+        click.echo(f"\n{render_summary(cases, results)}\n\n{page.render_conditions(results)}\n\nThe page: {page_path}")
+    if failed:
+        raise click.ClickException(f"no new results for: {' '.join(failed)}. Repeat these cases by their names.")
+
+
+def _interrupt_once(number: int, _frame: object) -> None:
+    """End as after Ctrl-C, which stops all servers. A second signal must not interrupt that."""
+    signal.signal(number, signal.SIG_IGN)
+    raise KeyboardInterrupt
+
+
+def _prepare_programs(cases: Sequence[Case], without: Sequence[str], profile: bool) -> dict[str, str]:
+    """Find or build all programs before the first measurement. Return the versions of the peers."""
+    # As an installation does. With PYTHONDONTWRITEBYTECODE, each new process would compile all its modules.
+    for package in ("quiesce", "quiesce_core", "quiesce_tools", "nodes", "coordinator"):
+        compileall.compile_dir(ROOT / package, quiet=1)
+    versions = {}
+    for peer in sorted({peer for case in cases for peer in case.peers} - set(without)):
+        try:
+            versions[peer] = PEERS[peer]()
+        except ProgramMissing as error:
+            raise click.ClickException(f"{error}\nOr measure with: --without {peer}") from error
+    try:
+        if any(case.needs_load_generator for case in cases):
+            build_load_generator()
+        if profile:
+            require_profiler()
+    except ProgramMissing as error:
+        raise click.ClickException(str(error)) from error
+    return versions
+
+
+def _measure(name: str, plan: Plan, versions: dict[str, str], directory: Path) -> Path:
+    """Run a case, and return the file with its result."""
+    case, path = CASES_BY_NAME[name], directory / f"{name}.json"
+    click.echo(f"{name}: about {case.minutes} minutes at full size", err=True)
+    began_s, noise_before = time.monotonic(), machine_noise(directory)
+    ticks_before = read_processor_ticks()
+    with fresh_directory(directory) as fresh:
+        findings = asyncio.run(case.measure(plan, fresh))
+    conditions = {
+        "versions": {peer: versions[peer] for peer in case.peers if peer in versions},
+        "sizes": {field: size for field, size in asdict(plan).items() if isinstance(size, int | float)},
+        "steal": measure_processor_shares(ticks_before).steal,
+        "noise": [asdict(noise_before), asdict(machine_noise(directory))],
+        "minutes": (time.monotonic() - began_s) / 60,
+    }
+    write_json(path, conditions | asdict(findings))
+    click.echo(f"{name}: saved in {path}, after {conditions['minutes']:.1f} minutes", err=True)
+    return path
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,216 @@
+"""The systems that are compared: three Quiesce nodes with a coordinator, and three etcd members.
+
+PostgreSQL is in `postgresql.py`. All three have the same methods to fill, back up and restore.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+from types import TracebackType
+from typing import Self
+
+from dev.benchmarks.etcd.client import EtcdClient
+from dev.benchmarks.etcd.cluster import EtcdCluster
+from dev.benchmarks.go_programs import build_etcd_program
+from dev.benchmarks.load import Target
+from dev.benchmarks.measure import Backup, closed_loop
+from dev.benchmarks.records import CLASS, DATABASE, body, key
+from dev.harness.cluster import Cluster
+from quiesce import RID, AsyncClient
+from quiesce.client import AsyncCoordinator
+from quiesce.client.coordinator.backups import DrainMode
+from quiesce.records import create, update
+
+BATCH = 100
+BATCHES_IN_FLIGHT = 16
+TIMEOUT_S = 60.0
+
+
+class QuiesceSystem:
+    """Three nodes and a coordinator. `repository` is an address; by default it is a directory."""
+
+    def __init__(self, directory: Path, repository: str = "") -> None:
+        self._repository = repository or str(directory / "repository")
+        self.cluster = Cluster(directory, coordinator_options={"repository": self._repository})
+        self._directory = directory
+        self._stack = AsyncExitStack()
+        self._rids: dict[int, RID] = {}
+
+    async def __aenter__(self) -> Self:
+        try:
+            return await self._open()
+        except BaseException:
+            await self._stack.aclose()
+            raise
+
+    async def _open(self) -> Self:
+        self._stack.callback(self.cluster.stop)
+        await asyncio.to_thread(self.cluster.start)
+        self.client = await self._stack.enter_async_context(AsyncClient(self.cluster.addresses, timeout=TIMEOUT_S))
+        coordinator = await self._stack.enter_async_context(AsyncCoordinator(self.cluster.coordinator_address))
+        self.backups = coordinator.backups
+        await self.client.create_database(DATABASE)
+        await self.client.database(DATABASE).create_class(CLASS)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._stack.aclose()
+
+    async def write_batch(self, numbers: Sequence[int], build_body: Callable[[int], bytes] = body) -> None:
+        operations = [create(build_body(number), class_name=CLASS) for number in numbers]
+        answer = await self.client.database(DATABASE).write(operations)
+        self._rids.update(zip(numbers, (record.rid for record in answer), strict=True))
+
+    async def write(self, number: int) -> None:
+        await self.client.database(DATABASE).write([create(body(number), class_name=CLASS)])
+
+    def leader_pid(self) -> int:
+        return self.cluster.nodes[self.cluster.leader()].pid
+
+    def server_pids(self) -> Sequence[int]:
+        return [daemon.pid for daemon in [*self.cluster.nodes.values(), self.cluster.coordinator]]
+
+    def list_data_directories(self) -> dict[int, Path]:
+        """Return the data directory of each node, by the id of its process."""
+        return {daemon.pid: self.cluster.data(node_id) for node_id, daemon in self.cluster.nodes.items()}
+
+    def build_target(self) -> Target:
+        leader, members = self.cluster.members[self.cluster.leader()], list(self.cluster.members.values())
+        return Target("quiesce", leader, members, self.server_pids(), len(self._rids), self._rids[0].cluster)
+
+    async def fill(self, numbers: range, build_body: Callable[[int], bytes] = body) -> None:
+        await in_batches(partial(self.write_batch, build_body=build_body), numbers, 10 * BATCH)
+
+    async def change(self, bodies: Mapping[int, bytes]) -> None:
+        """Give records new bodies, by their numbers."""
+
+        async def change(numbers: Sequence[int]) -> None:
+            await self.client.database(DATABASE).write(
+                [update(self._rids[number], bodies[number]) for number in numbers]
+            )
+
+        await in_batches(change, list(bodies), BATCH)
+
+    async def create_unique_index(self, class_name: str = CLASS) -> None:
+        await self.client.database(DATABASE).create_class(class_name)
+        await self.client.database(DATABASE).create_property(class_name, "number", "LONG")
+        await self.client.database(DATABASE).create_index(class_name, ["number"], unique=True)
+
+    async def back_up(self, *, full: bool, drain: DrainMode = "auto", node_id: int = 0) -> Backup:
+        """Take a backup. It ends when the replica serves again."""
+        began_s = time.time()
+        backup = await self.backups.create(full=full, drain=drain, node_id=node_id)
+        job = (await backup.wait()).proto
+        seconds = time.time() - began_s
+        if drain == "auto" and not job.backup.drained:
+            raise RuntimeError(
+                f"The backup drained no replica, so it is not the case to measure: {job.backup.drain_reason}"
+            )
+        async with AsyncCoordinator(self.cluster.coordinator_address) as coordinator:
+            summary = (await coordinator.snapshots.get(job.snapshot_id)).proto.summary
+        return Backup(job.snapshot_id, began_s, seconds, summary.bytes_uploaded)
+
+    async def restore(self, backup: Backup, number: int) -> float:
+        """Restore a backup into one new node, read a record from it, and return the seconds until then."""
+        began = time.perf_counter()
+        options = {"repository": self._repository}
+        new = Cluster(self._directory / "restored", size=1, await_restore=True, coordinator_options=options)
+        try:
+            await asyncio.to_thread(_restore_quiesce, new, backup.name)
+            async with AsyncClient(new.addresses, timeout=TIMEOUT_S) as client:
+                assert await client.database(DATABASE).get([self._rids[number]])
+            return time.perf_counter() - began
+        finally:
+            await asyncio.to_thread(new.stop)
+            shutil.rmtree(new.directory)
+
+
+def _restore_quiesce(new: Cluster, snapshot_id: str) -> None:
+    new.start()
+    # This asks through a new connection each time, as the wait for etcd does. An older one would add gRPC's back-off.
+    new.wait_for_coordinators()
+    new.wait_until_awaiting_restore()
+    with new.snapshots() as snapshots:
+        snapshots.restore(snapshot_id, new.members)
+    new.wait_until_serving()
+
+
+class EtcdSystem:
+    """Three members."""
+
+    def __init__(self, directory: Path) -> None:
+        self.cluster = EtcdCluster(directory)
+        self._directory = directory
+        self._stack = AsyncExitStack()
+        self._records = 0
+
+    async def __aenter__(self) -> Self:
+        self._stack.enter_context(self.cluster)
+        leader = self.cluster.leader_address()
+        self._follower = next(address for address in self.cluster.addresses if address != leader)
+        self.client = await self._stack.enter_async_context(EtcdClient(leader))
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._stack.aclose()
+
+    async def write_batch(self, numbers: Sequence[int], build_body: Callable[[int], bytes] = body) -> None:
+        await self.client.put_all([(key(number), build_body(number)) for number in numbers])
+
+    def list_data_directories(self) -> dict[int, Path]:
+        """Return the data directory of each member, by the id of its process."""
+        return {pid: self.cluster.get_data_directory(member) for member, pid in enumerate(self.cluster.pids)}
+
+    def build_target(self) -> Target:
+        return Target("etcd", self.cluster.leader_address(), self.cluster.addresses, self.cluster.pids, self._records)
+
+    async def fill(self, numbers: range, build_body: Callable[[int], bytes] = body) -> None:
+        await in_batches(partial(self.write_batch, build_body=build_body), numbers, BATCH)
+        self._records = numbers.stop
+        # A linearizable read waits until the member has all records. A snapshot does not.
+        async with EtcdClient(self._follower) as follower:
+            await follower.get(key(numbers[-1]))
+
+    async def back_up(self, *, full: bool) -> Backup:
+        """Save a snapshot of a follower, as Quiesce does. It replaces the last one."""
+        assert full, "etcd has only full snapshots"
+        path = self._directory / "snapshot.db"
+        path.unlink(missing_ok=True)
+        # The deletion is no part of the snapshot.
+        os.sync()
+        command = [str(build_etcd_program("etcdctl")), f"--endpoints={self._follower}", "snapshot", "save", str(path)]
+        began_s = time.time()
+        await asyncio.to_thread(subprocess.run, command, check=True, capture_output=True, timeout=600)
+        return Backup(str(path), began_s, time.time() - began_s, path.stat().st_size)
+
+    async def restore(self, backup: Backup, number: int) -> float:
+        """Restore a snapshot into one new member, read a record from it, and return the seconds until then."""
+        began = time.perf_counter()
+        with EtcdCluster(self._directory / "restored", snapshot=Path(backup.name)) as new:
+            async with EtcdClient(new.leader_address()) as client:
+                await client.get(key(number))
+            seconds = time.perf_counter() - began
+        shutil.rmtree(self._directory / "restored")
+        return seconds
+
+
+async def in_batches(write: Callable[[Sequence[int]], Awaitable[None]], numbers: Sequence[int], size: int) -> None:
+    """Call `write` with `size` numbers at a time, several calls at once."""
+    await closed_loop(
+        lambda n: write(numbers[n * size : (n + 1) * size]),
+        count=math.ceil(len(numbers) / size),
+        in_flight=BATCHES_IN_FLIGHT,
+    )

@@ -1,0 +1,157 @@
+"""Checks the rules for names and structure that no linter has. `.importlinter` has the rules for imports.
+
+* A class name is used once, so that a reader finds the right class. Private classes are excepted.
+* Each private function is used. An unused one may be an override whose original was renamed.
+* The name of a test has at most 80 characters. What does not fit belongs into its docstring.
+* No file imports from a test file, and only tests import `tests`.
+* A test imports and patches no private name. ruff finds the other uses of private names.
+* In the daemons, except `raft/` and `store/`: no module starts a process, only `THREAD_MODULES` create threads,
+  and a hand-written constructor has at most eight parameters.
+"""
+
+import ast
+import re
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+
+PACKAGES = ("quiesce_tools", "nodes", "coordinator", "quiesce_core", "quiesce")
+GENERATED = ("quiesce/v1/", "quiesce/rpc/methods_pb2.py", "quiesce/models.py")
+TEST_NAME_LENGTH = 80
+CONSTRUCTOR_PARAMETERS = 8
+THREAD_MODULES = {
+    # Each daemon has one module with threads for repositories.
+    "coordinator/repositories/threads.py",
+    "nodes/worker/repository_check.py",
+    # Reads of the store.
+    "nodes/daemon.py",
+    # In the process of a worker.
+    "nodes/worker/heartbeat.py",
+    "nodes/worker/orders.py",
+}
+# Readers are forks of a worker, not children of a daemon.
+_DAEMON_PATH = re.compile(r"coordinator/|nodes/(?!raft/|store/|worker/readers\.py)")
+_STARTS_PROCESS = re.compile(r"subprocess|multiprocessing|ProcessPoolExecutor|^os\.(fork|system|popen|exec|\w*spawn)")
+_CREATES_THREAD = re.compile(r"\b(Thread|Timer|ThreadPoolExecutor)$")
+# `_native` is the module of the Rust part.
+_PRIVATE_NAME = re.compile(r"([\w.]+\.)?_(?!_|native\b)[\w.]*")
+
+Trees = dict[Path, ast.Module]
+
+
+def repeated_classes(trees: Trees) -> Iterator[str]:
+    places = defaultdict(list)
+    for path, tree in trees.items():
+        for node in ast.walk(tree):
+            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+                places[node.name].append(f"{path}:{node.lineno}")
+    for name, found in places.items():
+        if len(found) > 1:
+            yield f"{found[1]}: class {name} is also in {found[0]}: give each the name of what it is, or use one class"
+
+
+def find_unused_functions(trees: Trees) -> Iterator[str]:
+    functions, used_names = [], defaultdict(set)
+    for path, tree in trees.items():
+        for node in ast.walk(tree):
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and _PRIVATE_NAME.fullmatch(node.name):
+                functions.append((path, node))
+            elif isinstance(node, ast.Name | ast.Attribute):
+                used_names[path.parent].add(node.id if isinstance(node, ast.Name) else node.attr)
+    for path, function in functions:
+        # Enum calls `_missing_`.
+        if function.name not in used_names[path.parent] and not function.name.endswith("_"):
+            yield f"{path}:{function.lineno}: nothing in its folder uses {function.name}: delete or rename it"
+
+
+def long_test_names(trees: Trees) -> Iterator[str]:
+    for path, tree in trees.items():
+        for node in ast.walk(tree):
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name.startswith("test_"):
+                length = len(node.name)
+                if length > TEST_NAME_LENGTH:
+                    yield f"{path}:{node.lineno}: {node.name} has {length} characters, more than {TEST_NAME_LENGTH}"
+
+
+def find_imports_of_tests(trees: Trees) -> Iterator[str]:
+    for path, tree in trees.items():
+        forbidden = r"tests\b.*\.(test_|conftest)" if path.parts[0] == "tests" else r"tests\b"
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Import | ast.ImportFrom):
+                prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+                if any(re.match(forbidden, prefix + alias.name) for alias in node.names):
+                    yield f"{path}:{node.lineno}: move the imported code to tests/support or dev/harness"
+
+
+def find_private_names(trees: Trees) -> Iterator[str]:
+    for path, tree in trees.items():
+        for node in ast.walk(tree):
+            names = []
+            if isinstance(node, ast.Call) and getattr(node.func, "attr", "") in ("setattr", "patch", "object"):
+                names = [str(argument.value) for argument in node.args[:2] if isinstance(argument, ast.Constant)]
+            elif isinstance(node, ast.ImportFrom):
+                names = [alias.name for alias in node.names]
+            for name in filter(_PRIVATE_NAME.fullmatch, names):
+                yield f"{path}:{node.lineno}: {name} is private: test through a public name"
+
+
+def find_processes_and_threads(trees: Trees) -> Iterator[str]:
+    for path, tree in trees.items():
+        for node in ast.walk(tree):
+            names = []
+            if isinstance(node, ast.Call):
+                names = [ast.unparse(node.func)]
+            elif isinstance(node, ast.Import | ast.ImportFrom):
+                prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+                names = [prefix + alias.name for alias in node.names]
+            for name in names:
+                if _STARTS_PROCESS.search(name):
+                    yield f"{path}:{node.lineno}: {name} starts a process: use `run_child`"
+                elif isinstance(node, ast.Call) and _CREATES_THREAD.search(name) and str(path) not in THREAD_MODULES:
+                    yield f"{path}:{node.lineno}: {name} creates threads: use those of the repository's handle"
+
+
+def find_large_constructors(trees: Trees) -> Iterator[str]:
+    for path, tree in trees.items():
+        for node in ast.walk(tree):
+            if isinstance(node, ast.FunctionDef) and node.name == "__init__":
+                # Without `self`.
+                count = len(node.args.posonlyargs + node.args.args + node.args.kwonlyargs) - 1
+                if count > CONSTRUCTOR_PARAMETERS:
+                    yield f"{path}:{node.lineno}: __init__ has {count} parameters, more than {CONSTRUCTOR_PARAMETERS}"
+
+
+def complaints(sources: dict[Path, str]) -> list[str]:
+    """Return the faults of the given modules as `path:line: text`. The paths are relative to the project's folder."""
+    parsed = {path: ast.parse(source, str(path)) for path, source in sources.items()}
+    tests = {path: tree for path, tree in parsed.items() if path.parts[0] == "tests"}
+    trees = {path: tree for path, tree in parsed.items() if path.parts[0] in PACKAGES}
+    daemons = {path: tree for path, tree in trees.items() if _DAEMON_PATH.match(str(path))}
+    # It patches Hypothesis, not the product.
+    tests.pop(Path("tests/conftest.py"), None)
+    return [
+        *repeated_classes(trees),
+        *find_unused_functions(trees),
+        *long_test_names(tests),
+        *find_imports_of_tests(parsed),
+        *find_private_names(tests),
+        *find_processes_and_threads(daemons),
+        *find_large_constructors(daemons),
+    ]
+
+
+def main() -> int:
+    paths = (
+        path.relative_to(ROOT) for top in (*PACKAGES, "tests", "dev") for path in sorted((ROOT / top).rglob("*.py"))
+    )
+    found = complaints({path: (ROOT / path).read_text() for path in paths if not str(path).startswith(GENERATED)})
+    for text in found:
+        print(text, file=sys.stderr)
+    return 1 if found else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

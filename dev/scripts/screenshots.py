@@ -1,0 +1,119 @@
+"""Takes the pictures in docs/images from a real cluster: `python -m scripts.screenshots MINUTES`.
+
+It writes for so many minutes, each of which is one bar of the time line.
+The same views at the width of a phone go to build/screenshots.
+"""
+
+import os
+import shlex
+import shutil
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from playwright.sync_api import Page, sync_playwright
+
+from dev.harness.cli import quiesce
+from dev.harness.daemon import Daemon
+from dev.harness.paths import EXAMPLES, ROOT
+from quiesce import Client
+
+_FOLDERS_BY_WIDTH = {1100: ROOT / "docs" / "images", 390: ROOT / "build" / "screenshots"}
+
+
+def run(command: str) -> None:
+    answer = quiesce(*shlex.split(command), timeout_s=120)
+    if answer.code:
+        raise SystemExit(answer.error)
+
+
+def write_for(duration_s: float) -> None:
+    end_s = time.monotonic() + duration_s
+    while time.monotonic() < end_s:
+        run("console --database world --yes -c 'UPDATE Airport SET seen = sysdate() LIMIT 100'")
+        time.sleep(3)
+
+
+@contextmanager
+def read_continuously() -> Iterator[None]:
+    """Read about 100 times a second during the block, for the chart of the request rates."""
+    stop = threading.Event()
+
+    def read() -> None:
+        with Client("127.0.0.1:7101") as client:
+            rid = next(iter(client.database("world").scan(class_name="Airport"))).rid
+            while not stop.wait(0.005):
+                client.database("world").get([rid])
+
+    reader = threading.Thread(target=read)
+    reader.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        reader.join()
+
+
+def take_picture(page: Page, name: str, last_element: str) -> None:
+    """Take the page down to the end of an element, so that no row is cut."""
+    # Otherwise the link under the pointer is highlighted.
+    page.mouse.move(0, 0)
+    for width, folder in _FOLDERS_BY_WIDTH.items():
+        page.set_viewport_size({"width": width, "height": 900})
+        page.wait_for_timeout(1_000)
+        bottom = page.locator(last_element).first.evaluate("element => element.getBoundingClientRect().bottom")
+        # The menu needs this height.
+        page.set_viewport_size({"width": width, "height": max(465, int(bottom) + 16)})
+        page.screenshot(path=folder / f"status-{name}.png")
+
+
+def main(minutes: float) -> None:
+    with (
+        tempfile.TemporaryDirectory(prefix="quiesce-") as directory,
+        sync_playwright() as playwright,
+        ExitStack() as stack,
+    ):
+        os.environ["XDG_CONFIG_HOME"] = directory
+
+        def start(*arguments: str) -> Daemon:
+            daemon = Daemon(arguments, Path(directory, f"{arguments[0]}.log"), directory=Path(directory))
+            daemon.start()
+            stack.callback(daemon.stop)
+            return daemon
+
+        access = start("up", "--output", "json").wait_for_result()
+        start("web")
+        run(f"import {shlex.quote(str(EXAMPLES / 'world-3.2.49.json.gz'))} --database world")
+        run("policies create nightly --every 1d --continuous 7d")
+        write_for(40 * minutes)
+        run("policies run nightly --wait")
+        run("drills run --policy nightly")
+        write_for(20 * minutes)
+
+        page = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"]).new_page()
+        page.goto("http://127.0.0.1:2480")
+        page.get_by_label("User").fill(access["user"])
+        page.get_by_label("Password").fill(access["password"])
+        page.get_by_role("button", name="Log in").click()
+        page.locator(".timeline .line").wait_for()
+        take_picture(page, "timeline", ".timeline")
+
+        stack.enter_context(read_continuously())
+        page.get_by_role("link", name="Backups").click()
+        page.wait_for_timeout(35_000)
+        # The rate limit keeps the node drained for long enough.
+        start("backup", "--full", "--rate-limit", "400k")
+        page.wait_for_function("() => document.querySelector('progress')?.value >= 40", timeout=120_000)
+        take_picture(page, "backups", "[aria-label=Schedules]")
+
+        page.get_by_role("link", name="Nodes").click()
+        page.locator("tbody").first.get_by_text("drained").first.wait_for()
+        take_picture(page, "nodes", "table >> nth=1")
+
+
+if __name__ == "__main__":
+    main(float(sys.argv[1]))
