@@ -241,7 +241,7 @@ audit: $(BUILT) ## Look for known vulnerabilities in the dependencies; needs the
 .PHONY: wheel
 wheel: $(BUILT) ## Write the wheels of client and server to dist/, and the lock of their dependencies
 	@mkdir -p dist && rm -f dist/*.whl && cp deploy/requirements.lock dist/
-	@$(BIN)/python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist ./quiesce
+	@$(BIN)/python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist ./client
 	@$(BIN)/maturin build --quiet --release --locked --compatibility manylinux_2_34 --out dist
 
 .PHONY: sbom
@@ -291,7 +291,7 @@ $(CREATED):
 	@python=$$(dev/scripts/check_machine.sh) && echo "Building in .venv. The first build takes some minutes." && "$$python" -m venv .venv
 	@touch $@
 
-$(BUILT): $(CREATED) pyproject.toml quiesce/pyproject.toml requirements.lock $(RUST)
+$(BUILT): $(CREATED) pyproject.toml client/pyproject.toml requirements.lock $(RUST)
 	@dev/scripts/check_machine.sh >/dev/null
 	@$(BIN)/python dev/scripts/build.py
 	@touch $@

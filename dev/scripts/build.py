@@ -141,7 +141,7 @@ def build(env: dict[str, str]) -> None:
         run("Compiling the Rust part", *develop, "--skip-install", env=env)
         downloading.result()
     # First the client: otherwise maturin would look for it on PyPI.
-    run("Installing the client", *UV, "--no-deps", "--no-build-isolation", "--editable", "./quiesce", env=env)
+    run("Installing the client", *UV, "--no-deps", "--no-build-isolation", "--editable", "./client", env=env)
     run("Installing Quiesce", *develop, env=env)
 
 

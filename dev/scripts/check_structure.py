@@ -19,7 +19,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 
 PACKAGES = ("quiesce_tools", "nodes", "coordinator", "quiesce_core", "quiesce")
-GENERATED = ("quiesce/v1/", "quiesce/rpc/methods_pb2.py", "quiesce/models.py")
+GENERATED = ("client/quiesce/v1/", "client/quiesce/rpc/methods_pb2.py", "client/quiesce/models.py")
 TEST_NAME_LENGTH = 80
 CONSTRUCTOR_PARAMETERS = 8
 THREAD_MODULES = {

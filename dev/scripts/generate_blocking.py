@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-CLIENT = ROOT / "quiesce" / "client"
+CLIENT = ROOT / "client" / "quiesce" / "client"
 PACKAGE = CLIENT / "blocking"
 # The classes of each written module.
 CLASSES = {
@@ -63,7 +63,7 @@ def read_classes() -> dict[str, SourceClass]:
     classes = {}
     for path in sorted(set(CLIENT.rglob("*.py")) - {PACKAGE / f"{name}.py" for name in CLASSES}):
         module = ast.parse(path.read_text())
-        module_name = ".".join(path.relative_to(ROOT).with_suffix("").parts)
+        module_name = ".".join(path.relative_to(ROOT / "client").with_suffix("").parts)
         for node in module.body:
             if isinstance(node, ast.ClassDef):
                 classes[node.name] = SourceClass(node, module, module_name)

@@ -19,7 +19,7 @@ from quiesce_core.server.access import ROLE_RIGHTS, format_right, get_required_r
 DOCS = ROOT / "docs"
 
 ERRORS_PAGE = """\
-<!-- Written by `make generate` from quiesce/errors/ and quiesce/reasons/. Change it there. -->
+<!-- Written by `make generate` from client/quiesce/errors/ and client/quiesce/reasons/. Change it there. -->
 # Errors
 
 All errors that Quiesce reports, by name. The `quiesce` command prints `quiesce: NAME: MESSAGE`. With `--output json` it

@@ -1,4 +1,4 @@
-"""Formats quiesce/models.py, which shows the fields of the client's results to editors, type checkers and `help`."""
+"""Formats client/quiesce/models.py, which shows the fields of the client's results to editors, type checkers and `help`."""
 
 import re
 import textwrap
@@ -89,7 +89,9 @@ def format_model(message: Any, comments: dict[str, str]) -> str:
     fields = list(list_model_fields(message))
     names = [field.name for field in fields]
     if taken := {name for name in names if names.count(name) > 1 or hasattr(dict, name)}:
-        raise ValueError(f"{message.name} cannot have the attributes {taken}. Rename them in quiesce/rpc/fields.py")
+        raise ValueError(
+            f"{message.name} cannot have the attributes {taken}. Rename them in client/quiesce/rpc/fields.py"
+        )
     source = get_module_name(message) + message.full_name.removeprefix("quiesce.v1")
     summary = remove_units(comments.get(message.full_name, "")) or f"The model of the message {message.name}."
     lines = [f"\n\nclass {message.name}(Model[{source}], message={source}):"]

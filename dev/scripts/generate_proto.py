@@ -64,12 +64,12 @@ def generate(destination: Path) -> None:
 
 def main() -> int:
     if sys.argv[1:] != ["--check"]:
-        generate(ROOT)
+        generate(ROOT / "client")
         return 0
     with tempfile.TemporaryDirectory() as directory:
         generate(Path(directory))
         names = sorted(str(path.relative_to(directory)) for path in Path(directory).rglob("*.py*"))
-        _, different, missing = filecmp.cmpfiles(directory, ROOT, names, shallow=False)
+        _, different, missing = filecmp.cmpfiles(directory, ROOT / "client", names, shallow=False)
     if different or missing:
         print(f"Generated files are stale: {', '.join(different + missing)}; run `make generate`", file=sys.stderr)
         return 1

@@ -1,4 +1,4 @@
-"""Writes quiesce/unicode_tables.py. It needs Python 3.11, which has Unicode 14.0: see docs/decisions/0088.
+"""Writes client/quiesce/unicode_tables.py. It needs Python 3.11, which has Unicode 14.0: see docs/decisions/0088.
 
 The tables are part of the format. So this script is a record of their origin, and no build runs it.
 """
@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 VERSION = "14.0.0"
-TARGET = Path(__file__).resolve().parents[2] / "quiesce" / "unicode_tables.py"
+TARGET = Path(__file__).resolve().parents[2] / "client" / "quiesce" / "unicode_tables.py"
 CHARACTERS = [chr(code) for code in range(sys.maxunicode + 1)]
 HEAD = f'''"""The tables of Unicode {VERSION}. Written by dev/scripts/generate_unicode.py. Never change them.
 

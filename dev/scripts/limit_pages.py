@@ -16,7 +16,7 @@ The constants of the code, with their comments. [Limits](../limits.md) explains 
 
 ## Requests and servers
 
-From `quiesce/limits.py`.
+From `client/quiesce/limits.py`.
 
 {shared}
 
@@ -77,8 +77,8 @@ def render_internal_limits() -> str:
 
 
 def render_limits(page: str) -> str:
-    """Return the page with the values of quiesce/limits.py. Exit if it names a constant that does not exist."""
+    """Return the page with the values of client/quiesce/limits.py. Exit if it names a constant that does not exist."""
     numbers = list_numbers(limits)
     if unknown_names := sorted(set(MARKED_VALUE.findall(page)) - set(numbers)):
-        sys.exit(f"docs/limits.md names constants that quiesce/limits.py lacks: {', '.join(unknown_names)}")
+        sys.exit(f"docs/limits.md names constants that client/quiesce/limits.py lacks: {', '.join(unknown_names)}")
     return MARKED_VALUE.sub(lambda match: f"{format_limit(match[1], numbers[match[1]])}<!--{match[1]}-->", page)

@@ -1,6 +1,6 @@
 //! Computes the index keys of many records. docs/formats/index-key.md describes every byte.
 //!
-//! `build_index_entries` in quiesce/indexing.py is the reference. It also gets each record that is not plain:
+//! `build_index_entries` in client/quiesce/indexing.py is the reference. It also gets each record that is not plain:
 //! a value does not fit its type, a text has escapes, or the like.
 
 use std::cell::Cell;
@@ -34,7 +34,7 @@ const INTEGER_DIGITS: usize = 18;
 const MAX_CLUSTER_ID: u64 = 32_767;
 const SIGN: u64 = 1 << 63;
 
-/// `IndexPlan` in quiesce/indexing.py.
+/// `IndexPlan` in client/quiesce/indexing.py.
 #[derive(FromPyObject)]
 pub struct IndexPlan {
     pub prefix: Vec<u8>,

@@ -41,14 +41,14 @@ TABLE_METHODS = CASE_METHODS | {
 SPACE_METHODS = {"strip", "lstrip", "rstrip", "split", "rsplit"}
 # Modules that apply, restore and check import, and why they may use the tables of the interpreter.
 EXEMPT = {
-    "quiesce/unicode.py": "only for ASCII",
-    "quiesce/errors/base.py": "only for the names and docstrings of its classes",
-    "quiesce/reasons/declaration.py": "only for the names of rows",
-    "quiesce/text.py": "apply only formats numbers and times with it",
-    "quiesce/audit.py": "apply only hashes entries with it",
+    "client/quiesce/unicode.py": "only for ASCII",
+    "client/quiesce/errors/base.py": "only for the names and docstrings of its classes",
+    "client/quiesce/reasons/declaration.py": "only for the names of rows",
+    "client/quiesce/text.py": "apply only formats numbers and times with it",
+    "client/quiesce/audit.py": "apply only hashes entries with it",
     "quiesce_core/snapshot/pages.py": "only for the text of an error about a damaged object",
     "quiesce_core/snapshot/containers.py": "only for bytes",
-    "quiesce/records/types.py": "apply only takes constants from it",
+    "client/quiesce/records/types.py": "apply only takes constants from it",
     "nodes/store/__init__.py": "only for the names of its attributes",
     "nodes/store/rocksdb_files.py": "only for bytes",
     "nodes/store/engine.py": "only for the errors of RocksDB, which stop one node",
@@ -103,7 +103,11 @@ def table_uses(tree: ast.Module) -> Iterator[ast.AST]:
 
 def test_apply_restore_and_check_use_no_table_of_the_interpreter():
     modules = replicated_modules()
-    assert {"quiesce/indexing.py", "quiesce_core/schema/constraints.py", "quiesce/addresses.py"} <= modules.keys()
+    assert {
+        "client/quiesce/indexing.py",
+        "quiesce_core/schema/constraints.py",
+        "client/quiesce/addresses.py",
+    } <= modules.keys()
     uses = [f"{name}:{node.lineno}: {ast.unparse(node)}" for name, tree in modules.items() for node in table_uses(tree)]
     assert not uses, "use quiesce.unicode"
 

@@ -21,7 +21,7 @@ from tests.support.pages.steps import program, with_ports
 
 pytestmark = [pytest.mark.xdist_group("wheels"), pytest.mark.timeout(600)]
 PACKAGES = {"quiesce": ("quiesce",), "quiesce_server": ("quiesce_core", "nodes", "coordinator", "quiesce_tools")}
-_PROJECT_FILES = {"quiesce/pyproject.toml", "quiesce/LICENSE", "quiesce/NOTICE"}
+_PROJECT_FILES = {"client/pyproject.toml", "client/LICENSE", "client/NOTICE"}
 _MATCHES_PROGRAM = """
 from quiesce import Client
 from quiesce.errors import NotApplied

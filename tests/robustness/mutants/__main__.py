@@ -30,7 +30,7 @@ _COPIED = (
     "nodes",
     "proto",
     "pyproject.toml",
-    "quiesce",
+    "client",
     "quiesce_core",
     "quiesce_tools",
     "README.md",

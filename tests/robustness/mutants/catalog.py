@@ -291,7 +291,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "failed-statement-stays-in-transaction",
         breaks="a transaction commits the first batches of a statement that has failed",
-        kill="pytest tests/integration/quiesce/sql/test_transactions.py -k failed_statement_has_no_effect",
+        kill="pytest tests/integration/client/sql/test_transactions.py -k failed_statement_has_no_effect",
         where="quiesce.sql.scripts:ScriptSession._stage_step",
         changes={"transaction.staged.savepoint()": "contextlib.nullcontext()"},
     ),
@@ -631,14 +631,14 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "number-literal-loses-digits",
         breaks="1234567.89 is stored as 1234567.9",
-        kill="pytest tests/unit/quiesce/sql/test_values.py -k stored_exactly",
+        kill="pytest tests/unit/client/sql/test_values.py -k stored_exactly",
         where="quiesce.sql.parsing.syntax_builder:_parse_float",
         changes={"float(single.format_shortest()) == double": "True"},
     ),
     Mutant(
         "upsert-trusts-any-index",
         breaks="two clients both create the record of an UPSERT, because its index is not unique",
-        kill="pytest tests/unit/quiesce/sql/test_upsert_and_return.py -k refused_statement",
+        kill="pytest tests/unit/client/sql/test_upsert_and_return.py -k refused_statement",
         where="quiesce.sql.writes.upserts:plan_upsert",
         changes={"index.type.upper().startswith('UNIQUE')": "True"},
     ),

@@ -49,7 +49,7 @@ def iter_offered_commands() -> Iterator[tuple[str, str]]:
     texts = [(kind.name, re.sub(r"\{[\w:]+\}", _VALUE, kind.template)) for kind in reasons.list_error_kinds()]
     for path in (path for package in _PACKAGES for path in (ROOT / package).rglob("*.py")):
         # Their templates are in the list already, with the fields replaced.
-        if path.parent in (ROOT / "quiesce" / "errors", ROOT / "quiesce" / "reasons"):
+        if path.parent in (ROOT / "client" / "quiesce" / "errors", ROOT / "client" / "quiesce" / "reasons"):
             continue
         if re.search(r"(`|: |\")quiesce [a-z]", source := path.read_text()):
             texts += [(str(path.relative_to(ROOT)), text) for text in iter_texts(ast.parse(source))]

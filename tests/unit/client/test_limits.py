@@ -1,4 +1,4 @@
-"""The limits of quiesce/limits.py fit together."""
+"""The limits of client/quiesce/limits.py fit together."""
 
 import pytest
 

@@ -60,7 +60,7 @@ def test_errors_and_docstrings_do_not_refer_to_files_that_a_wheel_lacks() -> Non
     models = [cls for _, cls in inspect.getmembers(quiesce.models, inspect.isclass)]
     texts += [public.__doc__ or "" for public in [quiesce, *EXPORTED, *CLASSES, *FUNCTIONS.values(), *values, *models]]
     # Any string that is passed to a call may become the detail of an error.
-    for path in (ROOT / "quiesce").rglob("*.py"):
+    for path in (ROOT / "client" / "quiesce").rglob("*.py"):
         if "docs/" in (source := path.read_text()):
             texts += [ast.unparse(node) for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Call)]
     assert [line for text in texts for line in text.splitlines() if "docs/" in line] == []
@@ -92,7 +92,7 @@ def test_dir_and_editors_show_the_public_names() -> None:
     offered = {completion.name for completion in read_as_editor("quiesce.").complete()}
     assert offered >= set(quiesce.__all__)
     # Editors also offer the submodules of every package.
-    submodules = {path.stem for path in (ROOT / "quiesce").iterdir()}
+    submodules = {path.stem for path in (ROOT / "client" / "quiesce").iterdir()}
     assert {name for name in offered - submodules if not name.startswith("_")} <= set(quiesce.__all__)
 
 
