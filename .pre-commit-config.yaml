@@ -27,7 +27,7 @@ repos:
         pass_filenames: false
       - id: rustfmt
         name: cargo fmt
-        entry: cargo fmt --manifest-path native/Cargo.toml
+        entry: cargo fmt --manifest-path core/native/Cargo.toml
         language: system
         types: [rust]
         pass_filenames: false

@@ -23,8 +23,8 @@ LINT_GROUP := $(TEST_GROUP) .venv/.group-lint
 DOCS_GROUP := .venv/.group-docs
 # Tests wait much of their time, so more of them run than there are processors.
 PYTEST := $(BIN)/python -m pytest -n 4 --durations=10
-RUST := native/Cargo.toml $(wildcard native/Cargo.lock) $(shell find native/src -name '*.rs')
-CARGO_MANIFEST := --manifest-path native/Cargo.toml
+RUST := core/native/Cargo.toml $(wildcard core/native/Cargo.lock) $(shell find core/native/src -name '*.rs')
+CARGO_MANIFEST := --manifest-path core/native/Cargo.toml
 REPORTS := build/test-reports
 BASELINE := tests/compat/upgrade
 say = @printf '\n==> %s\n' '$(1)'
@@ -236,13 +236,13 @@ lock: $(CREATED) ## Update requirements.lock and deploy/requirements.lock: the v
 audit: $(BUILT) ## Look for known vulnerabilities in the dependencies; needs the internet, and cargo-deny
 	@$(BIN)/python -m pip install --quiet pip-audit
 	@$(BIN)/pip-audit --require-hashes --requirement requirements.lock
-	@cd native && cargo deny check
+	@cd core/native && cargo deny check
 
 .PHONY: wheel
-wheel: $(BUILT) ## Write the wheels of client and server to dist/, and the lock of their dependencies
+wheel: $(BUILT) ## Write the wheels of client, core and server to dist/, and the lock of their dependencies
 	@mkdir -p dist && rm -f dist/*.whl && cp deploy/requirements.lock dist/
-	@$(BIN)/python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist ./client
-	@$(BIN)/maturin build --quiet --release --locked --compatibility manylinux_2_34 --out dist
+	@$(BIN)/python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist ./client .
+	@cd core && ../$(BIN)/maturin build --quiet --release --locked --compatibility manylinux_2_34 --out ../dist
 
 .PHONY: sbom
 sbom: $(BUILT) ## Write dist/quiesce.cdx.json, a list of the dependencies in the format CycloneDX
@@ -283,15 +283,15 @@ build: $(BUILT) ## Make .venv, install what is needed and build the Rust part
 
 .PHONY: clean
 clean: ## Remove .venv and everything that was built or written by a run
-	rm -rf .venv native/target demo-output build dist .mypy_cache .ruff_cache .import_linter_cache .pytest_cache .hypothesis
+	rm -rf .venv core/native/target demo-output build dist .mypy_cache .ruff_cache .import_linter_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -prune -exec rm -rf {} +
-	rm -f quiesce_core/_native*.so
+	rm -f core/quiesce_core/_native*.so
 
 $(CREATED):
 	@python=$$(dev/scripts/check_machine.sh) && echo "Building in .venv. The first build takes some minutes." && "$$python" -m venv .venv
 	@touch $@
 
-$(BUILT): $(CREATED) pyproject.toml client/pyproject.toml requirements.lock $(RUST)
+$(BUILT): $(CREATED) pyproject.toml client/pyproject.toml core/pyproject.toml requirements.lock $(RUST)
 	@dev/scripts/check_machine.sh >/dev/null
 	@$(BIN)/python dev/scripts/build.py
 	@touch $@

@@ -46,7 +46,7 @@ def show(text: str, *, keep: bool = False) -> None:
         print(line, flush=True)
 
 
-def run(title: str, *command: str | Path, env: dict[str, str], remedy: str = "") -> None:
+def run(title: str, *command: str | Path, env: dict[str, str], remedy: str = "", directory: str = ".") -> None:
     """Run a command and show its latest line. If it fails, print the whole log and the remedy, and exit."""
     latest = ""
     show(title)
@@ -54,7 +54,13 @@ def run(title: str, *command: str | Path, env: dict[str, str], remedy: str = "")
     with LOG.open("a") as log:
         print("$", shlex.join(map(str, command)), file=log, flush=True)
         process = subprocess.Popen(
-            command, env=env, text=True, errors="replace", stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+            command,
+            cwd=directory,
+            env=env,
+            text=True,
+            errors="replace",
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
         )
 
         def read() -> None:
@@ -138,11 +144,12 @@ def build(env: dict[str, str]) -> None:
     )
     with ThreadPoolExecutor(1) as threads:
         downloading = threads.submit(run, "Installing the dependencies", *download, env=env, remedy=OFFLINE)
-        run("Compiling the Rust part", *develop, "--skip-install", env=env)
+        run("Compiling the Rust part", *develop, "--skip-install", env=env, directory="core")
         downloading.result()
-    # First the client: otherwise maturin would look for it on PyPI.
-    run("Installing the client", *UV, "--no-deps", "--no-build-isolation", "--editable", "./client", env=env)
-    run("Installing Quiesce", *develop, env=env)
+    # The client comes before the core, because maturin would otherwise look for it on PyPI.
+    editable = ("--no-deps", "--no-build-isolation", "--editable", "./client", "--editable", ".")
+    run("Installing the client and the daemons", *UV, *editable, env=env)
+    run("Installing the core", *develop, env=env, directory="core")
 
 
 def main() -> None:

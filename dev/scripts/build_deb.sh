@@ -25,7 +25,7 @@ chmod +x "$home/bin/quiesce"
 into=("$bin/uv" pip install --quiet --python-version "$PYTHON" --python-platform "$(uname -m)-manylinux_2_34"
     --only-binary ":all:" --target "$home/lib/python$PYTHON/site-packages")
 "${into[@]}" --require-hashes -r deploy/requirements.lock
-"${into[@]}" --no-deps dist/quiesce-*.whl "$wheel"
+"${into[@]}" --no-deps dist/quiesce*.whl
 # Programs of the dependencies, for the Python of this machine.
 rm -rf "$home/lib/python$PYTHON/site-packages/bin"
 

@@ -56,7 +56,7 @@ is in the table, and its `metadata` has the fields that the message shows in bra
 """
 
 RIGHTS_PAGE = """\
-<!-- Written by `make generate` from proto/ and quiesce_core/server/access.py. Change it there. -->
+<!-- Written by `make generate` from proto/ and core/quiesce_core/server/access.py. Change it there. -->
 # Roles and rights
 
 What each role may do, and the right that each method needs. `access.proto` describes the rights. To create users, see

@@ -1,7 +1,7 @@
 """Checks requests before they are processed. The limits are in client/quiesce/limits.py and docs/limits.md.
 
 These checks need no state. The work that depends on the schema or on stored records has a budget, which the state
-machine enforces: quiesce_core/schema/write_budget.py.
+machine enforces: core/quiesce_core/schema/write_budget.py.
 """
 
 from __future__ import annotations

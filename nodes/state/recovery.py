@@ -1,6 +1,6 @@
 """Applies the last steps of the recovery of a whole database: the owners of DICTIONARY keys, and the publication.
 
-Until then, the database is hidden and filled like that of an import. See quiesce_core/recovery/database.py.
+Until then, the database is hidden and filled like that of an import. See core/quiesce_core/recovery/database.py.
 """
 
 from __future__ import annotations

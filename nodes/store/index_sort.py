@@ -1,7 +1,7 @@
 """Sorts the entries of indexes in bounded memory, for a restore or an index build: an external merge sort.
 
 In the order of the records, RocksDB would rewrite each entry once per level, and a unique index would need a lookup for
-each key. Both grow with the index. The loops are in native/src/index_sort.rs.
+each key. Both grow with the index. The loops are in core/native/src/index_sort.rs.
 """
 
 from __future__ import annotations

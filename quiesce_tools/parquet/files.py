@@ -1,4 +1,4 @@
-"""Writes the records of a dataset as Parquet files, in memory. native/src/columns converts their values."""
+"""Writes the records of a dataset as Parquet files, in memory. core/native/src/columns converts their values."""
 
 from __future__ import annotations
 

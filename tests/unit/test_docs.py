@@ -64,7 +64,17 @@ def test_each_decision_is_listed_once_under_its_own_number() -> None:
 
 def test_code_cites_only_existing_decisions() -> None:
     names = {name for page in ROOT.glob("docs/decisions/0*") for name in (page.name[:4], page.stem)}
-    folders = ("benchmarks", "coordinator", "deploy", "native/src", "nodes", "proto", "quiesce*", "scripts", "tests")
+    folders = (
+        "benchmarks",
+        "coordinator",
+        "deploy",
+        "core/native/src",
+        "nodes",
+        "proto",
+        "quiesce*",
+        "scripts",
+        "tests",
+    )
     dangling = [
         f"{path}: {name}"
         for folder in folders

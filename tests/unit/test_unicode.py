@@ -46,8 +46,8 @@ EXEMPT = {
     "client/quiesce/reasons/declaration.py": "only for the names of rows",
     "client/quiesce/text.py": "apply only formats numbers and times with it",
     "client/quiesce/audit.py": "apply only hashes entries with it",
-    "quiesce_core/snapshot/pages.py": "only for the text of an error about a damaged object",
-    "quiesce_core/snapshot/containers.py": "only for bytes",
+    "core/quiesce_core/snapshot/pages.py": "only for the text of an error about a damaged object",
+    "core/quiesce_core/snapshot/containers.py": "only for bytes",
     "client/quiesce/records/types.py": "apply only takes constants from it",
     "nodes/store/__init__.py": "only for the names of its attributes",
     "nodes/store/rocksdb_files.py": "only for bytes",
@@ -105,7 +105,7 @@ def test_apply_restore_and_check_use_no_table_of_the_interpreter():
     modules = replicated_modules()
     assert {
         "client/quiesce/indexing.py",
-        "quiesce_core/schema/constraints.py",
+        "core/quiesce_core/schema/constraints.py",
         "client/quiesce/addresses.py",
     } <= modules.keys()
     uses = [f"{name}:{node.lineno}: {ast.unparse(node)}" for name, tree in modules.items() for node in table_uses(tree)]
@@ -136,7 +136,7 @@ def test_native_code_uses_no_table_of_the_compiler():
         r"\b(to_(lower|upper)case|is_(alphabetic|alphanumeric|control|lowercase|numeric|uppercase|whitespace)"
         r"|split_whitespace|escape_debug)\b|\.trim(_start|_end)?\(|:#?\?\}"
     )
-    sources = (ROOT / "native" / "src").rglob("*.rs")
+    sources = (ROOT / "core" / "native" / "src").rglob("*.rs")
     assert not [line for path in sources for line in path.read_text().splitlines() if methods.search(line)]
 
 

@@ -43,7 +43,7 @@ _decode_raw_items = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _decode_json = msgspec.json.Decoder().decode
 _decode_string = msgspec.json.Decoder(str).decode
 _NULL = b"null"
-# A test compares these with the bounds that the nodes check, in native/src/record.rs.
+# A test compares these with the bounds that the nodes check, in core/native/src/record.rs.
 _MAX_NUMBER_CHARACTERS, _MAX_EXPONENT_DIGITS = 4_000, 4
 _DATETIME_TEXT = re.compile(r"(\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d)(?:[:.](\d{3}))?")
 RESERVED_KEYS = frozenset({"@type", "@version", "@fieldTypes", "@rid"})

@@ -109,7 +109,7 @@ def test_wheel_has_exactly_its_packages(wheels: dict[str, Path], name: str, tag:
     sources = subprocess.check_output(["git", "ls-files", *PACKAGES[name]], cwd=ROOT, text=True).splitlines()
     paths = {path for path in ZipFile(wheels[name]).namelist() if ".dist-info/" not in path}
     assert tag in wheels[name].name
-    assert paths - {"quiesce_core/_native.abi3.so"} == set(sources) - _PROJECT_FILES
+    assert paths - {"core/quiesce_core/_native.abi3.so"} == set(sources) - _PROJECT_FILES
 
 
 def test_cluster_is_backed_up_drilled_and_restored(cluster: Installation) -> None:

@@ -31,7 +31,7 @@ _COPIED = (
     "proto",
     "pyproject.toml",
     "client",
-    "quiesce_core",
+    "core/quiesce_core",
     "quiesce_tools",
     "README.md",
     "tests",

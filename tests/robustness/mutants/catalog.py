@@ -388,7 +388,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "reads-are-not-planned",
         breaks="the restore of an incremental snapshot needs a request for each page",
-        kill="pytest tests/unit/quiesce_core/repository/test_recovery_point.py -k follow_the_packs",
+        kill="pytest tests/unit/core/repository/test_recovery_point.py -k follow_the_packs",
         where="quiesce_core.repository.snapshots.pack_reads:plan_reads",
         changes={"frame.offset - reads[-1].end <= MAX_GAP_BYTES": "False"},
     ),
@@ -432,14 +432,14 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "publishes-what-is-being-swept",
         breaks="a snapshot is published although one of its packs is about to be deleted",
-        kill="pytest tests/integration/quiesce_core/repository/test_removal.py -k 'directory and race_of_long'",
+        kill="pytest tests/integration/core/repository/test_removal.py -k 'directory and race_of_long'",
         where="quiesce_core.repository.repository:find_unusable_object",
         changes={"ObjectListing(repository, unusable_names)": "ObjectListing(repository, ())"},
     ),
     Mutant(
         "pruner-looks-before-it-announces",
         breaks="retention deletes change files under a running restore",
-        kill="pytest tests/unit/quiesce_core/repository/test_archive_upkeep.py -k announcement",
+        kill="pytest tests/unit/core/repository/test_archive_upkeep.py -k announcement",
         where="quiesce_core.repository.upkeep.archive_upkeep:prune_archive",
         changes={"_find_first_pinned_group(archive, now_ms, first_group) < first_group": "False"},
     ),
@@ -513,7 +513,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "reserved-keys-unchecked",
         breaks="a node stores a body with its own @rid",
-        kill="pytest tests/unit/quiesce_core/schema/test_reserved_keys.py -k every_kind_of_write",
+        kill="pytest tests/unit/core/schema/test_reserved_keys.py -k every_kind_of_write",
         where="quiesce_core.schema.bodies:validate_strictly_and_read_class",
         changes={"reserved_key_error(body)": "None"},
     ),
@@ -536,7 +536,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "the-storage-switches-encryption-off",
         breaks="write access to the storage is enough to read the next backup, and to forge a snapshot",
-        kill="pytest tests/integration/quiesce_core/repository/test_protection.py -k exemption",
+        kill="pytest tests/integration/core/repository/test_protection.py -k exemption",
         where="quiesce_core.repository.storage.protection:check_protection",
         changes={"not actual.encrypted and not allow_plain and needs_encryption(location)": "False"},
     ),
@@ -550,7 +550,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "every-certificate-of-the-authority-is-a-daemon",
         breaks="each server of a company whose authority issues the certificates may read and delete everything",
-        kill="pytest tests/unit/quiesce_core/server/test_access.py -k certificate_without_daemon",
+        kill="pytest tests/unit/core/server/test_access.py -k certificate_without_daemon",
         where="quiesce_core.server.signed_tokens:_verify_claims",
         changes={"DNS_NAME not in get_dns_names(certificate)": "False"},
     ),
@@ -558,14 +558,14 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "a-kit-accepts-any-repository",
         breaks="a restore with the recovery kit reads another repository that was put at its address",
-        kill="pytest tests/integration/quiesce_core/repository/test_recovery_kit.py -k another_repository",
+        kill="pytest tests/integration/core/repository/test_recovery_kit.py -k another_repository",
         where="quiesce_core.repository.repository:open_repository",
         changes={"pinned and protection not in pinned": "False"},
     ),
     Mutant(
         "a-kit-trusts-replayed-slots",
         breaks="key objects from before a rotation hide the newer master keys of the recovery kit",
-        kill="pytest tests/integration/quiesce_core/repository/test_recovery_kit.py -k before_its_rotation",
+        kill="pytest tests/integration/core/repository/test_recovery_kit.py -k before_its_rotation",
         where="quiesce_core.repository.keys.keys:unlock_keyring",
         changes={"keyring.master_keys[: len(master_keys)] != master_keys": "False"},
     ),
@@ -573,14 +573,14 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "recovered-vertex-loses-newer-edges",
         breaks="the recovery of a vertex removes the edges that it got after the snapshot",
-        kill="pytest tests/integration/quiesce_core/recovery/test_part.py",
+        kill="pytest tests/integration/core/recovery/test_part.py",
         where="quiesce_core.recovery.vertices:MutableVertex.replace_bags",
         changes={"self.bags.update(other.bags)": "pass"},
     ),
     Mutant(
         "a-recovered-database-is-not-checked",
         breaks="a recovered database is published although its records differ from the snapshot",
-        kill="pytest tests/integration/quiesce_core/recovery/test_database.py -k differs",
+        kill="pytest tests/integration/core/recovery/test_database.py -k differs",
         where="nodes.state.recovery:publish_recovered",
         changes={"_check_records(working, schema, request)": "pass"},
     ),
@@ -588,14 +588,14 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "older-change-wins",
         breaks="a record that changed twice is restored with its first change",
-        kill="pytest tests/integration/quiesce_core/repository/test_replay.py -k each_position",
+        kill="pytest tests/integration/core/repository/test_replay.py -k each_position",
         where="quiesce_core.repository.snapshots.changed_pages:ChangedPages.read_page",
         changes={"older.update(changes)": "older = changes | older"},
     ),
     Mutant(
         "readers-cross-gaps",
         breaks="a restore after a gap silently lacks its changes",
-        kill="pytest tests/integration/quiesce_core/repository/test_archive.py -k gap",
+        kill="pytest tests/integration/core/repository/test_archive.py -k gap",
         where="quiesce_core.repository.archive.archive:Archive.read_changes",
         changes={"self.refuse_gap(file.header.span)": "pass"},
     ),
@@ -623,7 +623,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "overwriting-server-is-accepted",
         breaks="two archivers overwrite the change files of each other",
-        kill="pytest tests/integration/quiesce_core/repository/test_store_contract.py -k server_that_overwrites",
+        kill="pytest tests/integration/core/repository/test_store_contract.py -k server_that_overwrites",
         where="quiesce_core.repository.storage.bucket:BucketStore.check_initializable",
         changes={'is_overwritten = self.put_if_absent(probe_name, b"")': "is_overwritten = False"},
     ),
@@ -660,7 +660,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "every-bucket-counts-as-locked",
         breaks="the status shows locks that the provider does not have",
-        kill="pytest tests/integration/quiesce_core/repository/test_azure_and_google.py -k never_claimed",
+        kill="pytest tests/integration/core/repository/test_azure_and_google.py -k never_claimed",
         where="quiesce_core.repository.repository:open_repository",
         changes={"supports_versions(location)": "isinstance(location, Bucket)"},
     ),
@@ -668,21 +668,21 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "undo-by-time-reverts-itself",
         breaks="a repeated undo with a relative time brings the mistake back",
-        kill="pytest tests/integration/quiesce_core/recovery/test_undo_selection.py -k by_time",
+        kill="pytest tests/integration/core/recovery/test_undo_selection.py -k by_time",
         where="quiesce_core.recovery.undo_selection:resolve_undo",
         changes={"_leave_out_undos(statements)": "statements"},
     ),
     Mutant(
         "undo-reverts-whole-records",
         breaks="an undo loses a later write to another field",
-        kill="pytest tests/integration/quiesce_core/recovery/test_undo.py -k other_fields",
+        kill="pytest tests/integration/core/recovery/test_undo.py -k other_fields",
         where="quiesce_core.recovery.planning:_WritePlanner._revert_fields",
         changes={"copy_fields(current, target, reverted_names)": "target"},
     ),
     Mutant(
         "undo-trusts-the-archive-alone",
         breaks="an undo loses a write of the last seconds",
-        kill="pytest tests/integration/quiesce_core/recovery/test_undo.py -k archive_lacks",
+        kill="pytest tests/integration/core/recovery/test_undo.py -k archive_lacks",
         where="quiesce_core.recovery.planning:_WritePlanner._revert_fields",
         changes={"list_different(current, reversal.latest)": "[]"},
     ),
@@ -747,7 +747,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "one-user-takes-a-whole-pool",
         breaks="an application that leaks views stops the queries of all others",
-        kill="pytest tests/unit/quiesce_core/server/test_shares.py -k lone_user",
+        kill="pytest tests/unit/core/server/test_shares.py -k lone_user",
         where="quiesce_core.server.shares:Pool.has_share",
         changes={"_HELD_PER_FREE * (free - amount)": "1_000 * (free - amount + 1) and amount <= free"},
     ),
@@ -769,7 +769,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "upload-deadline-ignores-size",
         breaks="no pack arrives over a slow link",
-        kill="pytest tests/integration/quiesce_core/repository/test_slow_links.py -k deadline_grows",
+        kill="pytest tests/integration/core/repository/test_slow_links.py -k deadline_grows",
         where="quiesce_core.repository.storage.retries:Retrier.begin_upload",
         changes={"deadline.choose_timeout_s()": "self._timeouts.silence_s"},
     ),
@@ -790,7 +790,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "failed-copy-releases-all-leases",
         breaks="a collector deletes the packs of a concurrent copy",
-        kill="pytest tests/integration/quiesce_core/repository/test_copying.py -k concurrent_copy",
+        kill="pytest tests/integration/core/repository/test_copying.py -k concurrent_copy",
         where="quiesce_core.repository.upkeep.copying:copy_snapshot",
         changes={"writer_lease.abandon()": "writer_lease.release()"},
     ),
@@ -829,7 +829,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "copy-ignores-slow-source",
         breaks="an interrupted copy loses six downloads on a slow link",
-        kill="pytest tests/integration/quiesce_core/repository/test_copying.py -k slow_link",
+        kill="pytest tests/integration/core/repository/test_copying.py -k slow_link",
         where="quiesce_core.repository.upkeep.copying:_copy_objects",
         changes={"Channel(min_window_bytes=0)": "Channel(min_window_bytes=1 << 40)"},
     ),
@@ -843,7 +843,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
     Mutant(
         "refused-deletion-stops-collection",
         breaks="one immutable pack keeps all garbage",
-        kill="pytest tests/integration/quiesce_core/repository/test_undeletable.py -k past_a_pack",
+        kill="pytest tests/integration/core/repository/test_undeletable.py -k past_a_pack",
         where="quiesce_core.repository.storage.deletion:Deleter.defer_failure",
         changes={"not is_reachable(self._objects)": "True"},
     ),

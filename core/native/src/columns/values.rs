@@ -9,7 +9,7 @@ use super::text::{decode_base64, unquote};
 const DAY_MS: i64 = 86_400_000;
 /// The years 1 to 9999. Spark and Python have no others.
 const TIMES_MS: std::ops::Range<i64> = -62_135_596_800_000..253_402_300_800_000;
-/// As in quiesce_core/parquet/files.py.
+/// As in core/quiesce_core/parquet/files.py.
 const DECIMAL_PRECISION: u32 = 38;
 const DECIMAL_SCALE: i64 = 18;
 

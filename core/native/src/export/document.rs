@@ -144,7 +144,7 @@ impl<'data> RecordReader<'data> {
 
     fn read_types(&mut self) -> Option<&'data [u8]> {
         let text = self.read_string()?;
-        // An entry `name==b` changes the value of that field: see quiesce_core/orientdb/json_text.py.
+        // An entry `name==b` changes the value of that field: see core/quiesce_core/orientdb/json_text.py.
         let has_quiesce_entry = text.windows(3).any(|part| part == b"==b");
         (!has_quiesce_entry && !text.contains(&b'\\')).then_some(text)
     }

@@ -424,7 +424,7 @@ def format_record(
 ) -> bytes:
     """Return the text of a record, without the invalid reserved keys that older versions have stored.
 
-    For plain documents, native/src/export/texts.rs is a faster way to produce the same text.
+    For plain documents, core/native/src/export/texts.rs is a faster way to produce the same text.
 
     Args:
         record: the record as stored.

@@ -1,7 +1,7 @@
 //! Writes the records of a scan response in the form of an export.
 //!
 //! This is the fast way for plain documents. All other records are left to the slower Python code
-//! in quiesce_core/orientdb/export_text.py. Both ways write the same text.
+//! in core/quiesce_core/orientdb/export_text.py. Both ways write the same text.
 
 use memchr::memchr_iter;
 use prost::DecodeError;
@@ -163,7 +163,7 @@ impl RecordTexts {
 }
 
 /// Whether a text may contain a value that ends OrientDB's import: see
-/// quiesce_core/orientdb/json_text.py.
+/// core/quiesce_core/orientdb/json_text.py.
 fn may_abort_import(text: &[u8]) -> bool {
     let coded = memchr_iter(b'=', text).any(|at| text.get(at + 1) == Some(&b'b'));
     let suspect = |at: usize| {

@@ -1,5 +1,5 @@
 //! Writes JSON text with the escapes that OrientDB's importer reads. `to_ascii_json` in
-//! quiesce_core/orientdb/json_text.py lists them.
+//! core/quiesce_core/orientdb/json_text.py lists them.
 
 use crate::json::code_unit;
 
