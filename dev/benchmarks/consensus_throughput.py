@@ -20,11 +20,11 @@ from collections.abc import Container, Sequence
 from pathlib import Path
 from typing import Any
 
-from nodes.raft import CheckpointMetadata, CommittedEntry, Consensus, ConsensusOptions, initialise_log
-from nodes.raft.transport import PeerServer
 from quiesce.addresses import to_internal_address
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from quiesce.v1.peer_pb2 import Command, LogEntry, Outcome
+from quiesce_node.raft import CheckpointMetadata, CommittedEntry, Consensus, ConsensusOptions, initialise_log
+from quiesce_node.raft.transport import PeerServer
 
 
 class Nothing:

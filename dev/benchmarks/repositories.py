@@ -14,10 +14,6 @@ from pathlib import Path
 from dev.benchmarks.measure import Spread
 from dev.harness.reference_segments import encode_segments
 from dev.harness.s3_server import running_s3
-from nodes.offline.restore import restore_node
-from nodes.store import CheckpointReader, Store, StoreLoader
-from nodes.worker.reuse import find_reusable_content
-from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
 from quiesce.text import clock_ms
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce_core.base.throttle import Throttle
@@ -25,6 +21,10 @@ from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.upkeep.garbage import WriterLease, find_unreusable_objects
 from quiesce_core.snapshot.manifest import ManifestPosition
+from quiesce_node.offline.restore import restore_node
+from quiesce_node.store import CheckpointReader, Store, StoreLoader
+from quiesce_node.worker.reuse import find_reusable_content
+from quiesce_node.worker.snapshot import SnapshotBuilder, SnapshotRequest
 
 RECORDS = 200_000
 ROUNDS = 3

@@ -64,8 +64,8 @@ _ROLES = {
     " node ": "node",
     "run_drill_node": "node",
     " coordinator ": "coordinator",
-    "nodes.worker": "worker",
-    "nodes.index_build": "worker",
+    "quiesce_node.worker": "worker",
+    "quiesce_node.index_build": "worker",
     "restore_workers": "worker",
 }
 _TEMPLATE = b'{"@class":"%s","key":1%%012d,"text":"%%s"}' % CLASS.encode()

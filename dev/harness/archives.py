@@ -10,7 +10,6 @@ from typing import Any
 import lz4.frame
 import msgspec
 
-from nodes.levels import LEVEL
 from quiesce.records.changes import ChangePosition, derive_statement_id
 from quiesce.v1.change_pb2 import Change, ClusterChange
 from quiesce_core.repository import Repository
@@ -20,6 +19,7 @@ from quiesce_core.repository.archive.window import Timeline, compute_window
 from quiesce_core.repository.storage.storage import CHANGES, SNAPSHOTS, SUMMARIES, TABLES, DirectoryStore, ObjectInfo
 from quiesce_core.snapshot.manifest import Manifest, ManifestPosition, SourceState, TableSummary, Totals
 from quiesce_core.snapshot.pages import PageTable, compute_table_content_id
+from quiesce_node.levels import LEVEL
 
 START_MS = 1_800_000_000_000
 

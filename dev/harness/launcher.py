@@ -27,9 +27,9 @@ from typing import IO, Any
 import quiesce_tools.cli.commands
 from dev.harness.forked_children import fork_children_with
 from dev.harness.paths import ROOT
-from nodes.store import engine
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce_core.daemon import child_main
+from quiesce_node.store import engine
 from quiesce_tools.__main__ import main
 
 # These act while a process starts or imports modules, so a process cannot be forked with other values.
@@ -43,8 +43,8 @@ FORK_CHILDREN_VARIABLE = "TEST_FORK_CHILDREN"
 # The total size of a forked node's memtables in bytes. No setting makes them small on a large disk.
 MEMTABLE_VARIABLE = "TEST_MEMTABLE_BYTES"
 _CHILD_MODULES = (
-    "nodes.worker.programs",
-    "nodes.scrub.worker",
+    "quiesce_node.worker.programs",
+    "quiesce_node.scrub.worker",
     "coordinator.upkeep.archiver",
     "quiesce_core.repository.storage.bucket",
 )
@@ -149,7 +149,7 @@ class Launcher(LauncherClient):
 def _import_all() -> None:
     for module in pkgutil.walk_packages(quiesce_tools.cli.commands.__path__, "quiesce_tools.cli.commands."):
         importlib.import_module(module.name)
-    for name in ("nodes.daemon", "coordinator.daemon", "quiesce_tools.cli.doctor.command"):
+    for name in ("quiesce_node.daemon", "coordinator.daemon", "quiesce_tools.cli.doctor.command"):
         importlib.import_module(name)
     if FORK_CHILDREN_VARIABLE in os.environ:
         for name in _CHILD_MODULES:

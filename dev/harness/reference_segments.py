@@ -7,10 +7,10 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
-from nodes.store import keys
 from quiesce_core.snapshot import pages
 from quiesce_core.snapshot.containers import MalformedObject
 from quiesce_core.snapshot.pages import parse_record_count
+from quiesce_node.store import keys
 
 PAGE_POSITIONS = 1024
 

@@ -25,12 +25,12 @@ CONSTRUCTOR_PARAMETERS = 8
 THREAD_MODULES = {
     # Each daemon has one module with threads for repositories.
     "coordinator/repositories/threads.py",
-    "nodes/worker/repository_check.py",
+    "nodes/quiesce_node/worker/repository_check.py",
     # Reads of the store.
-    "nodes/daemon.py",
+    "nodes/quiesce_node/daemon.py",
     # In the process of a worker.
-    "nodes/worker/heartbeat.py",
-    "nodes/worker/orders.py",
+    "nodes/quiesce_node/worker/heartbeat.py",
+    "nodes/quiesce_node/worker/orders.py",
 }
 # Readers are forks of a worker, not children of a daemon.
 _DAEMON_PATH = re.compile(r"coordinator/|nodes/(?!raft/|store/|worker/readers\.py)")

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from coordinator.jobs.drill.temporary_cluster import DrillCheckReport, DrillCheckResult
-from nodes.data_directory import DataDirectory
-from nodes.offline.check import check_data_directory
 from quiesce_core.daemon.child_protocol import Parent
+from quiesce_node.data_directory import DataDirectory
+from quiesce_node.offline.check import check_data_directory
 from quiesce_tools.cli.commands.cluster.node import start_node
 
 

@@ -26,8 +26,8 @@ from dev.benchmarks.cgroups import (
 from dev.benchmarks.page_cache import evict_files
 from dev.harness.paths import ROOT
 from dev.harness.waiting import until
-from nodes.worker.priority import find_uncached_ranges
 from quiesce_core.base.cgroups import count_usable_cores
+from quiesce_node.worker.priority import find_uncached_ranges
 
 CREATE_CONTAINER_AND_WAIT = """
 import sys
@@ -38,7 +38,7 @@ with create_container("killed", sys.argv[1]) as container:
     sys.stdin.read()
 """
 CHOOSE_CORES_OF_A_DRAINED_WORKER = """
-from nodes.worker.priority import YieldingThrottle
+from quiesce_node.worker.priority import YieldingThrottle
 throttle = YieldingThrottle(0)
 throttle.is_drained = True
 input()

@@ -26,16 +26,16 @@ from coordinator.standby.follower import FOLLOWER, FollowerTask
 from coordinator.upkeep.archive_state import ARCHIVER, ArchiverTask
 from dev.harness.paths import ROOT
 from dev.harness.waiting import async_until, until
-from nodes.index_build.builder import SORTER
-from nodes.scrub.progress import ScrubPosition, ScrubTask
-from nodes.scrub.scheduler import SCRUB
-from nodes.worker.runner import SNAPSHOT, VERIFICATION
 from quiesce.errors import FileUnusable
 from quiesce.v1.orientdb_pb2 import ExportRequest, ImportHeader
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest
 from quiesce_core.daemon import children
 from quiesce_core.daemon.children import ChildFailed, ChildProgram, run_child
 from quiesce_core.repository.storage.protection import Protection
+from quiesce_node.index_build.builder import SORTER
+from quiesce_node.scrub.progress import ScrubPosition, ScrubTask
+from quiesce_node.scrub.scheduler import SCRUB
+from quiesce_node.worker.runner import SNAPSHOT, VERIFICATION
 from tests.support.children import is_dead
 from tests.support.nodes.snapshots import build_worker_task
 

@@ -24,12 +24,12 @@ from ruamel.yaml import YAML
 from coordinator.config import KEYS as COORDINATOR_KEYS
 from coordinator.config import CoordinatorConfig, parse_coordinator_config
 from dev.harness.paths import program
-from nodes.config import KEYS as NODE_KEYS
-from nodes.config import NodeConfig, parse_node_config
 from quiesce.client.connections import split_addresses
 from quiesce.errors import ExitCode, Scope
 from quiesce.reasons import list_error_kinds
 from quiesce_core.daemon.configuration import read_toml
+from quiesce_node.config import KEYS as NODE_KEYS
+from quiesce_node.config import NodeConfig, parse_node_config
 from quiesce_tools.cli.commands.cluster.coordinator import start_coordinator
 from quiesce_tools.cli.commands.cluster.node import start_node
 from quiesce_tools.cli.main import cli

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nodes.store.engine import META, RECORDS
+from quiesce_node.store.engine import META, RECORDS
 from tests.robustness.simulation.disk import PowerLoss, SimulatedDisk
 from tests.robustness.simulation.engine import SimulatedEngine
 from tests.robustness.simulation.files import SimulatedFileSystem

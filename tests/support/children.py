@@ -4,8 +4,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from nodes.worker.orders import enter_worker
 from quiesce_core.daemon.child_protocol import Parent
+from quiesce_node.worker.orders import enter_worker
 
 
 def run_code(task: str, parent: Parent[Any]) -> None:

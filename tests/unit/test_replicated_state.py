@@ -6,11 +6,11 @@ import re
 
 from coordinator.state.jobs import JOB_CLASS_NAMES
 from dev.harness.paths import ROOT
-from nodes.store import engine, keys
-from nodes.store.metadata import StoreState
 from quiesce.v1.database_pb2 import Database
 from quiesce_core.schema.system import POLICY, PROTECTION
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED
+from quiesce_node.store import engine, keys
+from quiesce_node.store.metadata import StoreState
 
 
 def documented_rows() -> list[list[str]]:

@@ -45,16 +45,16 @@ def test_client_imports_only_its_dependencies_and_portable_modules() -> None:
     ("sources", "complaint"),
     [
         (
-            {"nodes/a.py": "class Same:\n    pass\n", "quiesce/b/c.py": "class Same:\n    pass\n"},
-            "class Same is also in nodes/a.py:1",
+            {"nodes/quiesce_node/a.py": "class Same:\n    pass\n", "quiesce/b/c.py": "class Same:\n    pass\n"},
+            "class Same is also in nodes/quiesce_node/a.py:1",
         ),
         ({"tests/unit/test_a.py": f"async def test_{'a' * 76}(): ...\n"}, "81 characters"),
         ({"tests/unit/test_a.py": "from tests.unit import test_b"}, "move the imported code"),
-        ({"nodes/a.py": "def _read(): ..."}, "nothing in its folder uses _read"),
+        ({"nodes/quiesce_node/a.py": "def _read(): ..."}, "nothing in its folder uses _read"),
         ({"coordinator/a.py": "asyncio.create_subprocess_exec('ls')"}, "starts a process"),
-        ({"nodes/a.py": "from subprocess import run"}, "starts a process"),
+        ({"nodes/quiesce_node/a.py": "from subprocess import run"}, "starts a process"),
         ({"coordinator/a.py": "threading.Thread()"}, "creates threads"),
-        ({"nodes/a.py": "def __init__(self, a, b, c, d, *, e, f, g, h, i): ..."}, "9 parameters"),
+        ({"nodes/quiesce_node/a.py": "def __init__(self, a, b, c, d, *, e, f, g, h, i): ..."}, "9 parameters"),
         ({"dev/benchmarks/a.py": "import tests.support"}, "move the imported code"),
         ({"tests/unit/test_a.py": "monkeypatch.setattr(module, '_run', None)"}, "_run is private"),
     ],
@@ -68,9 +68,12 @@ def test_violation_is_reported(sources: dict[str, str], complaint: str) -> None:
     "sources",
     [
         {"tests/unit/test_a.py": f"def test_{'a' * 75}(): ...\n"},
-        {"nodes/store/a.py": "import subprocess"},
-        {"nodes/a.py": "def run():\n" + "    pass\n" * 200},
-        {"nodes/a/x.py": "class _Same:\n    pass\n", "nodes/a/y.py": "class _Same:\n    pass\n"},
+        {"nodes/quiesce_node/store/a.py": "import subprocess"},
+        {"nodes/quiesce_node/a.py": "def run():\n" + "    pass\n" * 200},
+        {
+            "nodes/quiesce_node/a/x.py": "class _Same:\n    pass\n",
+            "nodes/quiesce_node/a/y.py": "class _Same:\n    pass\n",
+        },
     ],
 )
 def test_valid_modules_pass(sources: dict[str, str]) -> None:

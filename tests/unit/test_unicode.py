@@ -49,10 +49,10 @@ EXEMPT = {
     "core/quiesce_core/snapshot/pages.py": "only for the text of an error about a damaged object",
     "core/quiesce_core/snapshot/containers.py": "only for bytes",
     "client/quiesce/records/types.py": "apply only takes constants from it",
-    "nodes/store/__init__.py": "only for the names of its attributes",
-    "nodes/store/rocksdb_files.py": "only for bytes",
-    "nodes/store/engine.py": "only for the errors of RocksDB, which stop one node",
-    "nodes/state/replicated_state.py": "only for the names of its own directories",
+    "nodes/quiesce_node/store/__init__.py": "only for the names of its attributes",
+    "nodes/quiesce_node/store/rocksdb_files.py": "only for bytes",
+    "nodes/quiesce_node/store/engine.py": "only for the errors of RocksDB, which stop one node",
+    "nodes/quiesce_node/state/replicated_state.py": "only for the names of its own directories",
 }
 # Modules of the client whose texts are no names and no values: bytes, keywords, HTTP headers, error messages.
 EXEMPT_IN_CLIENT = {"orientdb/json_text.py", "orientdb/reader.py", "parsing/console_statements.py", "web/server.py"}
@@ -60,8 +60,10 @@ EXEMPT_IN_CLIENT = {"orientdb/json_text.py", "orientdb/reader.py", "parsing/cons
 
 def replicated_modules() -> dict[str, ast.Module]:
     """Return the modules of the state machine and the store, and all that they import."""
-    waiting = [*ROOT.glob("nodes/state/*.py"), *ROOT.glob("nodes/store/*.py")]
-    modules = {"nodes/offline/check_content.py": parse(ROOT / "nodes/offline/check_content.py")}
+    waiting = [*ROOT.glob("nodes/quiesce_node/state/*.py"), *ROOT.glob("nodes/quiesce_node/store/*.py")]
+    modules = {
+        "nodes/quiesce_node/offline/check_content.py": parse(ROOT / "nodes/quiesce_node/offline/check_content.py")
+    }
     while waiting:
         path = waiting.pop()
         name = str(path.relative_to(ROOT))

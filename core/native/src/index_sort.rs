@@ -1,4 +1,4 @@
-//! The loops of an external merge sort of index entries. nodes/store/index_sort.py has the file.
+//! The loops of an external merge sort of index entries. nodes/quiesce_node/store/index_sort.py has the file.
 //!
 //! An entry is its key, followed by its value. No key is the beginning of another key, so entries
 //! have the order of their keys. In a block, each entry follows its length.

@@ -1,7 +1,7 @@
 """Recovers a whole database. It appears at once and complete, or not at all.
 
 The records go into a hidden database, as in an import. One command then compares its counts and checksums with those
-of the snapshot, moves its next ids past the used ones, and gives it its name: see nodes/state/recovery.py.
+of the snapshot, moves its next ids past the used ones, and gives it its name: see nodes/quiesce_node/state/recovery.py.
 
 The engine removes nothing after a failure, because it may be killed anyway. Its job does that: see `hidden.py`.
 """

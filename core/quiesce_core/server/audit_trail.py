@@ -1,7 +1,7 @@
 """The entries of the audit log that a daemon has not sent to the cluster yet.
 
 `access.py` makes an entry for each call that belongs into the log. `AuditTrail` sends the entries to the leader, in the
-background. `nodes/state/audit.py` adds them to the replicated state.
+background. `nodes/quiesce_node/state/audit.py` adds them to the replicated state.
 
 No call waits for its entry, because a cluster without a leader could then not even refuse a log-in in time. So if a
 daemon is killed, its last entries may be only in its own log.

@@ -17,9 +17,6 @@ from msgspec.structs import replace
 from dev.benchmarks.terabyte.store import CountingStore
 from dev.harness.archives import START_MS, make_change
 from dev.harness.reference_segments import encode_segments
-from nodes.store import CheckpointReader, Store, StoreLoader
-from nodes.worker.reuse import find_reusable_content
-from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce.v1.change_pb2 import Change, LogEvent
@@ -35,6 +32,9 @@ from quiesce_core.repository.upkeep.summary import DrillRecord, put_drill_record
 from quiesce_core.snapshot import containers
 from quiesce_core.snapshot.manifest import Manifest, ManifestPosition, build_snapshot_id
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
+from quiesce_node.store import CheckpointReader, Store, StoreLoader
+from quiesce_node.worker.reuse import find_reusable_content
+from quiesce_node.worker.snapshot import SnapshotBuilder, SnapshotRequest
 
 CLUSTER_ID = "model"
 DATABASE = "world"

@@ -27,7 +27,6 @@ from dev.benchmarks.report import rows_table, write_json
 from dev.benchmarks.terabyte import history
 from dev.benchmarks.terabyte.history import CLUSTER_ID, DATABASE, POLICY, ModelSize
 from dev.benchmarks.terabyte.store import CountingStore
-from nodes.offline.restore import restore_node
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
 from quiesce.v1.policy_pb2 import PolicySpec, RetentionRules, Schedule
@@ -42,6 +41,7 @@ from quiesce_core.repository.upkeep.garbage import collect_garbage
 from quiesce_core.repository.upkeep.recovery_kit import check_receipts
 from quiesce_core.repository.upkeep.summary import summarise_all_snapshots
 from quiesce_core.snapshot.manifest import build_snapshot_id
+from quiesce_node.offline.restore import restore_node
 
 _HOUR_S = 3_600
 _SCRUB_PERIOD_MS = 7 * DAY_MS

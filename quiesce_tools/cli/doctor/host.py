@@ -21,7 +21,6 @@ from pathlib import Path
 from statistics import median
 
 from coordinator.config import parse_coordinator_config
-from nodes.config import parse_node_config
 from quiesce import reasons
 from quiesce.addresses import is_loopback, is_same_or_successor, split_address, to_client_address, to_internal_address
 from quiesce.errors import FileUnusable, InvalidConfiguration, NotAuthenticated, QuiesceError, is_error
@@ -34,6 +33,7 @@ from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
 from quiesce_core.server.expiry import EXPIRY_WARNING_MS
 from quiesce_core.server.server import check_address_free
 from quiesce_core.server.signed_tokens import sign_token, verify_token
+from quiesce_node.config import parse_node_config
 from quiesce_tools.cli.commands.cluster.coordinator import start_coordinator
 from quiesce_tools.cli.commands.cluster.node import start_node
 from quiesce_tools.cli.doctor import DoctorCheck, Problem, make_error, make_warning

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TextIO
 
-from nodes.state import ReplicatedState
-from nodes.store.engine import FAMILIES
+from quiesce_node.state import ReplicatedState
+from quiesce_node.store.engine import FAMILIES
 
 # Above all keys. This file imports only names that each version has.
 _KEYS_END = b"\xff" * 18

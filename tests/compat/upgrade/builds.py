@@ -13,7 +13,7 @@ from pathlib import Path
 
 from dev.harness.daemon import Daemon
 from dev.harness.paths import ROOT
-from nodes.levels import FIRST_LEVEL, LEVEL
+from quiesce_node.levels import FIRST_LEVEL, LEVEL
 
 _RELEASED = re.compile(r"^## (\S+) \(([0-9a-f]{40})\)\n\nCluster level (\d+)\.$", re.MULTILINE)
 # A node starts its workers with this interpreter, and so with the code that belongs to it.

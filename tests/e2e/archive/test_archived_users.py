@@ -15,7 +15,6 @@ from dev.harness.archives import read_plain_text
 from dev.harness.cli import quiesce, user_environment
 from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
-from nodes.data_directory import require_identity
 from quiesce import Client, create, reasons
 from quiesce.addresses import to_client_address
 from quiesce.errors import NotAllowed
@@ -25,6 +24,7 @@ from quiesce_core.base import failpoints
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.server.access import hash_token
+from quiesce_node.data_directory import require_identity
 from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.people import DATABASE, make_database, person
 from tests.support.e2e.users import is_accepted, run_json

@@ -8,12 +8,12 @@ import pytest
 
 from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster
-from nodes.store import keys
-from nodes.store.engine import META, Engine
-from nodes.store.store import StoreFileSystem, find_current_directory
 from quiesce.errors import LeaseInUse
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.repository import open_repository
+from quiesce_node.store import keys
+from quiesce_node.store.engine import META, Engine
+from quiesce_node.store.store import StoreFileSystem, find_current_directory
 
 
 def advance_log_time(cluster: Cluster, days: int) -> None:

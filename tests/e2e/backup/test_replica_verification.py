@@ -12,9 +12,6 @@ import pytest
 from dev.harness.cli import quiesce
 from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
-from nodes.store.engine import RECORDS, Engine
-from nodes.store.keys import RECORD, get_database_range
-from nodes.store.store import StoreFileSystem, find_current_directory
 from quiesce import RID, Client, reasons
 from quiesce.errors import DamagedStore, LeaseLost
 from quiesce.records import update
@@ -22,6 +19,9 @@ from quiesce.v1 import node_pb2, verify_pb2
 from quiesce.v1.record_pb2 import READ_CONSISTENCY_STALE, GetRequest
 from quiesce.v1.record_pb2_grpc import RecordsStub
 from quiesce_core.repository import open_repository
+from quiesce_node.store.engine import RECORDS, Engine
+from quiesce_node.store.keys import RECORD, get_database_range
+from quiesce_node.store.store import StoreFileSystem, find_current_directory
 from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.backup import wait_until_drainable
 from tests.support.e2e.metrics import value

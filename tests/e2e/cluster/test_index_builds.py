@@ -10,9 +10,9 @@ import pytest
 from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
-from nodes.store.store import Store
 from quiesce.errors import DuplicateKey
 from quiesce.limits import INDEX_BUILD_BATCH_RECORDS
+from quiesce_node.store.store import Store
 from tests.support.e2e.people import DATABASE, check_all, contents, hammer, make_database
 
 

@@ -11,10 +11,10 @@ import pytest
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
 from dev.harness.paths import ROOT
-from nodes.levels import LEVEL
 from quiesce import Client
 from quiesce.errors import ConstraintViolated, DuplicateKey, InvalidDocument, InvalidSchemaChange
 from quiesce.v1.database_pb2 import IndexDefinition, IndexField, SchemaChange
+from quiesce_node.levels import LEVEL
 from tests.compat.upgrade.builds import Build
 from tests.compat.upgrade.replay import differences, made_logs
 from tests.support.e2e.pythons import python_with_quiesce

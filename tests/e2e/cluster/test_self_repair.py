@@ -14,12 +14,12 @@ from dev.harness.cluster import Cluster, RunningCluster, set_variables
 from dev.harness.s3_proxy import running_proxy
 from dev.harness.s3_server import LOCKED_BUCKET
 from dev.harness.waiting import until
-from nodes.data_directory import DataDirectory
 from quiesce import RID, Client, reasons
 from quiesce.errors import QuiesceError
 from quiesce.records import create, update
 from quiesce.v1.health_pb2 import HealthReport
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED, SERVING_STATE_SERVING
+from quiesce_node.data_directory import DataDirectory
 from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, make_database, person
 from tests.support.e2e.production import DATABASES, NAME, open_empty_site, turn_on_in_production, wait_for_site_archive
 from tests.support.e2e.replicas import backup, flip_silently, read_restored_records, restored_contents

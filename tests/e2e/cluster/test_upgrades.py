@@ -14,8 +14,8 @@ import pytest
 from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
-from nodes.levels import LEVEL
 from quiesce import reasons
+from quiesce_node.levels import LEVEL
 from tests.compat.upgrade import builds
 from tests.compat.upgrade.record_data_directory import NAMES, get_archive_path
 from tests.compat.upgrade.replay import differences, made_logs

@@ -28,9 +28,6 @@ from coordinator.health.conditions import Condition, ConditionKind
 from dev.harness.archiving import find_archiver
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
-from nodes.store import keys
-from nodes.store.engine import PAGES, Engine
-from nodes.store.store import StoreFileSystem, find_current_directory
 from quiesce.errors import QuiesceError
 from quiesce.limits import SNAPSHOT_PAGES
 from quiesce.records import delete
@@ -41,6 +38,9 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import read_key_file
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import encode_manifest
+from quiesce_node.store import keys
+from quiesce_node.store.engine import PAGES, Engine
+from quiesce_node.store.store import StoreFileSystem, find_current_directory
 from tests.support.authorities import change_authority_end
 from tests.support.e2e.people import make_database
 from tests.support.e2e.production import DAILY, NAME, POLICY, Host, Production, wait_for_site_archive
@@ -298,7 +298,7 @@ def suspend_scrub(site: Production) -> Case:
 _SUSPENDED_SCRUB = """
 import os, sys, time
 
-while "nodes.scrub.worker" in sys.orig_argv and os.path.exists({flag!r}):
+while "quiesce_node.scrub.worker" in sys.orig_argv and os.path.exists({flag!r}):
     time.sleep(0.2)
 """
 

@@ -18,12 +18,12 @@ from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
 from dev.harness.daemon import Daemon
 from dev.harness.paths import ROOT
 from dev.harness.waiting import until
-from nodes.data_directory import read_identity
-from nodes.offline.salvage import Survivor, read_survivor
-from nodes.store.store import Store
 from quiesce import Client, reasons
 from quiesce.errors import FileUnusable, WrongCluster
 from quiesce.v1.peer_pb2 import LogEntry
+from quiesce_node.data_directory import read_identity
+from quiesce_node.offline.salvage import Survivor, read_survivor
+from quiesce_node.store.store import Store
 from tests.support.e2e.people import DATABASE, advanced, contents, hammer, make_database
 from tests.support.nodes.entries import scan_cluster
 

@@ -21,8 +21,6 @@ from dev.harness.daemon import Daemon
 from dev.harness.s3_proxy import Fault, Proxy, running_proxy
 from dev.harness.s3_server import S3Server
 from dev.harness.waiting import until
-from nodes.offline.cluster_layout import read_layout
-from nodes.offline.download_cache import DownloadCache
 from quiesce import Client, reasons
 from quiesce import create as create_document
 from quiesce.errors import DamagedObject
@@ -30,6 +28,8 @@ from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.storage import storage
+from quiesce_node.offline.cluster_layout import read_layout
+from quiesce_node.offline.download_cache import DownloadCache
 from tests.support.nodes.entries import alter as alter_schema
 from tests.support.nodes.entries import create, new_class, new_database, write
 from tests.support.repository.archived import ArchivedReplica

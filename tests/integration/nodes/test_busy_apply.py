@@ -12,9 +12,6 @@ import grpc.aio
 import pytest
 
 from dev.harness.waiting import async_until
-from nodes.raft import Consensus
-from nodes.serving import gate
-from nodes.state import ReplicatedState, user_work
 from quiesce import AsyncClient, create, reasons
 from quiesce.errors import BatchTooLarge, DeadlineExceeded
 from quiesce.records import expect
@@ -22,6 +19,9 @@ from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.v1.record_pb2 import OpenSessionRequest, WriteRequest, WriteResponse
 from quiesce.v1.record_pb2_grpc import RecordsStub
 from quiesce_core.schema import write_budget
+from quiesce_node.raft import Consensus
+from quiesce_node.serving import gate
+from quiesce_node.state import ReplicatedState, user_work
 from tests.support.errors import raises_error
 from tests.support.nodes.whole_node import run_node
 

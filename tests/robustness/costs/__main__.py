@@ -15,9 +15,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from unittest import mock
 
-from nodes.state import commands
 from quiesce.errors import QuiesceError
 from quiesce_core.schema import write_budget
+from quiesce_node.state import commands
 from tests.robustness.costs.cases import GROUPS, KNOWN_CASES, READS, Case
 from tests.robustness.costs.graph_cases import KNOWN_GRAPH_CASES, GraphCase
 from tests.support.nodes.changes import set_change_log

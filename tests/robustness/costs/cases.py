@@ -9,8 +9,6 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from nodes.store import index_sort
-from nodes.store.keys import ENTRY_RID, INDEX
 from quiesce.indexing import VALUE, KeyField, encode_key
 from quiesce.limits import (
     BATCH_BYTES,
@@ -23,6 +21,8 @@ from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import record_pb2
 from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.record_pb2 import Expect, Operation
+from quiesce_node.store import index_sort
+from quiesce_node.store.keys import ENTRY_RID, INDEX
 from tests.support.nodes import entries
 
 _FIRST_CLUSTER = 6

@@ -8,8 +8,8 @@ from enum import StrEnum
 from pathlib import Path
 from random import Random
 
-from nodes.raft.log import APPEND_RECORD, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, decode_append
-from nodes.raft.segment_parser import parse_segment
+from quiesce_node.raft.log import APPEND_RECORD, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, decode_append
+from quiesce_node.raft.segment_parser import parse_segment
 
 
 class Target(StrEnum):

@@ -6,8 +6,6 @@ import json
 from array import array
 from typing import Any
 
-from nodes.store import keys
-from nodes.store.index_entries import build_key_extractor
 from quiesce.errors import InvalidDocument
 from quiesce.indexing import KEY_TYPES, plan_index
 from quiesce.v1.database_pb2 import IndexDefinition, IndexField
@@ -17,6 +15,8 @@ from quiesce_core.orientdb.export_text import ClusterIdMapper, format_record
 from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord, parse_record
 from quiesce_core.records.lossless_json import parse_json
 from quiesce_core.schema.bodies import validate_and_read_class, validate_strictly_and_read_class
+from quiesce_node.store import keys
+from quiesce_node.store.index_entries import build_key_extractor
 from tests.robustness.simulation.engine import SimulatedIterator, Table
 from tests.support.core.reference_parser import RECORD, normalize_document
 

@@ -21,8 +21,6 @@ from coordinator.repositories.lineage import LineageDecisions
 from coordinator.state.change_log import has_diverged
 from coordinator.upkeep import pruner
 from dev.harness.archives import MemoryObjects
-from nodes.state import change_log
-from nodes.store.change_log import ChangeLogState, build_change_log_status
 from quiesce.errors import DamagedObject
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY, ArchiveCursor, Change, Replication, StandbySource, WatchResponse
@@ -42,6 +40,8 @@ from quiesce_core.repository.upkeep.damage import scrub_repository
 from quiesce_core.snapshot.checksums import RecordTally
 from quiesce_core.snapshot.lineage import Lineage, build_takeover
 from quiesce_core.snapshot.manifest import ManifestPosition, build_snapshot_id
+from quiesce_node.state import change_log
+from quiesce_node.store.change_log import ChangeLogState, build_change_log_status
 from tests.support.coordinator.specs import make_rules
 from tests.support.nodes.snapshots import MemoryStore, take_snapshot
 

@@ -17,13 +17,13 @@ from random import Random
 from dev.harness.cli import quiesce
 from dev.harness.standby import seed_standby, wait_for_indexes, wait_for_standby
 from dev.harness.waiting import async_until
-from nodes.data_directory import DataDirectory
-from nodes.offline.restore import restore_node
-from nodes.store import Store
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.repository import Repository
 from quiesce_core.repository.snapshots.targets import resolve_target
+from quiesce_node.data_directory import DataDirectory
+from quiesce_node.offline.restore import restore_node
+from quiesce_node.store import Store
 from tests.robustness.nemesis.backup_site import BackupSite, FailingBucket
 from tests.robustness.nemesis.fault_context import FaultContext
 from tests.robustness.nemesis.faults.schedule import BUCKET_FAULTS, STORE_FAULTS, steps

@@ -14,10 +14,10 @@ import pyarrow.parquet
 
 from dev.harness.cli import Answer, quiesce, user_environment
 from dev.harness.daemon import Daemon
-from nodes.offline.cluster_layout import read_layout
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import read_key_file, read_kit
 from quiesce_core.repository.upkeep.recovery_kit import read_authority
+from quiesce_node.offline.cluster_layout import read_layout
 from tests.support.repository.verification import verify_snapshot
 
 PEOPLE = 300

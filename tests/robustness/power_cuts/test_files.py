@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from nodes.raft.disk import Disk
-from nodes.store.engine import RECORDS
-from nodes.store.store import StoreFileSystem
 from quiesce_core.base.durable_files import write_durably
+from quiesce_node.raft.disk import Disk
+from quiesce_node.store.engine import RECORDS
+from quiesce_node.store.store import StoreFileSystem
 from tests.robustness.power_cuts.machine import Machine
 from tests.robustness.power_cuts.sync_audit import SyncAudit
 from tests.robustness.power_cuts.sync_monitor import SyncMonitor
@@ -20,8 +20,8 @@ from tests.robustness.power_cuts.sync_monitor import SyncMonitor
 # It ends without closing the store, because closing would flush it.
 _WRITE_TO_STORE = """
 import os, pathlib, sys
-from nodes.store.engine import RECORDS
-from nodes.store.store import StoreFileSystem
+from quiesce_node.store.engine import RECORDS
+from quiesce_node.store.store import StoreFileSystem
 
 engine = StoreFileSystem().open_engine(pathlib.Path(sys.argv[1]))
 batch = engine.create_batch()

@@ -12,7 +12,7 @@ from tests.robustness.simulation.engine import StoreImage
 from tests.robustness.simulation.violation import require
 
 if TYPE_CHECKING:
-    from nodes.raft.applier import StateMachine
+    from quiesce_node.raft.applier import StateMachine
     from tests.robustness.simulation.files import SimulatedFileSystem
     from tests.robustness.simulation.node import SimulatedNode
 

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from nodes.store import StoreView
 from quiesce.client.writes import ClientSession
 from quiesce.errors import NoLeader, NotLeader, QuiesceError, Unavailable
 from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce.v1.record_pb2 import OpenSessionRequest
+from quiesce_node.store import StoreView
 from tests.robustness.simulation.effects import ask
 
 if TYPE_CHECKING:

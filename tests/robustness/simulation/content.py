@@ -6,10 +6,10 @@ import json
 from collections import Counter
 from collections.abc import Mapping
 
-from nodes.state import ReplicatedState
-from nodes.store import keys
-from nodes.store.engine import META, PAGES, RECORDS
 from quiesce_core._native import record_hash
+from quiesce_node.state import ReplicatedState
+from quiesce_node.store import keys
+from quiesce_node.store.engine import META, PAGES, RECORDS
 from tests.robustness.simulation.engine import Tables
 from tests.robustness.simulation.schema import BALANCE, DATABASE, INDEXED, Clusters
 from tests.robustness.simulation.violation import require

@@ -12,8 +12,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from nodes.raft.disk import Disk
 from quiesce.errors import DiskFailed
+from quiesce_node.raft.disk import Disk
 
 SECTOR = 512
 

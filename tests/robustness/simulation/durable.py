@@ -8,7 +8,7 @@ from __future__ import annotations
 import zlib
 from pathlib import Path
 
-from nodes.raft.log import (
+from quiesce_node.raft.log import (
     APPEND_RECORD,
     RECORD_HEADER_BYTES,
     SEGMENT_HEADER_BYTES,

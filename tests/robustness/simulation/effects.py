@@ -9,13 +9,13 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
-from nodes.raft.applier import Outcomes
-from nodes.raft.membership import parse_membership_change
-from nodes.raft.node import PeerMessages, Proposal, WaitingReader
-from nodes.store import StoreView
 from quiesce.errors import NoLeader, NotLeader, QuiesceError, Unavailable
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from quiesce.v1.peer_pb2 import Command, LogEntry, Membership, MembershipChange, Outcome
+from quiesce_node.raft.applier import Outcomes
+from quiesce_node.raft.membership import parse_membership_change
+from quiesce_node.raft.node import PeerMessages, Proposal, WaitingReader
+from quiesce_node.store import StoreView
 from tests.robustness.simulation.messages import read_message
 from tests.robustness.simulation.violation import require
 

@@ -1,4 +1,4 @@
-"""An in-memory replacement of RocksDB with the interface of nodes/store/engine.py.
+"""An in-memory replacement of RocksDB with the interface of nodes/quiesce_node/store/engine.py.
 
 Each write is atomic. After a power loss, a prefix of the writes since the last sync survives.
 """
@@ -11,10 +11,10 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from nodes.store.engine import FAMILIES, META, Cursor, Engine
-from nodes.store.keys import APPLIED, APPLIED_VALUE
 from quiesce import reasons
 from quiesce.errors import DamagedStore
+from quiesce_node.store.engine import FAMILIES, META, Cursor, Engine
+from quiesce_node.store.keys import APPLIED, APPLIED_VALUE
 from tests.robustness.simulation.disk import OpaqueDirectory, SimulatedDisk
 
 _MAX_VERSIONS = 64

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from nodes.store.engine import Engine
-from nodes.store.store import StoreFileSystem
 from quiesce.errors import DamagedStore
+from quiesce_node.store.engine import Engine
+from quiesce_node.store.store import StoreFileSystem
 from tests.robustness.simulation.disk import Directory, File, SimulatedDisk
 from tests.robustness.simulation.engine import SimulatedEngine, StoreImage
 

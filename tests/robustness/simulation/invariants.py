@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from nodes.raft.log import INITIAL_INDEX, INITIAL_TERM
-from nodes.state.membership import list_voter_ids
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER
+from quiesce_node.raft.log import INITIAL_INDEX, INITIAL_TERM
+from quiesce_node.state.membership import list_voter_ids
 from tests.robustness.simulation import messages
 from tests.robustness.simulation.messages import RaftMessage
 from tests.robustness.simulation.violation import require

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from types import ModuleType
 
-from nodes.raft import applier
-from nodes.state import replicated_state, sessions, user_work
 from quiesce_core.schema import write_budget
+from quiesce_node.raft import applier
+from quiesce_node.state import replicated_state, sessions, user_work
 
 _SMALL_LIMITS: list[tuple[ModuleType, str, tuple[int, ...]]] = [
     # A run can have several small limits. The cluster still makes progress with each of these values.

@@ -10,17 +10,17 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from nodes.data_directory import DataDirectory
-from nodes.raft.applier import Applier, StateMachine
-from nodes.raft.log import initialise_log
-from nodes.raft.membership import read_logged_membership
-from nodes.raft.node import RaftEffects, RaftEvent, RaftNode
-from nodes.raft.options import ConsensusOptions
-from nodes.raft.startup import recover_raft_state
-from nodes.repair.repairing_node import MissingStore
-from nodes.serving.proposals import LogClock
-from nodes.state import ReplicatedState
 from quiesce.errors import DiskFailed
+from quiesce_node.data_directory import DataDirectory
+from quiesce_node.raft.applier import Applier, StateMachine
+from quiesce_node.raft.log import initialise_log
+from quiesce_node.raft.membership import read_logged_membership
+from quiesce_node.raft.node import RaftEffects, RaftEvent, RaftNode
+from quiesce_node.raft.options import ConsensusOptions
+from quiesce_node.raft.startup import recover_raft_state
+from quiesce_node.repair.repairing_node import MissingStore
+from quiesce_node.serving.proposals import LogClock
+from quiesce_node.state import ReplicatedState
 from tests.robustness.simulation.checkpoints import SimulatedStateTransfer
 from tests.robustness.simulation.clock import NodeClock
 from tests.robustness.simulation.disk import PowerLoss, SimulatedDisk

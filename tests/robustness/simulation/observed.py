@@ -6,10 +6,10 @@ from collections.abc import Container, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from nodes.raft.applier import CheckpointMetadata, CommittedEntry
-from nodes.state import ReplicatedState
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce.v1.peer_pb2 import Membership, Outcome
+from quiesce_node.raft.applier import CheckpointMetadata, CommittedEntry
+from quiesce_node.state import ReplicatedState
 from tests.robustness.simulation.engine import StoreImage, applied_of, is_between_entries
 from tests.robustness.simulation.reference import ReferenceState
 from tests.robustness.simulation.violation import require

@@ -5,12 +5,12 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING
 
-from nodes.membership.checks import check_learner_caught_up, check_majority_reachable
-from nodes.raft import PeerProgress
-from nodes.state import membership
 from quiesce.errors import QuiesceError
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from quiesce.v1.peer_pb2 import Membership, MembershipChange
+from quiesce_node.membership.checks import check_learner_caught_up, check_majority_reachable
+from quiesce_node.raft import PeerProgress
+from quiesce_node.state import membership
 from tests.robustness.simulation.violation import require
 
 if TYPE_CHECKING:

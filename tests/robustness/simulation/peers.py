@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from nodes.raft.peers import PeerClocks
 from quiesce.v1.peer_pb2 import Membership
+from quiesce_node.raft.peers import PeerClocks
 
 if TYPE_CHECKING:
     from tests.robustness.simulation.node import SimulatedNode

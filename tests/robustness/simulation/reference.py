@@ -8,14 +8,14 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
-from nodes.raft.applier import CommittedEntry
-from nodes.state import ReplicatedState
-from nodes.state.membership import list_voter_ids
-from nodes.store.engine import PAGES, RECORDS
-from nodes.store.keys import PAGE_SHIFT, RECORD, STAMP
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.peer_pb2 import LogEntry, Membership, Outcome
 from quiesce.v1.record_pb2 import WriteRequest
+from quiesce_node.raft.applier import CommittedEntry
+from quiesce_node.state import ReplicatedState
+from quiesce_node.state.membership import list_voter_ids
+from quiesce_node.store.engine import PAGES, RECORDS
+from quiesce_node.store.keys import PAGE_SHIFT, RECORD, STAMP
 from tests.robustness.simulation.content import check_content
 from tests.robustness.simulation.disk import SimulatedDisk
 from tests.robustness.simulation.engine import StoreImage, Tables, applied_of, is_between_entries

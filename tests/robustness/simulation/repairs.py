@@ -10,10 +10,10 @@ import random
 from functools import partial
 from typing import TYPE_CHECKING
 
-from nodes.repair.comparison import ReplicaReports
-from nodes.state.membership import list_voter_ids
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from quiesce.v1.peer_pb2 import Command, CompareReplicas, ReplicaReport
+from quiesce_node.repair.comparison import ReplicaReports
+from quiesce_node.state.membership import list_voter_ids
 from tests.robustness.simulation.engine import StoreImage
 from tests.robustness.simulation.violation import require
 

@@ -15,8 +15,6 @@ from typing import Any
 import grpc.aio
 import pytest
 
-from nodes.state import ReplicatedState
-from nodes.state.sessions import EXPIRES_AFTER_MS
 from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.errors import NotLeader, QuiesceError, WrongCluster
@@ -24,6 +22,8 @@ from quiesce.v1 import database_pb2, database_pb2_grpc, node_pb2, node_pb2_grpc,
 from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.server.server import RpcServer
+from quiesce_node.state import ReplicatedState
+from quiesce_node.state.sessions import EXPIRES_AFTER_MS
 from tests.robustness.simulation.disk import SimulatedDisk
 from tests.robustness.simulation.files import SimulatedFileSystem
 from tests.support.nodes import entries

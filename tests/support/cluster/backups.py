@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from nodes.daemon import run_until_first_completes
-from nodes.worker import programs, runner
-from nodes.worker.priority import YieldingThrottle
 from quiesce.v1.node_pb2 import ReplicaLease, SnapshotProgress
 from quiesce_core.daemon.child_protocol import Parent
+from quiesce_node.daemon import run_until_first_completes
+from quiesce_node.worker import programs, runner
+from quiesce_node.worker.priority import YieldingThrottle
 from tests.support.cleanup import call_after_test
 from tests.support.cluster.in_process import InProcessCluster
 from tests.support.nodes import entries

@@ -9,9 +9,6 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
-from nodes.serving.proposals import raise_on_failure
-from nodes.store import StoreView, keys
-from nodes.store.engine import META, RECORDS, Engine
 from quiesce import Client
 from quiesce.rpc.credentials import resolve_credentials
 from quiesce.v1.database_pb2 import Database, SchemaChange
@@ -19,6 +16,9 @@ from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce.v1.record_pb2 import Record
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage
+from quiesce_node.serving.proposals import raise_on_failure
+from quiesce_node.store import StoreView, keys
+from quiesce_node.store.engine import META, RECORDS, Engine
 from tests.robustness.simulation.disk import SimulatedDisk
 from tests.robustness.simulation.files import SimulatedFileSystem
 from tests.support.cleanup import call_after_test

@@ -1,4 +1,4 @@
-"""Connects the services of a node as `nodes.daemon.RunningNode` does, but without users and the upkeep of the disk."""
+"""Connects the services of a node as `quiesce_node.daemon.RunningNode` does, but without users and the upkeep of the disk."""
 
 from __future__ import annotations
 
@@ -10,24 +10,6 @@ from concurrent.futures import Executor, Future
 from typing import Any, NoReturn
 
 from dev.harness.waiting import async_until
-from nodes.api.changes import ChangesService
-from nodes.api.databases import DatabasesService
-from nodes.api.node import NodeService
-from nodes.api.records import RecordsService
-from nodes.api.views import ReadScheduler, ViewProvider
-from nodes.daemon import run_until_first_completes
-from nodes.data_directory import DataDirectory, NodeIdentity
-from nodes.disk.ballast import Ballast
-from nodes.disk.compactor import Compactor
-from nodes.disk.watermark import Watermark
-from nodes.membership.members import ClusterMembers
-from nodes.serving.calls import ClientCalls
-from nodes.serving.control import ServingControl
-from nodes.serving.gate import CaughtUp, GateState, ServingGate
-from nodes.serving.leadership import NodeLeadership
-from nodes.serving.proposals import LogClock, Proposer
-from nodes.store.index_sort import BATCH_BYTES
-from nodes.worker.runner import CheckpointWorkers
 from quiesce.errors import QuiesceError
 from quiesce.limits import CHANGE_LOG_BYTES
 from quiesce.text import clock_ms
@@ -35,6 +17,24 @@ from quiesce.v1 import change_pb2_grpc, database_pb2_grpc, node_pb2_grpc, record
 from quiesce.v1.node_pb2 import CheckpointPosition, DiskLatency, ScrubStatus
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.snapshot.lineage import Lineage
+from quiesce_node.api.changes import ChangesService
+from quiesce_node.api.databases import DatabasesService
+from quiesce_node.api.node import NodeService
+from quiesce_node.api.records import RecordsService
+from quiesce_node.api.views import ReadScheduler, ViewProvider
+from quiesce_node.daemon import run_until_first_completes
+from quiesce_node.data_directory import DataDirectory, NodeIdentity
+from quiesce_node.disk.ballast import Ballast
+from quiesce_node.disk.compactor import Compactor
+from quiesce_node.disk.watermark import Watermark
+from quiesce_node.membership.members import ClusterMembers
+from quiesce_node.serving.calls import ClientCalls
+from quiesce_node.serving.control import ServingControl
+from quiesce_node.serving.gate import CaughtUp, GateState, ServingGate
+from quiesce_node.serving.leadership import NodeLeadership
+from quiesce_node.serving.proposals import LogClock, Proposer
+from quiesce_node.store.index_sort import BATCH_BYTES
+from quiesce_node.worker.runner import CheckpointWorkers
 from tests.support.cluster.network import Services
 from tests.support.nodes.entries import Replica, sort_index
 

@@ -9,7 +9,6 @@ from pathlib import Path
 
 from coordinator.jobs.drill.assertions import DrillAssertion
 from coordinator.jobs.drill.temporary_cluster import DrillCheckResult
-from nodes.levels import LEVEL
 from quiesce.v1.node_pb2 import RestoreProgress
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot.manifest import (
@@ -21,6 +20,7 @@ from quiesce_core.snapshot.manifest import (
     Totals,
 )
 from quiesce_core.snapshot.pages import PageTable, compute_table_content_id
+from quiesce_node.levels import LEVEL
 
 RECORDS = {"people": 10}
 

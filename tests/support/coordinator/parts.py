@@ -22,7 +22,6 @@ from coordinator.state.leadership import Leadership, run_while_leading
 from coordinator.upkeep.pruner import Pruner
 from coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from coordinator.upkeep.repository_monitor import RepositoryMonitor
-from nodes.levels import LEVEL
 from quiesce.text import DAY_MS
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, Job
@@ -38,6 +37,7 @@ from quiesce_core.snapshot.manifest import (
     encode_manifest,
 )
 from quiesce_core.snapshot.pages import PageTable, compute_table_content_id
+from quiesce_node.levels import LEVEL
 from tests.support.cluster import InProcessCluster
 
 POLICY = JobTimeouts(lease_ms=3_000, drain_ms=2_000, stall_ms=2_000, recover_ms=1_500, poll_ms=50, return_ms=500)

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from nodes.offline.restore import restore_node
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition
 from quiesce.sql.record_writes import RecordWrite
@@ -25,6 +24,7 @@ from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.snapshot.lineage import build_takeover
 from quiesce_core.snapshot.manifest import Takeover
+from quiesce_node.offline.restore import restore_node
 from tests.support.core.site import ADA, BOB, CY, NAME, Site
 from tests.support.nodes.changes import read_changes, set_change_log
 from tests.support.nodes.entries import Replica

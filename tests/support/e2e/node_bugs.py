@@ -3,9 +3,9 @@
 from typing import Any
 from unittest import mock
 
-from nodes.state.working import WriteSet
-from nodes.store.checkpoint_reader import SnapshotReader
-from nodes.worker.reuse import BaseSnapshot
+from quiesce_node.state.working import WriteSet
+from quiesce_node.store.checkpoint_reader import SnapshotReader
+from quiesce_node.worker.reuse import BaseSnapshot
 
 
 def forget_stamps() -> None:

@@ -8,12 +8,12 @@ from typing import Any
 
 from dev.harness.cli import Answer, quiesce
 from dev.harness.cluster import Cluster
-from nodes.store import keys
-from nodes.store.engine import RECORDS, Engine
-from nodes.store.keys import RECORD
-from nodes.store.store import StoreFileSystem, find_current_directory
 from quiesce import RID
 from quiesce_core.repository import open_repository
+from quiesce_node.store import keys
+from quiesce_node.store.engine import RECORDS, Engine
+from quiesce_node.store.keys import RECORD
+from quiesce_node.store.store import StoreFileSystem, find_current_directory
 
 
 def restored_contents(cluster: Cluster, snapshot_id: str) -> dict[RID, tuple[int, bytes]]:

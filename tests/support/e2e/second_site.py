@@ -8,10 +8,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from dev.harness.waiting import until
-from nodes.store import CheckpointReader
-from nodes.store.store import find_current_directory
-from nodes.worker.walk import compute_store_table
 from quiesce_core.snapshot.pages import compute_table_content_id
+from quiesce_node.store import CheckpointReader
+from quiesce_node.store.store import find_current_directory
+from quiesce_node.worker.walk import compute_store_table
 from tests.support.e2e.production import Production, has_window, turn_on_in_production
 
 

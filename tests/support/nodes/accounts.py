@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from nodes.store import Store
 from quiesce.v1.access_pb2 import ROLE_WRITER, TokenInfo, User
 from quiesce.v1.peer_pb2 import Account, ChangeAccount, Command
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.upkeep.copying import copy_snapshot
+from quiesce_node.store import Store
 from tests.support.nodes.entries import command
 
 KEY = generate_key()

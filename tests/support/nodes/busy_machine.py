@@ -12,11 +12,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-from nodes.worker import priority, process
-from nodes.worker.orders import WorkerOrder
-from nodes.worker.process import run_worker
-from nodes.worker.runner import SNAPSHOT
 from quiesce_core.repository import open_repository
+from quiesce_node.worker import priority, process
+from quiesce_node.worker.orders import WorkerOrder
+from quiesce_node.worker.process import run_worker
+from quiesce_node.worker.runner import SNAPSHOT
 from tests.support.nodes.snapshots import build_worker_task, make_checkpoint
 
 RECORDS = 3000

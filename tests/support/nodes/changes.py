@@ -3,13 +3,13 @@
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from nodes.store import keys
-from nodes.store.store import Store
 from quiesce.records.changes import LINK_CHANGE_KIND, ChangePosition, apply_link_change
 from quiesce.v1.change_pb2 import Change, ClusterChange
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.peer_pb2 import Command, SetChangeLog, TrimChanges
 from quiesce_core._native import record_hash
+from quiesce_node.store import keys
+from quiesce_node.store.store import Store
 from tests.support.nodes.entries import Replica, command
 
 LIMIT_BYTES = 1 << 30

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from nodes.store import keys
-from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Batch, Engine
 from quiesce import RID
 from quiesce_core._native import checksum_changes
 from quiesce_core.snapshot.checksums import add_to_checksum
+from quiesce_node.store import keys
+from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS, Batch, Engine
 
 
 def alter_store(node: Path, alter: Callable[[Engine, Batch], None]) -> None:

@@ -6,14 +6,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from nodes.data_directory import DataDirectory, NodeIdentity, write_identity
-from nodes.offline.check_files import read_entries_after
-from nodes.raft import CommittedEntry, initialise_log
-from nodes.raft.log import INITIAL_INDEX, HardState, StoredEntry
-from nodes.raft.startup import align_log_with_store, recover_log
-from nodes.state import ReplicatedState
 from quiesce.v1 import node_pb2, peer_pb2, record_pb2
 from quiesce.v1.peer_pb2 import Command, LogEntry
+from quiesce_node.data_directory import DataDirectory, NodeIdentity, write_identity
+from quiesce_node.offline.check_files import read_entries_after
+from quiesce_node.raft import CommittedEntry, initialise_log
+from quiesce_node.raft.log import INITIAL_INDEX, HardState, StoredEntry
+from quiesce_node.raft.startup import align_log_with_store, recover_log
+from quiesce_node.state import ReplicatedState
 from tests.support.nodes.entries import (
     Entry,
     alter,

@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from nodes.raft.log import DurableLog, HardState, StoredEntry
-from nodes.raft.startup import RecoveredLog, recover_log
+from quiesce_node.raft.log import DurableLog, HardState, StoredEntry
+from quiesce_node.raft.startup import RecoveredLog, recover_log
 
 
 def entry(index: int, term: int = 1, size: int = 20) -> StoredEntry:

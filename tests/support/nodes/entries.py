@@ -10,16 +10,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from nodes.index_build.steps import iter_build_steps
-from nodes.state import ReplicatedState
-from nodes.store import SnapshotReader, keys
-from nodes.store.engine import FAMILIES, PAGES
-from nodes.store.store import Store, StoreFileSystem
-from nodes.store.view import StoreView
 from quiesce import reasons
 from quiesce.errors import NotApplied
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import node_pb2, peer_pb2, record_pb2
+from quiesce_node.index_build.steps import iter_build_steps
+from quiesce_node.state import ReplicatedState
+from quiesce_node.store import SnapshotReader, keys
+from quiesce_node.store.engine import FAMILIES, PAGES
+from quiesce_node.store.store import Store, StoreFileSystem
+from quiesce_node.store.view import StoreView
 
 DOCUMENT = record_pb2.RECORD_KIND_DOCUMENT
 BLOB = record_pb2.RECORD_KIND_BLOB

@@ -12,13 +12,13 @@ from hypothesis import HealthCheck, Phase, event, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from nodes.store import keys
-from nodes.store.engine import INDEXES, META, RECORDS
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce_core.repository import open_repository
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.snapshot.pages import DATABASE_PAGE
+from quiesce_node.store import keys
+from quiesce_node.store.engine import INDEXES, META, RECORDS
 from tests.support.nodes import entries
 from tests.support.nodes.entries import Replica, alter, body, command, new_class, write
 from tests.support.nodes.restored import back_up, new_replica, restore_replica

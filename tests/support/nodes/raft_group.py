@@ -11,14 +11,14 @@ from collections.abc import Awaitable, Callable, Collection, Container, Sequence
 from pathlib import Path
 
 from dev.harness.waiting import async_until
-from nodes.raft import CheckpointMetadata, CommittedEntry, Consensus, ConsensusOptions, initialise_log
-from nodes.raft.transport import PeerServer, open_peer_call
-from nodes.state.membership import adopt_initial_members, apply_change, change_addresses
 from quiesce import reasons
 from quiesce.addresses import to_internal_address
 from quiesce.errors import NoLeader, NotLeader, QuiesceError, is_error
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from quiesce.v1.peer_pb2 import Command, Failure, LogEntry, Membership, MembershipChange, Outcome, PeerHello, RaftBatch
+from quiesce_node.raft import CheckpointMetadata, CommittedEntry, Consensus, ConsensusOptions, initialise_log
+from quiesce_node.raft.transport import PeerServer, open_peer_call
+from quiesce_node.state.membership import adopt_initial_members, apply_change, change_addresses
 
 CLUSTER_ID = "c1"
 

@@ -7,15 +7,15 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
-from nodes.api.records import RecordsService
-from nodes.api.views import ReadScheduler
-from nodes.serving.calls import ClientCalls
-from nodes.serving.gate import CaughtUp, ServingGate
-from nodes.store import StoreView
 from quiesce.v1 import record_pb2
 from quiesce.v1.record_pb2 import RecordId
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.shares import AdmissionController
+from quiesce_node.api.records import RecordsService
+from quiesce_node.api.views import ReadScheduler
+from quiesce_node.serving.calls import ClientCalls
+from quiesce_node.serving.gate import CaughtUp, ServingGate
+from quiesce_node.store import StoreView
 from tests.support.nodes.entries import Replica
 
 IDS = [RecordId(cluster=6, position=position) for position in range(2)]

@@ -5,15 +5,15 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from nodes.levels import LEVEL
-from nodes.offline.restore import restore_node
-from nodes.store import CheckpointReader
-from nodes.worker.reuse import find_reusable_content
-from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
 from quiesce.v1.node_pb2 import ClusterLevel, RestoreExclusions
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository
 from quiesce_core.snapshot.manifest import Manifest, ManifestPosition
+from quiesce_node.levels import LEVEL
+from quiesce_node.offline.restore import restore_node
+from quiesce_node.store import CheckpointReader
+from quiesce_node.worker.reuse import find_reusable_content
+from quiesce_node.worker.snapshot import SnapshotBuilder, SnapshotRequest
 from tests.support.nodes.entries import Replica, command
 
 

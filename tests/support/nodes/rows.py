@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby
 
 from dev.harness.reference_segments import Record, SnapshotRecord, decode_segment
-from nodes.store import SnapshotReader, keys
+from quiesce_node.store import SnapshotReader, keys
 
 
 def encode_rows(database: int, cluster: int, records: Iterable[Record]) -> Iterator[list[tuple[bytes, bytes]]]:

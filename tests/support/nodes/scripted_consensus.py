@@ -5,13 +5,13 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from nodes.raft import ConsensusOptions, ConsensusStatus, PeerProgress
-from nodes.raft.peers import DiskState, Peers
-from nodes.serving.leadership import NodeLeadership
-from nodes.store.metadata import StoreState
 from quiesce.errors import NoLeader, NotLeader, QuiesceError
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER, ReplicaLease
 from quiesce.v1.peer_pb2 import DivergedNodes
+from quiesce_node.raft import ConsensusOptions, ConsensusStatus, PeerProgress
+from quiesce_node.raft.peers import DiskState, Peers
+from quiesce_node.serving.leadership import NodeLeadership
+from quiesce_node.store.metadata import StoreState
 
 
 class ScriptedConsensus:

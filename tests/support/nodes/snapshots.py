@@ -13,14 +13,6 @@ import pytest
 from hypothesis import strategies as st
 
 from dev.harness.reference_segments import PAGE_POSITIONS, decode_segment, encode_page, encode_segments
-from nodes.levels import LEVEL
-from nodes.store import Store, StoreLoader
-from nodes.store.keys import RECORD_HEADER
-from nodes.store.restore_workers import PageSegment
-from nodes.worker.programs import CheckpointTask
-from nodes.worker.reuse import find_reusable_content
-from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
-from nodes.worker.walk import CheckpointWalk, SnapshotCounts, compute_content_id
 from quiesce.errors import DamagedObject
 from quiesce.text import clock_ms
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
@@ -34,6 +26,14 @@ from quiesce_core.repository.storage.storage import BALLAST_FILE
 from quiesce_core.repository.upkeep.garbage import WriterLease, find_unreusable_objects, find_writer_start_ms
 from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
 from quiesce_core.snapshot.manifest import Manifest, ManifestPosition
+from quiesce_node.levels import LEVEL
+from quiesce_node.store import Store, StoreLoader
+from quiesce_node.store.keys import RECORD_HEADER
+from quiesce_node.store.restore_workers import PageSegment
+from quiesce_node.worker.programs import CheckpointTask
+from quiesce_node.worker.reuse import find_reusable_content
+from quiesce_node.worker.snapshot import SnapshotBuilder, SnapshotRequest
+from quiesce_node.worker.walk import CheckpointWalk, SnapshotCounts, compute_content_id
 from tests.support.sampling import sample
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from coordinator.standby.follower import FileRequests, read_next_file
-from nodes.offline.restore import restore_node
-from nodes.serving.proposals import raise_on_failure
 from quiesce.v1.change_pb2 import ApplyChangesRequest, ChangeRoleRequest, Replication, StandbySource
 from quiesce.v1.peer_pb2 import Command
+from quiesce_node.offline.restore import restore_node
+from quiesce_node.serving.proposals import raise_on_failure
 from tests.support.nodes.entries import Replica, command
 from tests.support.nodes.original_and_restored import stored_state
 from tests.support.repository.archived import ArchivedReplica

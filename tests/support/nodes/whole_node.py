@@ -11,8 +11,8 @@ import pytest
 
 from dev.harness.cluster import free_ports
 from dev.harness.waiting import async_until
-from nodes import daemon
-from nodes.config import parse_node_config
+from quiesce_node import daemon
+from quiesce_node.config import parse_node_config
 
 
 @contextlib.asynccontextmanager

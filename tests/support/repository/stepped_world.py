@@ -10,8 +10,6 @@ from collections.abc import Callable
 import msgspec
 
 from dev.harness.reference_segments import PAGE_POSITIONS
-from nodes.worker.reuse import find_reusable_content
-from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
 from quiesce import reasons
 from quiesce.errors import DamagedObject, ErrorKind, QuiesceError, UnknownSnapshot, is_error, suppress_errors
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
@@ -35,6 +33,8 @@ from quiesce_core.repository.upkeep.garbage import (
     find_unreusable_objects,
 )
 from quiesce_core.snapshot.manifest import ManifestPosition
+from quiesce_node.worker.reuse import find_reusable_content
+from quiesce_node.worker.snapshot import SnapshotBuilder, SnapshotRequest
 from tests.support.nodes.snapshots import MemoryStore
 from tests.support.repository.stepped_actors import Actor
 from tests.support.repository.verification import verify_snapshot

@@ -5,14 +5,6 @@ from pathlib import Path
 import pytest
 
 from dev.harness.paths import ROOT
-from nodes.config import KEYS, NodeConfig, parse_node_config
-from nodes.data_directory import IDENTITY_FILE, DataDirectory, NodeIdentity, read_identity, write_identity
-from nodes.membership.addresses import (
-    find_new_addresses,
-    find_unknown_members,
-    find_unreplicated_addresses,
-    resolve_initial_members,
-)
 from quiesce import reasons
 from quiesce.addresses import format_members, parse_members
 from quiesce.errors import DamagedStore, InvalidConfiguration
@@ -20,6 +12,14 @@ from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce.v1.peer_pb2 import Membership
 from quiesce_core.daemon.configuration import read_toml
 from quiesce_core.snapshot.containers import seal_json, unseal_json
+from quiesce_node.config import KEYS, NodeConfig, parse_node_config
+from quiesce_node.data_directory import IDENTITY_FILE, DataDirectory, NodeIdentity, read_identity, write_identity
+from quiesce_node.membership.addresses import (
+    find_new_addresses,
+    find_unknown_members,
+    find_unreplicated_addresses,
+    resolve_initial_members,
+)
 from tests.support.errors import raises_error
 from tests.support.sampling import sample
 

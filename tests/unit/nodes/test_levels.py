@@ -8,19 +8,19 @@ from pathlib import Path
 import pytest
 
 from dev.harness.paths import ROOT
-from nodes import levels
-from nodes.levels import compute_next_level
-from nodes.serving.proposals import Proposer
-from nodes.store import keys
-from nodes.store.engine import META
 from quiesce import reasons
 from quiesce.errors import NotLeader
 from quiesce.v1.node_pb2 import ClusterLevel, HoldLevelRequest, ReleaseLeaseRequest
 from quiesce.v1.peer_pb2 import AdvanceClock, Command, Outcome
+from quiesce_node import levels
+from quiesce_node.levels import compute_next_level
+from quiesce_node.serving.proposals import Proposer
+from quiesce_node.store import keys
+from quiesce_node.store.engine import META
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import Replica, command, tick
 
-# The commands of the first level. Never add one: newer commands need a level in nodes/levels.py.
+# The commands of the first level. Never add one: newer commands need a level in nodes/quiesce_node/levels.py.
 FIRST_COMMANDS = {
     "open_session", "write", "create_database", "drop_database", "alter_schema", "publish_database", "acquire_lease",
     "renew_lease", "release_lease", "checkpoint", "advance_clock",

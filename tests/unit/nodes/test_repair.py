@@ -6,12 +6,18 @@ from pathlib import Path
 
 import pytest
 
-from nodes.data_directory import DataDirectory
-from nodes.repair import history
-from nodes.repair.comparison import ReplicaReports
-from nodes.repair.history import MAX_REPAIRS_PER_DAY, RepairHistory, StoreDamage, mark_store_damaged, read_store_damage
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.peer_pb2 import ReplicaReport
+from quiesce_node.data_directory import DataDirectory
+from quiesce_node.repair import history
+from quiesce_node.repair.comparison import ReplicaReports
+from quiesce_node.repair.history import (
+    MAX_REPAIRS_PER_DAY,
+    RepairHistory,
+    StoreDamage,
+    mark_store_damaged,
+    read_store_damage,
+)
 from tests.support.nodes import entries
 from tests.support.nodes.changes import set_change_log
 from tests.support.nodes.entries import Replica

@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 import structlog
 
-from nodes.config import parse_node_config
-from nodes.data_directory import DataDirectory, read_identity
-from nodes.membership.bootstrap import confirm_identity, create_initial_member
-from nodes.raft import disk
-from nodes.raft.startup import recover_log
 from quiesce import reasons
 from quiesce.errors import DiskFailed, InvalidConfiguration
 from quiesce_core.daemon.process import LogRateLimit
+from quiesce_node.config import parse_node_config
+from quiesce_node.data_directory import DataDirectory, read_identity
+from quiesce_node.membership.bootstrap import confirm_identity, create_initial_member
+from quiesce_node.raft import disk
+from quiesce_node.raft.startup import recover_log
 from tests.support.errors import raises_error
 
 MEMBERS = "1=a:1,2=b:2,3=c:3"

@@ -1,6 +1,6 @@
 //! Reads and edits the links in the bodies of vertices and edges; docs/formats/record.md, "Graphs".
 //!
-//! nodes/state/writes/graph.py decides which records change. All replicas must store the same bytes,
+//! nodes/quiesce_node/state/writes/graph.py decides which records change. All replicas must store the same bytes,
 //! so another result of these functions needs a new cluster level.
 //!
 //! Record ids are packed as in index entries. Each function raises UneditableBody if it cannot

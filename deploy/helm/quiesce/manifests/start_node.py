@@ -11,11 +11,11 @@ import sys
 import time
 from pathlib import Path
 
-from nodes.data_directory import DataDirectory
 from quiesce import Client, QuiesceError
 from quiesce.models import NodeStatus
 from quiesce_core.base.durable_files import sync_directory
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from quiesce_node.data_directory import DataDirectory
 
 ADDRESS, INITIAL_ADDRESSES = os.environ["QUIESCE_NODE_ADVERTISE"], os.environ["QUIESCE_CLUSTER"]
 VOLUME = Path()

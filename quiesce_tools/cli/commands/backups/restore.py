@@ -409,10 +409,10 @@ def _restore_into_directories(
     local: _LocalCluster,
     options: RestoreOptions,
 ) -> None:
-    from nodes.data_directory import require_identity
-    from nodes.offline.cluster_layout import build_layout
-    from nodes.offline.restore import check_restore_directory, restore_cluster
     from quiesce_core.repository.snapshots.restore_check import check_restorable
+    from quiesce_node.data_directory import require_identity
+    from quiesce_node.offline.cluster_layout import build_layout
+    from quiesce_node.offline.restore import check_restore_directory, restore_cluster
 
     # Other users of this machine must not read the records.
     os.umask(0o077)
@@ -472,7 +472,7 @@ def _restore_into_directories(
 @contextmanager
 def _explain_local_failure(output: Output, directory: Path) -> Iterator[None]:
     """If the block fails and leaves downloads in the directory, say how to continue."""
-    from nodes.offline.cluster_layout import RESTORE_MARKER
+    from quiesce_node.offline.cluster_layout import RESTORE_MARKER
 
     try:
         yield

@@ -11,7 +11,7 @@ from quiesce.text import format_amount, format_size
 from quiesce_tools.cli.output import Output, ProgressDisplay, pass_output
 
 if TYPE_CHECKING:
-    from nodes.offline.check import DirectoryCheckResult
+    from quiesce_node.offline.check import DirectoryCheckResult
 
 
 @click.command("check")
@@ -27,9 +27,9 @@ def check_node(output: Output, directory: Path, quick: bool, extent: bool) -> in
     Reads and compares the identity, the Raft log, the store and the checkpoints. It prints what it read,
     the end of the log, and all damage. The exit code is 0 without damage, and 8 if there is some.
     """
-    from nodes.data_directory import IDENTITY_FILE, DataDirectory
-    from nodes.offline.check import check_data_directory
     from quiesce.errors import ExitCode, FileUnusable
+    from quiesce_node.data_directory import IDENTITY_FILE, DataDirectory
+    from quiesce_node.offline.check import check_data_directory
 
     data = DataDirectory(directory.expanduser().absolute())
     # Check this first, to avoid creating a lock file in an unrelated directory.

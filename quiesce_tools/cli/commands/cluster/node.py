@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 
-from nodes.config import KEYS, NodeConfig, parse_node_config
 from quiesce_core.daemon import speed_up_imports
 from quiesce_core.daemon.configuration import add_config_options
+from quiesce_node.config import KEYS, NodeConfig, parse_node_config
 
 _SWITCH_INTERVAL_S = 0.0005
 
@@ -32,9 +32,9 @@ def run_node(config: NodeConfig) -> None:
     with speed_up_imports():
         import uvloop
 
-        from nodes.daemon import run_daemon
-        from nodes.membership.replacement import adopt_successor_id
         from quiesce_core.daemon.process import configure_logs, run_daemon_process
+        from quiesce_node.daemon import run_daemon
+        from quiesce_node.membership.replacement import adopt_successor_id
 
     config = adopt_successor_id(config)
     configure_logs(log_format=config.log_format, level=config.log_level, node=config.node_id)

@@ -15,8 +15,8 @@ from quiesce_tools.cli.options import DIRECTORY, add_yes_option
 from quiesce_tools.cli.output import Output, pass_output
 
 if TYPE_CHECKING:
-    from nodes.offline.salvage import SalvageReport, Survivor
     from quiesce.v1.node_pb2 import NodeStatus
+    from quiesce_node.offline.salvage import SalvageReport, Survivor
 
 _DIVERGED_WARNING = (
     "\nWarning: this node has diverged. A backup found that its records differ from those of the majority. A new "
@@ -54,9 +54,9 @@ def salvage_data(
     reached this node are lost. DIRECTORY does not change. If several nodes are left, use --dry-run on each, and salvage
     the one whose log has the greatest term and index. In a container, see docs/guide/kubernetes.md instead.
     """
-    from nodes.data_directory import DataDirectory, require_identity
-    from nodes.offline.salvage import probe_peers, read_survivor
-    from nodes.offline.salvage import salvage_node as make_new_cluster
+    from quiesce_node.data_directory import DataDirectory, require_identity
+    from quiesce_node.offline.salvage import probe_peers, read_survivor
+    from quiesce_node.offline.salvage import salvage_node as make_new_cluster
 
     if (data is None) != dry_run:
         raise click.UsageError("Give --data with a new directory, or --dry-run.")

@@ -22,7 +22,6 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from nodes.offline.cluster_layout import ClusterLayout, build_layout, lock_cluster_directory, read_layout, write_layout
 from quiesce import reasons
 from quiesce.addresses import join_address, split_address, to_client_address, to_internal_address
 from quiesce.client import AsyncClient, AsyncCoordinator
@@ -38,6 +37,13 @@ from quiesce_core.base.paths import parse_named_repositories
 from quiesce_core.server.access import hash_token
 from quiesce_core.server.daemon_certificate import AUTHORITY, allow_plain_text, get_daemon_credentials, use_certificates
 from quiesce_core.server.server import open_listening_socket
+from quiesce_node.offline.cluster_layout import (
+    ClusterLayout,
+    build_layout,
+    lock_cluster_directory,
+    read_layout,
+    write_layout,
+)
 from quiesce_tools.cli.child_command import QUIESCE_COMMAND
 from quiesce_tools.cli.formatting import get_os_user_name
 from quiesce_tools.cli.options import DIRECTORY, FIRST_PORT, NEW_REPOSITORY, count_option, resolve_addresses

@@ -15,8 +15,6 @@ from typing import Any
 
 import pytest
 
-from nodes.api.validation import validate_ranges_request
-from nodes.store.engine import Cursor
 from quiesce.client.sql import statements as client_statements
 from quiesce.errors import (
     BatchTooLarge,
@@ -38,6 +36,8 @@ from quiesce.sql.scripts import build_plan_row
 from quiesce.sql.transactions import StagedTransaction
 from quiesce.v1.database_pb2 import IndexDefinition, IndexField, SchemaChange
 from quiesce.v1.record_pb2 import IndexRange, ReadRangesRequest
+from quiesce_node.api.validation import validate_ranges_request
+from quiesce_node.store.engine import Cursor
 from tests.compat.interop.index_generator import IndexQueryGenerator
 from tests.compat.interop.sql_generator import INDEXES, SCHEMA
 from tests.support.cluster import InProcessCluster
@@ -211,7 +211,7 @@ def test_the_ranges_of_one_request_step_over_deleted_entries_once(
 
     ranges = [build_prefix_range(encode_key([KeyField("INTEGER")], [a])) for a in range(1, 39)]
     with database.open_view() as view:
-        monkeypatch.setattr("nodes.store.view.Cursor", lambda rows: Cursor(RecordingIterator(rows)))  # type: ignore[arg-type]
+        monkeypatch.setattr("quiesce_node.store.view.Cursor", lambda rows: Cursor(RecordingIterator(rows)))  # type: ignore[arg-type]
         (page,) = view.read_ranges("T.a", ranges, descending=order == "DESC")
     assert [rid.position for _, rid in page.entries] == sorted([1, 38], reverse=order == "DESC")
     assert sum(name.startswith("seek") for name in calls) == 1

@@ -33,7 +33,7 @@ def graph(monkeypatch: pytest.MonkeyPatch) -> SqlDatabase:
     create_graph(database.run, COUNT, RECORD_BYTES)
     limits = queries.MemoryLimits(body_bytes=queries.MemoryLimits().body_bytes // SCALE)
     monkeypatch.setattr(queries, "MemoryLimits", lambda: limits)
-    monkeypatch.setattr("nodes.api.records.READ_RESPONSE_BYTES", READ_RESPONSE_BYTES // SCALE)
+    monkeypatch.setattr("quiesce_node.api.records.READ_RESPONSE_BYTES", READ_RESPONSE_BYTES // SCALE)
     monkeypatch.setattr(changes, "BATCH_BYTES", changes.BATCH_BYTES // SCALE)
     for module in ("writes.staging", "transactions"):
         monkeypatch.setattr(f"quiesce.sql.{module}.BATCH_BYTES", BATCH_BYTES // SCALE)
@@ -78,7 +78,7 @@ def session(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     """A session of the console and of `quiesce web`, whose answers have only a few records."""
     memory = SqlDatabase()
     create_graph(memory.run, 20, 1)
-    monkeypatch.setattr("nodes.api.records.READ_RESPONSE_BYTES", 600)
+    monkeypatch.setattr("quiesce_node.api.records.READ_RESPONSE_BYTES", 600)
     with memory.cluster.client() as client:
         yield Mock(client=client, database=NAME, database_name=NAME, fetch_schema=lambda: memory.schema, memory=memory)
 

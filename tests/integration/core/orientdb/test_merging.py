@@ -151,7 +151,7 @@ async def test_all_conflicts_with_existing_keys_are_reported(
     )
     before = capture_database(cluster, "x")
     # An answer holds one record, and says of the other key that there is more.
-    monkeypatch.setattr("nodes.api.records.READ_RESPONSE_BYTES", 1)
+    monkeypatch.setattr("quiesce_node.api.records.READ_RESPONSE_BYTES", 1)
     with raises_error(reasons.duplicate_key_in_export) as caught:
         await import_database(cluster.async_client, path, "x", MERGE)
     assert caught.value.fields["count"] == "3"

@@ -8,9 +8,6 @@ from unittest import mock
 
 import pytest
 
-from nodes.state import used_ids
-from nodes.store import keys
-from nodes.store.engine import INDEXES, META, RECORDS
 from quiesce import reasons
 from quiesce.errors import DamagedObject, JobTakenOver, UnknownDatabase
 from quiesce.limits import FORMER_DATABASES
@@ -25,6 +22,9 @@ from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.schema import write_budget
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Manifest
+from quiesce_node.state import used_ids
+from quiesce_node.store import keys
+from quiesce_node.store.engine import INDEXES, META, RECORDS
 from tests.support.cluster import InProcessCluster
 from tests.support.core.site import RecordingAttempt, recover_whole
 from tests.support.errors import raises_error
@@ -111,7 +111,7 @@ class RecoveredHistories(histories.OriginalAndRestored):
         # During the recovery, the cluster fills the unfinished indexes of the original.
         original = describe_database(replica, "people")
         # The random commands have not passed a service, which would refuse some of their preserved sections.
-        with mock.patch("nodes.api.databases.validate_alter_request"):
+        with mock.patch("quiesce_node.api.databases.validate_alter_request"):
             recover_whole(cluster, RecoveryPoint(self.repository, manifest), target_database="copy")
         copy = describe_database(replica, "copy")
         former = FormerDatabases.FromString(replica.state.store.engine.get(META, keys.FORMER_DATABASES) or b"")

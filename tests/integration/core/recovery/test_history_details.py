@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from nodes.state import change_log
 from quiesce_core.recovery.history import summarize_statement
 from quiesce_core.repository.archive.history import ArchivedStatement
+from quiesce_node.state import change_log
 from tests.support.core.archived_site import ArchivedSite
 from tests.support.nodes.changes import read_changes
 from tests.support.nodes.entries import alter, body, create, new_class, update

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from nodes.offline import restore
 from quiesce import reasons
 from quiesce.records import update
 from quiesce.records.changes import format_statement_id
 from quiesce.sql.writes import changes as sql_changes
 from quiesce.v1.database_pb2 import DropDatabaseRequest
+from quiesce_node.offline import restore
 from tests.support.core.archived_site import ArchivedSite, read_ages, read_documents, site
 from tests.support.core.site import ADA, BOB, CY, NAME, limit_writes
 from tests.support.errors import raises_error

@@ -13,7 +13,6 @@ import lz4.frame
 import msgspec
 import pytest
 
-from nodes.offline.restore import restore_node
 from quiesce.errors import DamagedObject, QuiesceError, RepositoryUnusable
 from quiesce.text import clock_ms
 from quiesce_core.repository import RecoveryPoint, Repository, open_repository
@@ -24,6 +23,7 @@ from quiesce_core.repository.upkeep.summary import read_verified_times, summaris
 from quiesce_core.snapshot.containers import compute_digest, seal_json
 from quiesce_core.snapshot.manifest import Manifest, encode_manifest
 from quiesce_core.snapshot.pages import MAX_TABLE_BYTES, DeltaBase, PageTable
+from quiesce_node.offline.restore import restore_node
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot, take_snapshot_with_delta
 from tests.support.repository.verification import verify_snapshot
 

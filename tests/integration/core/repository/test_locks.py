@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 
 from dev.harness.archives import make_change, write_archive
 from dev.harness.s3_server import LOCKED_BUCKET, S3Server
-from nodes.offline.restore import restore_node
 from quiesce import reasons
 from quiesce.errors import QuiesceError, RepositoryUnusable, UnsupportedAddress
 from quiesce.records.changes import ChangePosition
@@ -36,6 +35,7 @@ from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
 from quiesce_core.repository.upkeep.copying import copy_snapshot
 from quiesce_core.repository.upkeep.garbage import collect_garbage
 from quiesce_core.repository.upkeep.lock_check import check_locks
+from quiesce_node.offline.restore import restore_node
 from quiesce_tools.cli.main import run
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot

@@ -19,11 +19,6 @@ from coordinator.jobs.drill.archive_proof import ProofTask, prove_snapshot
 from coordinator.jobs.drill.assertions import DrillAssertion
 from coordinator.jobs.drill.temporary_cluster import TemporaryCluster
 from coordinator.state.scratch import ScratchDirectory
-from nodes.data_directory import require_identity
-from nodes.offline.restore import restore_node
-from nodes.store.checkpoint_reader import SnapshotReader
-from nodes.store.engine import INDEXES, RECORDS
-from nodes.worker.walk import compute_store_content_id, compute_store_table
 from quiesce import reasons
 from quiesce.errors import DamagedObject, InvalidRequest
 from quiesce.limits import BATCH_BYTES
@@ -40,6 +35,11 @@ from quiesce_core.repository.snapshots.changed_pages import SpillFile
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.snapshot.manifest import Manifest
+from quiesce_node.data_directory import require_identity
+from quiesce_node.offline.restore import restore_node
+from quiesce_node.store.checkpoint_reader import SnapshotReader
+from quiesce_node.store.engine import INDEXES, RECORDS
+from quiesce_node.worker.walk import compute_store_content_id, compute_store_table
 from tests.support.cluster import InProcessCluster
 from tests.support.core.site import recover_whole
 from tests.support.errors import raises_error
@@ -138,7 +138,7 @@ def test_each_position_has_the_state_of_the_store(
     random = Random(seed)
     monkeypatch.setattr(changed_pages, "BUFFER_BYTES", random.choice((1, 2000)))
     monkeypatch.setattr(changed_pages, "MAX_INLINE_BYTES", 100)
-    for module in (changed_pages.__name__, "quiesce_core.snapshot.pages", "nodes.store.checkpoint_reader"):
+    for module in (changed_pages.__name__, "quiesce_core.snapshot.pages", "quiesce_node.store.checkpoint_reader"):
         monkeypatch.setattr(f"{module}.SEGMENT_BYTES", 400)
     twin = Replica(tmp_path / "twin")
     list(twin.state.apply(source.replica.log))

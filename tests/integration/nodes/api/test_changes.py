@@ -10,12 +10,6 @@ from typing import Any
 
 import pytest
 
-from nodes.api import changes
-from nodes.api.changes import ChangeLogTrimmer, ChangesService, plan_trim
-from nodes.api.views import ReadScheduler
-from nodes.raft.peers import DiskState
-from nodes.serving.calls import ClientCalls
-from nodes.serving.gate import CaughtUp, LeaseGranted, ServingGate, Stopping
 from quiesce import reasons
 from quiesce.client import WatchEvent
 from quiesce.errors import ChangesTrimmed, InvalidRequest, NoLeader, OutOfService, UnknownDatabase, WrongCluster
@@ -28,6 +22,12 @@ from quiesce.v1.peer_pb2 import Command
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import AdmissionController
+from quiesce_node.api import changes
+from quiesce_node.api.changes import ChangeLogTrimmer, ChangesService, plan_trim
+from quiesce_node.api.views import ReadScheduler
+from quiesce_node.raft.peers import DiskState
+from quiesce_node.serving.calls import ClientCalls
+from quiesce_node.serving.gate import CaughtUp, LeaseGranted, ServingGate, Stopping
 from tests.support.errors import raises_error
 from tests.support.nodes.changes import LIMIT_BYTES, LoggingReplica, set_change_log, trim
 from tests.support.nodes.checksums import record_verification

@@ -9,14 +9,6 @@ import grpc
 import pytest
 
 from dev.harness.waiting import async_until
-from nodes.api.databases import strip_definition_if_too_large
-from nodes.api.records import SCAN_RESPONSE_BYTES, SCAN_RESPONSE_RECORDS, generate_scan_responses, stream_messages
-from nodes.config import parse_node_config
-from nodes.restore_mode import RestoringService, parse_restore_identity
-from nodes.serving.calls import MAX_WAIT_S, ClientCalls, get_remaining_timeout_s, start_rejecting_server
-from nodes.serving.gate import CaughtUp, GateState, LeaseGranted, ServingGate
-from nodes.store.keys import RECORD, RECORD_HEADER
-from nodes.store.view import pack_record_range
 from quiesce import reasons
 from quiesce.client.connections import CLUSTER_ID_KEY
 from quiesce.errors import DamagedStore, DiskFailed, InvalidRequest, NoLeader, OutOfService, WrongCluster, is_error
@@ -24,6 +16,19 @@ from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.v1 import access_pb2, access_pb2_grpc, database_pb2, node_pb2, node_pb2_grpc, record_pb2, record_pb2_grpc
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, AdmissionController, CallerClass, Principal
+from quiesce_node.api.databases import strip_definition_if_too_large
+from quiesce_node.api.records import (
+    SCAN_RESPONSE_BYTES,
+    SCAN_RESPONSE_RECORDS,
+    generate_scan_responses,
+    stream_messages,
+)
+from quiesce_node.config import parse_node_config
+from quiesce_node.restore_mode import RestoringService, parse_restore_identity
+from quiesce_node.serving.calls import MAX_WAIT_S, ClientCalls, get_remaining_timeout_s, start_rejecting_server
+from quiesce_node.serving.gate import CaughtUp, GateState, LeaseGranted, ServingGate
+from quiesce_node.store.keys import RECORD, RECORD_HEADER
+from quiesce_node.store.view import pack_record_range
 from tests.robustness.simulation.engine import SimulatedIterator, Table
 from tests.support.errors import raises_error
 from tests.support.nodes.records_node import new_scheduler

@@ -12,9 +12,6 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
-from nodes.api.changes import ChangesService
-from nodes.api.records import generate_scan_responses
-from nodes.api.views import get_online_database
 from quiesce import reasons
 from quiesce.client.results import Scan
 from quiesce.client.watch import WatchEvent, build_watch_request, stream_events
@@ -25,6 +22,9 @@ from quiesce.v1 import database_pb2 as db
 from quiesce.v1.change_pb2 import WatchRequest, WatchResponse
 from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.record_pb2 import ScanRequest
+from quiesce_node.api.changes import ChangesService
+from quiesce_node.api.records import generate_scan_responses
+from quiesce_node.api.views import get_online_database
 from tests.support.client.watch_example import load_watch_example
 from tests.support.nodes import entries
 from tests.support.nodes.changes import LoggingReplica, trim

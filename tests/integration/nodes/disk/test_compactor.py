@@ -11,17 +11,17 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodes.data_directory import DataDirectory
-from nodes.disk import ballast, compactor
-from nodes.disk.ballast import Ballast, free_space_for_start
-from nodes.disk.compactor import Compactor
-from nodes.disk.watermark import Watermark
-from nodes.store.compaction import estimate_compaction_bytes
-from nodes.store.engine import RECORDS, KeyRange, Table
 from quiesce.limits import MEBIBYTE
 from quiesce.records import create_blob
 from quiesce.v1.database_pb2 import DropDatabaseRequest, RecordCluster, SchemaChange
 from quiesce.v1.node_pb2 import SpaceHolder
+from quiesce_node.data_directory import DataDirectory
+from quiesce_node.disk import ballast, compactor
+from quiesce_node.disk.ballast import Ballast, free_space_for_start
+from quiesce_node.disk.compactor import Compactor
+from quiesce_node.disk.watermark import Watermark
+from quiesce_node.store.compaction import estimate_compaction_bytes
+from quiesce_node.store.engine import RECORDS, KeyRange, Table
 from tests.support.nodes.changes import set_change_log, trim
 from tests.support.nodes.entries import Replica, alter, command, new_database, scan_cluster, write
 

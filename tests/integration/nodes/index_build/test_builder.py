@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from dev.harness.waiting import async_until
-from nodes.daemon import run_until_first_completes
-from nodes.index_build import builder
-from nodes.store.engine import RECORDS
 from quiesce import reasons
 from quiesce.errors import DamagedStore, OutcomeUnknown, QuiesceError
 from quiesce.v1.peer_pb2 import BuildIndex
+from quiesce_node.daemon import run_until_first_completes
+from quiesce_node.index_build import builder
+from quiesce_node.store.engine import RECORDS
 from tests.support.nodes.damages import read_first_row, set_row
 from tests.support.nodes.entries import (
     Replica,

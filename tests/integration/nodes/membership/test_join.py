@@ -7,18 +7,18 @@ import asyncio
 import grpc.aio
 import pytest
 
-from nodes.config import parse_node_config
-from nodes.data_directory import DataDirectory, read_identity
-from nodes.membership.join import build_identity_if_added, check_join_config, join_cluster
-from nodes.membership.members import build_member_message
-from nodes.raft.log import LogPosition
-from nodes.raft.startup import recover_log
 from quiesce import reasons
 from quiesce.errors import InvalidConfiguration, WrongCluster
 from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor
+from quiesce_node.config import parse_node_config
+from quiesce_node.data_directory import DataDirectory, read_identity
+from quiesce_node.membership.join import build_identity_if_added, check_join_config, join_cluster
+from quiesce_node.membership.members import build_member_message
+from quiesce_node.raft.log import LogPosition
+from quiesce_node.raft.startup import recover_log
 from tests.support.errors import raises_error
 
 

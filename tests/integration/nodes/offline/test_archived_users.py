@@ -12,7 +12,6 @@ import pytest
 from msgspec.structs import replace
 
 from dev.harness.archives import read_plain_text, read_timeline, write_archive
-from nodes.offline.restore import restore_node
 from quiesce.errors import DamagedObject
 from quiesce.text import format_exact_time, format_time
 from quiesce.v1.peer_pb2 import Account
@@ -25,6 +24,7 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
 from quiesce_core.repository.upkeep.damage import repair_repository, report_damage
 from quiesce_core.snapshot.manifest import encode_manifest
+from quiesce_node.offline.restore import restore_node
 from quiesce_tools.cli.main import run
 from tests.support.nodes.accounts import (
     HASHES,

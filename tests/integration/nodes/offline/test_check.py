@@ -12,14 +12,6 @@ from pathlib import Path
 import pytest
 
 from dev.harness.reference_segments import encode_segments
-from nodes.data_directory import DataDirectory, read_identity
-from nodes.offline.check import DirectoryCheckResult, check_data_directory, measure_extent
-from nodes.offline.check_files import NON_DATA_FILES, Findings, check_raft_log
-from nodes.store import CheckpointReader, Store, StoreLoader, keys
-from nodes.store.engine import META, PAGES, Batch, Engine
-from nodes.store.rocksdb_files import check_manifest
-from nodes.store.store import find_current_directory
-from nodes.worker.walk import compute_store_content_id
 from quiesce import reasons
 from quiesce.errors import DamagedStore, FileUnusable, QuiesceError, Scope
 from quiesce.v1.database_pb2 import ClassDefinition, Database, RecordCluster
@@ -27,6 +19,14 @@ from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core.orientdb.sections import sort_super_classes_first
 from quiesce_core.records.links import collect_property_types
 from quiesce_core.snapshot.containers import MalformedObject
+from quiesce_node.data_directory import DataDirectory, read_identity
+from quiesce_node.offline.check import DirectoryCheckResult, check_data_directory, measure_extent
+from quiesce_node.offline.check_files import NON_DATA_FILES, Findings, check_raft_log
+from quiesce_node.store import CheckpointReader, Store, StoreLoader, keys
+from quiesce_node.store.engine import META, PAGES, Batch, Engine
+from quiesce_node.store.rocksdb_files import check_manifest
+from quiesce_node.store.store import find_current_directory
+from quiesce_node.worker.walk import compute_store_content_id
 from tests.support.errors import raises_error
 from tests.support.nodes.damages import INCONSISTENCIES, alter_store, flip_bit, set_row
 from tests.support.nodes.directories import KilledNode, make_killed_node, start_state

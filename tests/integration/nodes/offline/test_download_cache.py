@@ -10,10 +10,10 @@ from random import Random
 import pytest
 
 from dev.harness.s3_server import S3Server
-from nodes.offline import download_cache
-from nodes.offline.download_cache import DownloadCache
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.storage import storage
+from quiesce_node.offline import download_cache
+from quiesce_node.offline.download_cache import DownloadCache
 
 pytestmark = pytest.mark.xdist_group("s3")
 PACK = storage.format_pack_name("ab" * 32)

@@ -16,12 +16,6 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from nodes.data_directory import DataDirectory, read_identity
-from nodes.offline import restore as node_module
-from nodes.offline.cluster_layout import build_layout, read_layout
-from nodes.offline.restore import SnapshotLoad, restore_cluster, restore_node
-from nodes.store import Store, restore_workers
-from nodes.worker.walk import compute_store_content_id
 from quiesce import reasons
 from quiesce.errors import (
     DamagedObject,
@@ -37,6 +31,12 @@ from quiesce.v1.node_pb2 import RestoreProgress, RestoreStep
 from quiesce_core.repository import RecoveryPoint, Repository, open_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
+from quiesce_node.data_directory import DataDirectory, read_identity
+from quiesce_node.offline import restore as node_module
+from quiesce_node.offline.cluster_layout import build_layout, read_layout
+from quiesce_node.offline.restore import SnapshotLoad, restore_cluster, restore_node
+from quiesce_node.store import Store, restore_workers
+from quiesce_node.worker.walk import compute_store_content_id
 from quiesce_tools.cli.commands.backups.restore import restore_snapshot
 from quiesce_tools.cli.main import cli, run
 from quiesce_tools.cli.output import Output
@@ -189,7 +189,7 @@ def test_workers_give_the_same_store_or_an_error(
     repository: Repository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, killed_in: int | None
 ) -> None:
     monkeypatch.setattr(node_module, "BYTES_PER_WORKER", 1)
-    monkeypatch.setattr("nodes.store.loader.MIN_TABLE_BYTES", 1)
+    monkeypatch.setattr("quiesce_node.store.loader.MIN_TABLE_BYTES", 1)
     start_process, processes = subprocess.Popen, []
 
     def record_process(*arguments: Any, **options: Any) -> subprocess.Popen[bytes]:

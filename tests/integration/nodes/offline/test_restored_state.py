@@ -10,10 +10,6 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from nodes.state.pending import PendingChanges
-from nodes.store import keys
-from nodes.store.engine import INDEXES, META, RECORDS
-from nodes.worker.walk import TallyMismatch
 from quiesce import reasons
 from quiesce.errors import ExitCode, InvalidRequest
 from quiesce.v1 import database_pb2 as db
@@ -23,6 +19,10 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import Manifest
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED
 from quiesce_core.snapshot.pages import DATABASE_PAGE
+from quiesce_node.state.pending import PendingChanges
+from quiesce_node.store import keys
+from quiesce_node.store.engine import INDEXES, META, RECORDS
+from quiesce_node.worker.walk import TallyMismatch
 from quiesce_tools.cli.main import run
 from tests.support.errors import raises_error
 from tests.support.nodes import entries

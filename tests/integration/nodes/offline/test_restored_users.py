@@ -10,8 +10,6 @@ import pytest
 from msgspec.structs import replace
 
 from coordinator.jobs.restore import plan_restore
-from nodes.offline.restore import restore_node
-from nodes.offline.salvage import read_survivor, salvage_node
 from quiesce import reasons
 from quiesce.errors import DamagedObject, ExitCode
 from quiesce.v1.node_pb2 import NodeStatus, RestoreExclusions
@@ -25,6 +23,8 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.damage import repair_repository, report_damage
 from quiesce_core.repository.upkeep.garbage import collect_garbage, find_unreusable_objects
 from quiesce_core.snapshot.manifest import Manifest, encode_manifest
+from quiesce_node.offline.restore import restore_node
+from quiesce_node.offline.salvage import read_survivor, salvage_node
 from quiesce_tools.cli.main import run
 from tests.support.errors import raises_error
 from tests.support.nodes.accounts import (

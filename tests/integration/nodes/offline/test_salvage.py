@@ -7,16 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from nodes.data_directory import DataDirectory, NodeIdentity, read_identity
-from nodes.offline.salvage import read_survivor, salvage_node
-from nodes.offline.salvage import salvage_node as salvage_function
-from nodes.raft.startup import recover_log
-from nodes.state import ReplicatedState
 from quiesce import reasons
 from quiesce.errors import DamagedStore, DiskFailed, FileUnusable
 from quiesce.v1 import peer_pb2, record_pb2
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor
+from quiesce_node.data_directory import DataDirectory, NodeIdentity, read_identity
+from quiesce_node.offline.salvage import read_survivor, salvage_node
+from quiesce_node.offline.salvage import salvage_node as salvage_function
+from quiesce_node.raft.startup import recover_log
+from quiesce_node.state import ReplicatedState
 from tests.support.errors import raises_error
 from tests.support.nodes.directories import MEMBERS, make_survivor_node, read_tree
 from tests.support.nodes.entries import (
@@ -160,7 +160,7 @@ class PowerLoss(BaseException):
 def test_crash_leaves_no_node_and_salvage_can_be_repeated(
     old: Path, tmp_path: Path, step: str, after: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    module = sys.modules["nodes.offline.salvage"]
+    module = sys.modules["quiesce_node.offline.salvage"]
     real = getattr(module, step)
 
     def dies(*arguments, **named):
@@ -200,7 +200,7 @@ def test_a_failure_leaves_an_empty_directory(old: Path, tmp_path: Path, monkeypa
     def full(*_):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("nodes.offline.salvage.shutil.copyfile", full)
+    monkeypatch.setattr("quiesce_node.offline.salvage.shutil.copyfile", full)
     with pytest.raises(DiskFailed, match="No space left"):
         salvage_and_open(old, tmp_path / "new")
     assert list((tmp_path / "new").iterdir()) == []
@@ -216,7 +216,7 @@ def test_tables_are_copied_where_they_cannot_be_linked(
     def refuses(*_):
         raise OSError(18, "Invalid cross-device link")
 
-    monkeypatch.setattr("nodes.offline.salvage.os.link", refuses)
+    monkeypatch.setattr("quiesce_node.offline.salvage.os.link", refuses)
     assert list_names(salvage_and_open(old, tmp_path / "new")) == ["a", "b", "c", "d"]
 
 

@@ -8,9 +8,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dev.harness.waiting import async_until
-from nodes.raft.applier import CommittedEntry
-from nodes.raft.disk import Disk
-from nodes.raft.node import AppendedProposals, Proposal, RaftNode, pack_proposals
 from quiesce import reasons
 from quiesce.addresses import to_client_address
 from quiesce.errors import (
@@ -27,6 +24,9 @@ from quiesce.errors import (
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER
 from quiesce.v1.peer_pb2 import Command, LogEntry
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, CallerClass, Principal
+from quiesce_node.raft.applier import CommittedEntry
+from quiesce_node.raft.disk import Disk
+from quiesce_node.raft.node import AppendedProposals, Proposal, RaftNode, pack_proposals
 from tests.support.errors import raises_error
 from tests.support.nodes.raft_group import CLUSTER_ID, RaftGroup, command, send
 

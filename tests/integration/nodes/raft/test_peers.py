@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from dev.harness.waiting import async_until
-from nodes.raft.peers import DiskState, PeerClocks, PeerLink
-from nodes.raft.transport import IncomingCall, PeerServer
 from quiesce.addresses import to_internal_address
 from quiesce.v1.peer_pb2 import PeerHello, RaftBatch
+from quiesce_node.raft.peers import DiskState, PeerClocks, PeerLink
+from quiesce_node.raft.transport import IncomingCall, PeerServer
 from tests.support.nodes.raft_group import RaftGroup, RaftMember, free_address
 
 
@@ -29,7 +29,7 @@ class StalledPeer:
 
 
 async def test_link_reconnects_to_stalled_peer(monkeypatch):
-    monkeypatch.setattr("nodes.raft.peers.WRITE_TIMEOUT_S", 0.3)
+    monkeypatch.setattr("quiesce_node.raft.peers.WRITE_TIMEOUT_S", 0.3)
     peer, lost = StalledPeer(), []
     address = free_address(2)
     server = PeerServer(2, to_internal_address(address))

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from nodes.raft import Consensus
-from nodes.raft.node import RaftEffects
-from nodes.raft.read_barriers import ReadBarriers
 from quiesce.errors import DeadlineExceeded
+from quiesce_node.raft import Consensus
+from quiesce_node.raft.node import RaftEffects
+from quiesce_node.raft.read_barriers import ReadBarriers
 from tests.support.nodes.raft_group import RaftGroup
 
 
@@ -84,7 +84,7 @@ class BarrierRecorder:
 @pytest.fixture
 async def recorder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     recorder = BarrierRecorder()
-    monkeypatch.setattr("nodes.raft.consensus.RaftEffects", recorder.build_effects)
+    monkeypatch.setattr("quiesce_node.raft.consensus.RaftEffects", recorder.build_effects)
     async with RaftGroup(tmp_path, size=1) as group:
         await group.write("first")
         recorder.consensus = group.nodes[1].consensus

@@ -13,12 +13,12 @@ import pytest
 import structlog
 
 from dev.harness.waiting import async_until
-from nodes.raft.applier import CheckpointMetadata
-from nodes.raft.checkpoint_receiver import CheckpointWriter
-from nodes.serving.pacing import ProposalPacer
 from quiesce import reasons
 from quiesce.errors import DamagedStore, is_error, suppress_errors
 from quiesce.v1.peer_pb2 import StateChunk
+from quiesce_node.raft.applier import CheckpointMetadata
+from quiesce_node.raft.checkpoint_receiver import CheckpointWriter
+from quiesce_node.serving.pacing import ProposalPacer
 from tests.support.nodes.raft_group import DictStateMachine, RaftGroup, command
 
 KIB = 1024
@@ -90,8 +90,8 @@ def logged() -> Iterator[LogCapture]:
 
 @pytest.fixture(autouse=True)
 def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nodes.raft.checkpoint_sender.PAUSE_AFTER_DISK_FULL_S", 0)
-    monkeypatch.setattr("nodes.raft.checkpoint_sender.PAUSE_AFTER_FAILURE_S", 0.1)
+    monkeypatch.setattr("quiesce_node.raft.checkpoint_sender.PAUSE_AFTER_DISK_FULL_S", 0)
+    monkeypatch.setattr("quiesce_node.raft.checkpoint_sender.PAUSE_AFTER_FAILURE_S", 0.1)
 
 
 @contextlib.asynccontextmanager
@@ -176,7 +176,7 @@ class StallingThrottle:
 
 @pytest.fixture
 def stalling_throttle(logged: LogCapture, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nodes.raft.checkpoint_sender.Throttle", lambda *_: StallingThrottle(logged))
+    monkeypatch.setattr("quiesce_node.raft.checkpoint_sender.Throttle", lambda *_: StallingThrottle(logged))
 
 
 @pytest.mark.usefixtures("stalling_throttle")

@@ -15,8 +15,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dev.harness.waiting import async_until
-from nodes.raft import transport
-from nodes.raft.transport import (
+from quiesce import reasons
+from quiesce.addresses import to_internal_address
+from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, Unavailable
+from quiesce.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello, RaftBatch, StateChunk, StateInstalled
+from quiesce_core.server import certificates
+from quiesce_core.server.certificates import create_authority, issue_certificate
+from quiesce_core.server.shares import CallerClass
+from quiesce_node.raft import transport
+from quiesce_node.raft.transport import (
     MAGIC,
     FrameKind,
     FrameReader,
@@ -26,13 +33,6 @@ from nodes.raft.transport import (
     encode_frame,
     open_peer_call,
 )
-from quiesce import reasons
-from quiesce.addresses import to_internal_address
-from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, Unavailable
-from quiesce.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello, RaftBatch, StateChunk, StateInstalled
-from quiesce_core.server import certificates
-from quiesce_core.server.certificates import create_authority, issue_certificate
-from quiesce_core.server.shares import CallerClass
 from tests.support.errors import raises_error
 from tests.support.nodes.raft_group import free_address
 

@@ -17,19 +17,19 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from dev.harness.waiting import async_until
-from nodes.data_directory import DataDirectory, NodeIdentity
-from nodes.disk.watermark import Watermark
-from nodes.offline.check_content import ContentCheck
-from nodes.offline.check_files import Findings
-from nodes.scrub import scheduler, worker
-from nodes.scrub.progress import ScrubPosition, ScrubProgress, ScrubReport, ScrubStage
-from nodes.scrub.scheduler import Scrubber
-from nodes.scrub.worker import run_scrub_step
-from nodes.store.engine import INDEXES, META, PAGES, RECORDS, Batch, Engine
 from quiesce.errors import DiskFailed
 from quiesce.text import DAY_MS
 from quiesce.v1.database_pb2 import IndexField
 from quiesce.v1.peer_pb2 import Command
+from quiesce_node.data_directory import DataDirectory, NodeIdentity
+from quiesce_node.disk.watermark import Watermark
+from quiesce_node.offline.check_content import ContentCheck
+from quiesce_node.offline.check_files import Findings
+from quiesce_node.scrub import scheduler, worker
+from quiesce_node.scrub.progress import ScrubPosition, ScrubProgress, ScrubReport, ScrubStage
+from quiesce_node.scrub.scheduler import Scrubber
+from quiesce_node.scrub.worker import run_scrub_step
+from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS, Batch, Engine
 from tests.support.nodes import damages, entries
 from tests.support.nodes.checksums import add_people, record_verification
 from tests.support.nodes.directories import make_killed_node
@@ -355,7 +355,7 @@ async def test_failing_step_is_repeated_and_makes_the_scrub_overdue(
 
 # Python runs this at the start of a worker.
 _FAILING_READS = """
-from nodes.store import engine
+from quiesce_node.store import engine
 
 def fail(cursor, begin, end, directory):
     with open({attempts!r}, "a") as file:

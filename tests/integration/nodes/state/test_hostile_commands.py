@@ -9,11 +9,11 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from nodes.state import ReplicatedState, commands, replicated_state
-from nodes.store import index_entries
 from quiesce.errors import QuiesceError, Scope
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import peer_pb2
+from quiesce_node.state import ReplicatedState, commands, replicated_state
+from quiesce_node.store import index_entries
 from tests.support.nodes.entries import (
     Entry,
     Replica,
@@ -204,7 +204,7 @@ FAULTS = (ValueError, KeyError, TypeError, OverflowError, RecursionError, Attrib
 def test_fault_in_write_fails_only_that_write(
     replica: Replica, monkeypatch: pytest.MonkeyPatch, fault: type[Exception]
 ) -> None:
-    from nodes.state.index_changes import IndexChanges
+    from quiesce_node.state.index_changes import IndexChanges
 
     replica.apply_ok(alter(new_index("A", "k")))
     replica.apply_ok(write(create("A", k="a")))
@@ -238,7 +238,7 @@ def replica_cluster(replica: Replica) -> int:
 def test_fault_in_a_change_of_schema_leaves_no_trace(
     replica: Replica, monkeypatch: pytest.MonkeyPatch, fault: type[Exception], place: str
 ) -> None:
-    from nodes.state.working import WorkingState
+    from quiesce_node.state.working import WorkingState
 
     replica.apply_ok(write(create("A", k="a")))
     real = getattr(WorkingState, place)

@@ -11,7 +11,6 @@ import pytest
 from hypothesis.stateful import precondition, rule, run_state_machine_as_test
 
 from coordinator.standby.supervisor import read_source_end
-from nodes.state.used_ids import VERSION_JUMP
 from quiesce import reasons
 from quiesce.errors import DamagedObject, InvalidRequest
 from quiesce.records.changes import ChangePosition
@@ -22,6 +21,7 @@ from quiesce_core.repository import markers
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.snapshot.containers import compute_digest
+from quiesce_node.state.used_ids import VERSION_JUMP
 from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes.accounts import create_user

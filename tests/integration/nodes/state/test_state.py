@@ -13,13 +13,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dev.harness.paths import ROOT
-from nodes.data_directory import DataDirectory
-from nodes.state import ReplicatedState, replicated_state
-from nodes.store import CheckpointReader
-from nodes.store.engine import Engine
 from quiesce.errors import DamagedStore, DiskFailed
 from quiesce.v1 import database_pb2, record_pb2
 from quiesce_core.base import durable_files
+from quiesce_node.data_directory import DataDirectory
+from quiesce_node.state import ReplicatedState, replicated_state
+from quiesce_node.store import CheckpointReader
+from quiesce_node.store.engine import Engine
 from tests.support.nodes.entries import (
     Entry,
     Replica,

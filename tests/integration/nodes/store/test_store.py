@@ -19,10 +19,6 @@ from hypothesis import strategies as st
 from dev.harness.paths import ROOT
 from dev.harness.reference_segments import encode_segments
 from dev.harness.waiting import until
-from nodes.store import CheckpointReader, Store, StoreLoader, keys
-from nodes.store.engine import META, PAGES, RECORDS, Engine
-from nodes.store.store import encode_current_file
-from nodes.store.view import pack_record_range
 from quiesce import reasons
 from quiesce.errors import DamagedStore, ErrorKind, InvalidRequest, ReadTooLarge, UnknownDatabase
 from quiesce.limits import MEBIBYTE
@@ -30,6 +26,10 @@ from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import record_pb2
 from quiesce.v1.record_pb2 import RecordId
+from quiesce_node.store import CheckpointReader, Store, StoreLoader, keys
+from quiesce_node.store.engine import META, PAGES, RECORDS, Engine
+from quiesce_node.store.store import encode_current_file
+from quiesce_node.store.view import pack_record_range
 from tests.robustness.simulation.engine import SimulatedIterator, Table
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import (
@@ -74,7 +74,7 @@ def fill(replica: Replica, count: int) -> None:
 def test_get_exceeding_message_limit_is_refused(people: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     people.apply_ok(write(*[create("Person", name=str(n), city=f"{n:0400}") for n in range(3)]))
     ids = [RecordId(cluster=6, position=n) for n in range(3)]
-    monkeypatch.setattr("nodes.store.view.READ_RESPONSE_BYTES", 1000)
+    monkeypatch.setattr("quiesce_node.store.view.READ_RESPONSE_BYTES", 1000)
     with people.state.store.open_view() as view:
         assert len(view.get("people", ids[:2]).records) == 2
         with pytest.raises(ReadTooLarge, match="3 records"):
@@ -97,7 +97,7 @@ def test_view_is_isolated_from_later_writes(people: Replica) -> None:
 
 
 def test_closed_view_refuses_reads(people: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nodes.store.view.STEP_RECORDS", 2)
+    monkeypatch.setattr("quiesce_node.store.view.STEP_RECORDS", 2)
     fill(people, 10)
     view = people.state.store.open_view()
     scan = scan_cluster(view, "people", 6)
@@ -131,7 +131,7 @@ def test_get_keeps_order_and_reports_missing_ids(people: Replica) -> None:
 
 
 def test_scan_resumes_after_position(people: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nodes.store.view.STEP_RECORDS", 4)
+    monkeypatch.setattr("quiesce_node.store.view.STEP_RECORDS", 4)
     fill(people, 10)
     with people.state.store.open_view() as view:
         batches = list(scan_cluster(view, "people", 6, after=3))
@@ -176,7 +176,7 @@ def test_invalid_reads_are_refused(people: Replica, ask: Callable[..., object], 
 
 def test_views_are_consistent_during_concurrent_writes(people: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every write sets all counters alike: a view that shows two of them has mixed two moments."""
-    monkeypatch.setattr("nodes.store.view.STEP_RECORDS", 3)
+    monkeypatch.setattr("quiesce_node.store.view.STEP_RECORDS", 3)
     people.apply_ok(write(*[create_in(3, b'{"n":0}') for _ in range(20)]))
     ended = threading.Event()
     seen: set[int] = set()
@@ -273,7 +273,7 @@ def test_checkpoint_is_readable_in_another_process_during_writes(people: Replica
     people.state.store.engine.flush()
     code = f"""
 from pathlib import Path
-from nodes.store import CheckpointReader
+from quiesce_node.store import CheckpointReader
 directory = Path({str(tmp_path / "cp")!r})
 with CheckpointReader(directory) as reader, CheckpointReader(directory) as two:
     [database] = reader.list_databases()

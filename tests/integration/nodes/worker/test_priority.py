@@ -1,4 +1,4 @@
-"""nodes/worker/priority.py: workers take only time that is left over, and end all the same."""
+"""nodes/quiesce_node/worker/priority.py: workers take only time that is left over, and end all the same."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ import tempfile
 import pytest
 
 from dev.harness.paths import ROOT
-from nodes.worker import priority
-from nodes.worker.priority import NICE, SHARE_WINDOW_S, ProcessorShare, YieldingThrottle, lower_priority
 from quiesce.v1.node_pb2 import SnapshotProgress
+from quiesce_node.worker import priority
+from quiesce_node.worker.priority import NICE, SHARE_WINDOW_S, ProcessorShare, YieldingThrottle, lower_priority
 from tests.support.nodes import busy_machine
 
 _NOBODY = 65534

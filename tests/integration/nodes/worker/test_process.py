@@ -20,13 +20,6 @@ from msgspec.structs import replace
 from dev.harness.paths import ROOT
 from dev.harness.reference_segments import decode_segment, encode_page
 from dev.harness.waiting import until
-from nodes.daemon import run_until_first_completes
-from nodes.store import Store
-from nodes.worker.orders import WorkerOrder
-from nodes.worker.priority import ProcessorShare
-from nodes.worker.process import WorkerProgram, run_worker
-from nodes.worker.runner import SNAPSHOT, VERIFICATION, CheckpointDigests, CheckpointWorkers
-from nodes.worker.walk import PAGES_PER_READER
 from quiesce import __version__, reasons
 from quiesce.errors import DamagedStore, ErrorKind, LeaseLost, RepositoryMissing, Unavailable, UnknownDatabase
 from quiesce.v1.node_pb2 import ReplicaLease, SnapshotProgress
@@ -36,6 +29,13 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.snapshot.checksums import digest_definitions
 from quiesce_core.snapshot.manifest import ManifestPosition, decode_manifest
+from quiesce_node.daemon import run_until_first_completes
+from quiesce_node.store import Store
+from quiesce_node.worker.orders import WorkerOrder
+from quiesce_node.worker.priority import ProcessorShare
+from quiesce_node.worker.process import WorkerProgram, run_worker
+from quiesce_node.worker.runner import SNAPSHOT, VERIFICATION, CheckpointDigests, CheckpointWorkers
+from quiesce_node.worker.walk import PAGES_PER_READER
 from tests.support.children import is_dead, list_children
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_worker_task, list_object_files, make_checkpoint
@@ -75,7 +75,7 @@ def as_verification(task: Any) -> Any:
 def pids(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The processes of the workers that a test starts. They keep their priority."""
     started: list[int] = []
-    monkeypatch.setattr("nodes.worker.process.lower_priority", lambda pid, *, idle: started.append(pid) or idle)
+    monkeypatch.setattr("quiesce_node.worker.process.lower_priority", lambda pid, *, idle: started.append(pid) or idle)
     return started
 
 
@@ -155,7 +155,7 @@ async def test_stopped_worker_cleans_up_and_gives_the_reason(
 
 _DAEMON = """
 import asyncio, os, pathlib, sys
-from nodes.worker import process, runner
+from quiesce_node.worker import process, runner
 from tests.support.nodes.snapshots import build_worker_task
 process.lower_priority = lambda pid, idle: print(pid, flush=True)
 asyncio.run(process.run_worker(
@@ -349,6 +349,6 @@ async def test_cancelled_waiter_does_not_cancel_termination(
     [(__version__, "(?!.* was installed)"), ("0.0.1", f"{__version__} was installed.* so restart the node;")],
 )
 async def test_error_of_a_failed_worker_has_the_cause(monkeypatch, running, detail):
-    monkeypatch.setattr("nodes.worker.process.__version__", running)
+    monkeypatch.setattr("quiesce_node.worker.process.__version__", running)
     with raises_error(reasons.snapshot_worker_failed, match=rf"node 2 has failed: {detail}.*required"):
         await collect_reports({})

@@ -1,4 +1,4 @@
-"""nodes/worker/readers.py: several processes give the same results and errors as one."""
+"""nodes/quiesce_node/worker/readers.py: several processes give the same results and errors as one."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodes.worker.deltas import VersionReused
-from nodes.worker.readers import ReaderDied, ReaderPool
-from nodes.worker.walk import PAGES_PER_READER
 from quiesce import reasons
 from quiesce.errors import DamagedStore
 from quiesce_core.repository import open_repository
+from quiesce_node.worker.deltas import VersionReused
+from quiesce_node.worker.readers import ReaderDied, ReaderPool
+from quiesce_node.worker.walk import PAGES_PER_READER
 from tests.support.children import is_dead
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.verification import verify_snapshot

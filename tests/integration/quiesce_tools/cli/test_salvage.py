@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from nodes.data_directory import DataDirectory, read_identity
 from quiesce import reasons
 from quiesce.errors import FileUnusable, Unavailable, is_error
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.verify_pb2 import RecordVerificationRequest
+from quiesce_node.data_directory import DataDirectory, read_identity
 from quiesce_tools.cli.commands.cluster.salvage import salvage_data
 from quiesce_tools.cli.output import Output
 from tests.support.nodes.directories import make_survivor_node, read_tree
@@ -36,7 +36,7 @@ def answers(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
             raise answer
         return answer
 
-    monkeypatch.setattr("nodes.offline.salvage.ConnectionPool.call", ask)
+    monkeypatch.setattr("quiesce_node.offline.salvage.ConnectionPool.call", ask)
     monkeypatch.setenv("QUIESCE_INSECURE", "1")
     return found
 

@@ -15,11 +15,17 @@ import pytest
 
 from dev.harness.cluster import free_port_range
 from dev.harness.waiting import async_until, until
-from nodes.offline.cluster_layout import ClusterLayout, build_layout, lock_cluster_directory, read_layout, write_layout
 from quiesce import models, reasons
 from quiesce.addresses import INTERNAL_PORT_OFFSET
 from quiesce.errors import FileUnusable, InvalidConfiguration
 from quiesce.v1.access_pb2 import ROLE_ADMIN, User
+from quiesce_node.offline.cluster_layout import (
+    ClusterLayout,
+    build_layout,
+    lock_cluster_directory,
+    read_layout,
+    write_layout,
+)
 from quiesce_tools.cli.child_command import ChildCommand
 from quiesce_tools.cli.commands.cluster import up
 from quiesce_tools.cli.commands.cluster.up import build_daemon_commands, check_addresses_free

@@ -10,9 +10,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from pathlib import Path
 from typing import Any
 
-from nodes.data_directory import DataDirectory
-from nodes.offline.restore import restore_node
-from nodes.store import Store
 from quiesce import AsyncClient
 from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.backups import AsyncBackups
@@ -20,6 +17,9 @@ from quiesce.errors import NotApplied, OutcomeUnknown, QuiesceError, Scope, Stal
 from quiesce.records import Record
 from quiesce.text import clock_ms
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
+from quiesce_node.data_directory import DataDirectory
+from quiesce_node.offline.restore import restore_node
+from quiesce_node.store import Store
 from tests.robustness.nemesis.backup_site import COORDINATOR
 from tests.robustness.nemesis.history import Operation
 from tests.robustness.nemesis.workload_context import Contents, HistoryCut, WorkloadContext

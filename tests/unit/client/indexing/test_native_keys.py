@@ -10,12 +10,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nodes.store import keys
-from nodes.store.index_entries import build_key_extractor
 from quiesce.errors import InvalidDocument
 from quiesce.indexing import KEY_TYPES, IndexPlan, plan_index
 from quiesce.v1.database_pb2 import IndexDefinition, IndexField
 from quiesce_core._native import index_keys
+from quiesce_node.store import keys
+from quiesce_node.store.index_entries import build_key_extractor
 from tests.robustness.simulation.engine import SimulatedIterator, Table
 from tests.support.sampling import examples
 

@@ -24,7 +24,6 @@ from coordinator.upkeep.archiver import IDLE_PAUSES_S, Archiver
 from coordinator.upkeep.window import WindowPromise, WindowState, assess_window, describe_timeline
 from dev.harness.archives import read_timeline
 from dev.harness.waiting import async_until
-from nodes.store.change_log import build_change_log_status
 from quiesce import delete, errors, reasons
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
@@ -37,6 +36,7 @@ from quiesce_core.repository.archive.outline import describe_archive, summarize_
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.storage import DirectoryStore
 from quiesce_core.snapshot.manifest import ManifestPosition, build_snapshot_id, decode_manifest
+from quiesce_node.store.change_log import build_change_log_status
 from tests.support.cluster import CLUSTER_ID, InProcessCluster
 from tests.support.coordinator.parts import make_draft
 from tests.support.coordinator.specs import make_spec

@@ -7,8 +7,6 @@ from pathlib import Path
 import pytest
 
 from coordinator.config import parse_coordinator_config
-from nodes.config import parse_node_config
-from nodes.restore_mode import parse_restore_identity
 from quiesce.errors import InvalidConfiguration, InvalidRequest, UnsupportedAddress
 from quiesce.v1.node_pb2 import Member, RestoreNodeRequest
 from quiesce_core.base.paths import (
@@ -18,6 +16,8 @@ from quiesce_core.base.paths import (
     resolve_shared_repository,
 )
 from quiesce_core.repository import open_repository
+from quiesce_node.config import parse_node_config
+from quiesce_node.restore_mode import parse_restore_identity
 from quiesce_tools.cli.main import run
 
 ELSEWHERE = [

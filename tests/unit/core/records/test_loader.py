@@ -9,12 +9,12 @@ from typing import cast
 
 import pytest
 
-from nodes.serving.pacing import ProposalPacer
 from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.errors import suppress_errors
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core.records import loader
+from quiesce_node.serving.pacing import ProposalPacer
 from tests.support.virtual_time import in_virtual_time
 
 BATCHES = 200

@@ -9,13 +9,13 @@ from unittest import mock
 
 import pytest
 
-from nodes.api.databases import DatabasesService
 from quiesce.errors import InvalidSchemaChange
 from quiesce.limits import PATTERN_STEPS
 from quiesce.v1 import database_pb2 as db
 from quiesce_core.orientdb import ImportOptions, import_database
 from quiesce_core.schema.patterns import build_pattern, check_pattern_steps, compile_pattern, list_new_patterns
 from quiesce_core.server.shares import AdmissionController
+from quiesce_node.api.databases import DatabasesService
 from tests.support.core.export_builder import CLUSTERS, INDEXES, SCHEMA, build_record_json, write_export
 from tests.support.core.patterns import COSTLY_PATTERNS, JAVA_MATCHES
 from tests.support.nodes.entries import Replica, alter, create, new_class, new_database
@@ -113,7 +113,7 @@ def test_patterns_of_a_database_share_the_limit(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
     replica.apply_ok(new_database())
     # An old snapshot may have such a class.
-    with mock.patch("nodes.state.databases.check_pattern_steps"):
+    with mock.patch("quiesce_node.state.databases.check_pattern_steps"):
         replica.apply_ok(alter(declare(ABOVE_THE_LIMIT, name="Old")))
     replica.reopen()
     replica.apply_ok(written(create("Old", p0="aaa")))

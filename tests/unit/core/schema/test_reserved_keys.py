@@ -15,7 +15,6 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from nodes.offline.check import measure_extent
 from quiesce import reasons
 from quiesce.errors import InvalidDocument, UnfitValue
 from quiesce.records import RID, RawRecord, decode_document
@@ -28,6 +27,7 @@ from quiesce_core.orientdb.imports import plan as import_plan
 from quiesce_core.orientdb.options import ExportOptions, parse_engine_version
 from quiesce_core.records import loader
 from quiesce_core.schema.bodies import MAX_NESTING, validate_and_read_class, validate_strictly_and_read_class
+from quiesce_node.offline.check import measure_extent
 from quiesce_tools.web.record_json import row_to_json
 from quiesce_tools.web.requests import encode_json
 from tests.support.cluster import InProcessCluster
@@ -74,7 +74,7 @@ def strict(tmp_path_factory: pytest.TempPathFactory) -> Replica:
 
 def store_invalid_keys() -> contextlib.AbstractContextManager[object]:
     """Let writes store the documents that the restore of an old snapshot may bring."""
-    return mock.patch("nodes.state.writes.applier.validate_strictly_and_read_class", validate_and_read_class)
+    return mock.patch("quiesce_node.state.writes.applier.validate_strictly_and_read_class", validate_and_read_class)
 
 
 def writes_of(body: bytes, position: int) -> list[record_pb2.Operation]:

@@ -9,10 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dev.harness.reference_segments import PAGE_POSITIONS, SnapshotRecord, decode_segment, encode_page
-from nodes.store import keys
 from quiesce_core._native import next_segment, segment_rows
 from quiesce_core.snapshot.containers import MalformedObject
 from quiesce_core.snapshot.pages import SEGMENT_BYTES, parse_record_count
+from quiesce_node.store import keys
 from tests.robustness.simulation.engine import SimulatedIterator, Table
 from tests.support.nodes.rows import decode_row, encode_rows
 from tests.support.sampling import examples

@@ -12,9 +12,6 @@ from unittest import mock
 
 import pytest
 
-from nodes.api.call_groups import UNGROUPED_CALLS
-from nodes.api.records import RecordsService
-from nodes.store import StoreView
 from quiesce import reasons
 from quiesce.errors import DamagedStore, InvalidRequest, NotLeader
 from quiesce.limits import BATCHED_REQUESTS, LARGE_RESPONSES, OPEN_BATCHED_REQUESTS
@@ -37,6 +34,9 @@ from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Authorizer, Caller
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.shares import Pool
+from quiesce_node.api.call_groups import UNGROUPED_CALLS
+from quiesce_node.api.records import RecordsService
+from quiesce_node.store import StoreView
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import (
     Replica,

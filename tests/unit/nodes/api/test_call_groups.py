@@ -8,7 +8,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from nodes.api.call_groups import (
+from quiesce.v1.record_pb2 import GetRequest
+from quiesce_node.api.call_groups import (
     GROUPING_PERIOD_S,
     MAX_DELAY_S,
     MAX_GROUP_CALLS,
@@ -16,7 +17,6 @@ from nodes.api.call_groups import (
     UNGROUPED_CALLS,
     CallGrouper,
 )
-from quiesce.v1.record_pb2 import GetRequest
 from tests.support.virtual_time import in_virtual_time
 
 

@@ -14,12 +14,12 @@ from unittest import mock
 import pytest
 
 from dev.harness.waiting import async_until
-from nodes.api import records, views
-from nodes.store import StoreView, keys
-from nodes.store.engine import INDEXES, RECORDS, get_from_snapshot
 from quiesce import reasons
 from quiesce.v1.record_pb2 import CombineRequest, GetRequest
 from quiesce_core.server.shares import PRINCIPAL, CallerClass, Principal
+from quiesce_node.api import records, views
+from quiesce_node.store import StoreView, keys
+from quiesce_node.store.engine import INDEXES, RECORDS, get_from_snapshot
 from tests.robustness.costs.cases import Case
 from tests.support.errors import raises_error
 from tests.support.nodes.records_node import IDS, FakeCallContext, FakeRecordsNode
@@ -54,7 +54,7 @@ async def test_read_does_not_seek_over_the_same_tombstones_again(
         spies.update({family: mock.Mock(wraps=iterator) for family, iterator in iterators.items()})
         return StoreView(snapshots, dict(spies), *arguments)
 
-    with mock.patch("nodes.store.store.StoreView", open_spied_view):
+    with mock.patch("quiesce_node.store.store.StoreView", open_spied_view):
         response = await read(node, case)
     assert spies[RECORDS if command == "scan" else INDEXES].seek.call_count <= 2
     assert command == "scan" or [len(match.records) for match in response.matches] == [int(not deleted)] * 50
@@ -86,7 +86,7 @@ async def test_slow_reads_leave_a_thread_to_others_and_end_with_their_calls(node
             assert may_continue.wait(30)
         return get_from_snapshot(snapshot, key, directory)
 
-    with mock.patch("nodes.store.view.get_from_snapshot", read_slowly):
+    with mock.patch("quiesce_node.store.view.get_from_snapshot", read_slowly):
         lookups = [asyncio.create_task(read(node, case, "flooder")) for _ in range(views.READ_THREADS)]
         await async_until(lambda: read_keys)
         await read(node, Case("scan"))

@@ -9,13 +9,13 @@ from contextlib import closing
 import pytest
 
 from dev.harness.waiting import async_until
-from nodes.api import records
-from nodes.api.views import AppliedIndexWaiter
-from nodes.store import StoreView
 from quiesce import reasons
 from quiesce.errors import DeadlineExceeded, ReadTooLarge
 from quiesce.limits import LARGE_RESPONSES, MEBIBYTE, MESSAGE_BYTES, READ_RESPONSE_BYTES, RESPONSE_BYTES
 from quiesce.v1.record_pb2 import GetRequest, RecordId, ScanRequest
+from quiesce_node.api import records
+from quiesce_node.api.views import AppliedIndexWaiter
+from quiesce_node.store import StoreView
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import BLOB, Replica, create_in, new_database, write
 from tests.support.nodes.records_node import FakeCallContext, FakeRecordsNode

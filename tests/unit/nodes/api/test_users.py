@@ -16,10 +16,6 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from dev.harness.waiting import async_until
-from nodes.api import users
-from nodes.api.databases import filter_visible_databases
-from nodes.api.users import UsersService
-from nodes.api.views import ViewProvider
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, NoLeader, NotAllowed, NotApplied, is_error
 from quiesce.limits import LOG_INS
@@ -57,6 +53,10 @@ from quiesce_core.server.access import (
     hash_token,
 )
 from quiesce_core.server.shares import AdmissionController, Principal
+from quiesce_node.api import users
+from quiesce_node.api.databases import filter_visible_databases
+from quiesce_node.api.users import UsersService
+from quiesce_node.api.views import ViewProvider
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import Replica, command
 from tests.support.nodes.records_node import FakeCallContext

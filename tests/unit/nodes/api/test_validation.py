@@ -5,16 +5,6 @@ from unittest import mock
 
 import pytest
 
-from nodes.api.databases import DatabasesService
-from nodes.api.records import validate_scan_request
-from nodes.api.validation import (
-    needs_stepwise_index_build,
-    only_frees_space,
-    validate_alter_request,
-    validate_and_encode_write,
-    validate_get_request,
-    validate_lookup_request,
-)
 from quiesce import reasons
 from quiesce.errors import BatchTooLarge, InvalidRequest
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, INDEX_BUILD_BATCH_RECORDS, RECORD_BYTES
@@ -23,6 +13,16 @@ from quiesce.v1 import peer_pb2, record_pb2
 from quiesce_core.schema.changes import build_new_database, change_schema
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.server.shares import AdmissionController
+from quiesce_node.api.databases import DatabasesService
+from quiesce_node.api.records import validate_scan_request
+from quiesce_node.api.validation import (
+    needs_stepwise_index_build,
+    only_frees_space,
+    validate_alter_request,
+    validate_and_encode_write,
+    validate_get_request,
+    validate_lookup_request,
+)
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import alter, create, new_class, new_index
 

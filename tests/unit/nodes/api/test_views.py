@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from nodes.api import views
-from nodes.serving.gate import GateState, LeaseGranted
 from quiesce import reasons
 from quiesce.errors import DeadlineExceeded, OutOfService, UnknownDatabase
 from quiesce.v1 import record_pb2
+from quiesce_node.api import views
+from quiesce_node.serving.gate import GateState, LeaseGranted
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import Replica, alter, create, new_class, new_database, new_index, write
 from tests.support.nodes.records_node import IDS, FakeCallContext, FakeRecordsNode

@@ -12,16 +12,6 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from nodes.api.writes import may_use_reserve
-from nodes.config import parse_node_config
-from nodes.disk.ballast import wait_for_free_space
-from nodes.disk.free_space import FreeSpaceMonitor
-from nodes.disk.watermark import SMALL_APPEND_BYTES, Watermark
-from nodes.raft import PeerProgress
-from nodes.raft.options import ConsensusOptions
-from nodes.raft.peers import DiskState
-from nodes.raft.transfer_pacing import StateTransferPacer
-from nodes.serving.proposals import Proposer
 from quiesce import reasons
 from quiesce.errors import DeadlineExceeded, InvalidConfiguration, NotApplied, NotLeader, is_error
 from quiesce.records import create_blob
@@ -29,6 +19,16 @@ from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Outcome
 from quiesce.v1.record_pb2 import WriteRequest
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
+from quiesce_node.api.writes import may_use_reserve
+from quiesce_node.config import parse_node_config
+from quiesce_node.disk.ballast import wait_for_free_space
+from quiesce_node.disk.free_space import FreeSpaceMonitor
+from quiesce_node.disk.watermark import SMALL_APPEND_BYTES, Watermark
+from quiesce_node.raft import PeerProgress
+from quiesce_node.raft.options import ConsensusOptions
+from quiesce_node.raft.peers import DiskState
+from quiesce_node.raft.transfer_pacing import StateTransferPacer
+from quiesce_node.serving.proposals import Proposer
 from tests.support.errors import raises_error
 from tests.support.nodes.scripted_consensus import ScriptedConsensus
 from tests.support.virtual_time import in_virtual_time

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from nodes.disk.latency import DiskLatencyMonitor
-from nodes.raft.peers import DiskState
-from nodes.raft.timing import OperationTimer
 from quiesce.v1.node_pb2 import ReplicaLease
+from quiesce_node.disk.latency import DiskLatencyMonitor
+from quiesce_node.raft.peers import DiskState
+from quiesce_node.raft.timing import OperationTimer
 from tests.support.nodes.scripted_consensus import ScriptedConsensus
 from tests.support.virtual_time import in_virtual_time
 

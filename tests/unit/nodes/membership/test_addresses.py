@@ -5,12 +5,12 @@ import asyncio
 import pytest
 
 from dev.harness.waiting import async_until
-from nodes.data_directory import NodeIdentity, read_identity, write_identity
-from nodes.membership.addresses import AddressReconciler
-from nodes.state import ReplicatedState
 from quiesce import reasons
 from quiesce.errors import InvalidConfiguration, NoLeader, is_error
 from quiesce.v1.peer_pb2 import Command
+from quiesce_node.data_directory import NodeIdentity, read_identity, write_identity
+from quiesce_node.membership.addresses import AddressReconciler
+from quiesce_node.state import ReplicatedState
 from tests.support.nodes.entries import adopt, change, entry, readdress
 from tests.support.virtual_time import in_virtual_time
 

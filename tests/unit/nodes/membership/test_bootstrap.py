@@ -11,7 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from nodes.data_directory import (
+from quiesce import reasons
+from quiesce.errors import DamagedStore, DiskFailed, QuiesceError, is_error
+from quiesce.v1.peer_pb2 import MeetResponse
+from quiesce_core.snapshot.lineage import Lineage
+from quiesce_node.data_directory import (
     BootstrapRecord,
     NodeIdentity,
     read_bootstrap_record,
@@ -19,11 +23,7 @@ from nodes.data_directory import (
     write_bootstrap_record,
     write_identity,
 )
-from nodes.membership.bootstrap import Bootstrap
-from quiesce import reasons
-from quiesce.errors import DamagedStore, DiskFailed, QuiesceError, is_error
-from quiesce.v1.peer_pb2 import MeetResponse
-from quiesce_core.snapshot.lineage import Lineage
+from quiesce_node.membership.bootstrap import Bootstrap
 from tests.support.errors import raises_error
 from tests.support.sampling import EXHAUSTIVE
 

@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from nodes.membership.members import ClusterMembers
-from nodes.raft import ConsensusStatus, PeerProgress
-from nodes.state import membership
 from quiesce import reasons
 from quiesce.errors import NoLeader, NotLeader
 from quiesce.v1.node_pb2 import AddNodeRequest, ClusterLevel, MemberList, ReplaceNodeRequest
 from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange, Outcome
 from quiesce_core.snapshot.lineage import Lineage
+from quiesce_node.membership.members import ClusterMembers
+from quiesce_node.raft import ConsensusStatus, PeerProgress
+from quiesce_node.state import membership
 from tests.support.errors import raises_error
 from tests.support.nodes.scripted_consensus import ScriptedConsensus
 from tests.support.virtual_time import in_virtual_time

@@ -9,8 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dev.harness.paths import ROOT
-from nodes.raft.disk import Disk
-from nodes.raft.log import (
+from quiesce import reasons
+from quiesce.errors import DamagedStore
+from quiesce_node.raft.disk import Disk
+from quiesce_node.raft.log import (
     INITIAL_INDEX,
     HardState,
     LogPosition,
@@ -21,10 +23,8 @@ from nodes.raft.log import (
     encode_append,
     initialise_log,
 )
-from nodes.raft.options import ConsensusOptions
-from nodes.raft.startup import align_log_with_store, recover_log
-from quiesce import reasons
-from quiesce.errors import DamagedStore
+from quiesce_node.raft.options import ConsensusOptions
+from quiesce_node.raft.startup import align_log_with_store, recover_log
 from tests.robustness.simulation.disk import PowerLoss, SimulatedDisk
 from tests.support.errors import raises_error
 from tests.support.nodes.durable_logs import entry, recover, write

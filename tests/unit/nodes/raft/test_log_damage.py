@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from nodes.offline.check_files import ReadOnlyDisk
-from nodes.raft.disk import call_with_disk_errors
-from nodes.raft.log import HardState, LogPosition, initialise_log
-from nodes.raft.startup import recover_log
 from quiesce import reasons
 from quiesce.errors import QuiesceError
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
 from quiesce_core._native import RaftCore
+from quiesce_node.offline.check_files import ReadOnlyDisk
+from quiesce_node.raft.disk import call_with_disk_errors
+from quiesce_node.raft.log import HardState, LogPosition, initialise_log
+from quiesce_node.raft.startup import recover_log
 from tests.support.errors import raises_error
 from tests.support.nodes.damages import flip_bit
 from tests.support.nodes.durable_logs import entry, recover, write

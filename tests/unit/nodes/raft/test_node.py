@@ -4,12 +4,12 @@ import random
 from collections.abc import Sequence
 from pathlib import Path
 
-from nodes.raft.log import HardState, StoredEntry, initialise_log
-from nodes.raft.node import PeerMessages, Proposal, RaftNode, pack_proposals
-from nodes.raft.options import ConsensusOptions
-from nodes.raft.startup import recover_log, recover_raft_state
 from quiesce import reasons
 from quiesce_core._native import RaftCore
+from quiesce_node.raft.log import HardState, StoredEntry, initialise_log
+from quiesce_node.raft.node import PeerMessages, Proposal, RaftNode, pack_proposals
+from quiesce_node.raft.options import ConsensusOptions
+from quiesce_node.raft.startup import recover_log, recover_raft_state
 from tests.robustness.simulation.disk import SimulatedDisk
 from tests.robustness.simulation.durable import DurableState
 from tests.robustness.simulation.messages import (

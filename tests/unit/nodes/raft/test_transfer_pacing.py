@@ -8,10 +8,10 @@ import math
 
 import pytest
 
-from nodes.raft.options import ConsensusOptions
-from nodes.raft.transfer_pacing import StateTransferPacer
 from quiesce import reasons
 from quiesce.limits import MEBIBYTE
+from quiesce_node.raft.options import ConsensusOptions
+from quiesce_node.raft.transfer_pacing import StateTransferPacer
 
 RATE = 32 * MEBIBYTE
 PEER = 4

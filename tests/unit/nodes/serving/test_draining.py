@@ -4,9 +4,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nodes.membership.checks import MAX_TTL_MS, check_can_drain, check_ttl
-from nodes.raft import PeerProgress
-from nodes.serving.gate import (
+from quiesce import reasons
+from quiesce.errors import ClusterDegraded, InvalidRequest, LeaseInUse
+from quiesce.v1 import node_pb2
+from quiesce_node.membership.checks import MAX_TTL_MS, check_can_drain, check_ttl
+from quiesce_node.raft import PeerProgress
+from quiesce_node.serving.gate import (
     CaughtUp,
     FellBehind,
     GateState,
@@ -17,10 +20,7 @@ from nodes.serving.gate import (
     ServingTick,
     Stopping,
 )
-from nodes.serving.proposals import LogClock
-from quiesce import reasons
-from quiesce.errors import ClusterDegraded, InvalidRequest, LeaseInUse
-from quiesce.v1 import node_pb2
+from quiesce_node.serving.proposals import LogClock
 from tests.support.errors import raises_error
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from nodes.raft import PeerProgress
-from nodes.raft.peers import DiskState
 from quiesce.errors import ClusterDegraded, InvalidRequest, NotLeader
+from quiesce_node.raft import PeerProgress
+from quiesce_node.raft.peers import DiskState
 from tests.support.nodes.scripted_consensus import ScriptedConsensus
 
 

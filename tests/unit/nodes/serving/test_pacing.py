@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
-from nodes.serving.gate import ApplyStallDetector
-from nodes.serving.pacing import ProposalPacer
-from nodes.serving.proposals import Proposer
 from quiesce import reasons
 from quiesce.errors import DeadlineExceeded, ServerOverloaded, is_error, suppress_errors
 from quiesce.limits import APPLY_DELAY_S, APPLY_STALL_S, MEBIBYTE
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce_core.server.access import CALLER
+from quiesce_node.serving.gate import ApplyStallDetector
+from quiesce_node.serving.pacing import ProposalPacer
+from quiesce_node.serving.proposals import Proposer
 from tests.support.errors import raises_error
 from tests.support.virtual_time import in_virtual_time
 

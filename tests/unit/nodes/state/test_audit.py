@@ -6,9 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from nodes.state import audit
-from nodes.store import keys
-from nodes.store.engine import META
 from quiesce import reasons
 from quiesce.audit import check_chain, check_copies
 from quiesce.v1.audit_pb2 import (
@@ -21,6 +18,9 @@ from quiesce.v1.audit_pb2 import (
     AuditEntry,
 )
 from quiesce.v1.peer_pb2 import Command
+from quiesce_node.state import audit
+from quiesce_node.store import keys
+from quiesce_node.store.engine import META
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import Replica, command, dump_store
 

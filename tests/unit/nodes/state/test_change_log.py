@@ -10,9 +10,6 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from rocksdict import Rdict
 
-from nodes.state import ReplicatedState, change_log, replicated_state
-from nodes.store import SnapshotReader
-from nodes.store.engine import CHANGES, Engine
 from quiesce import reasons
 from quiesce.errors import ChangesTrimmed, DamagedStore, InvalidRequest
 from quiesce.records.changes import (
@@ -25,6 +22,9 @@ from quiesce.records.changes import (
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.peer_pb2 import Command, Membership
 from quiesce.v1.record_pb2 import OpenSessionRequest
+from quiesce_node.state import ReplicatedState, change_log, replicated_state
+from quiesce_node.store import SnapshotReader
+from quiesce_node.store.engine import CHANGES, Engine
 from tests.support.errors import raises_error
 from tests.support.nodes.changes import ChangeReplay, LoggingReplica, read_changes, set_change_log, trim
 from tests.support.nodes.entries import (

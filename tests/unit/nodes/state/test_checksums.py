@@ -11,12 +11,12 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from dev.harness.reference_segments import encode_page
-from nodes.state.divergence import list_diverged_members
-from nodes.store import keys
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.peer_pb2 import Command, Membership
 from quiesce.v1.verify_pb2 import RecordVerificationRequest
 from quiesce_core._native import record_hash, segment_checksum
+from quiesce_node.state.divergence import list_diverged_members
+from quiesce_node.store import keys
 from tests.support.nodes import entries
 from tests.support.nodes.checksums import add_people, assert_checksums_match, record_verification
 from tests.support.nodes.entries import Replica, body, command, create, delete, fill, update

@@ -4,15 +4,15 @@ from pathlib import Path
 
 import pytest
 
-from nodes import levels
-from nodes.api.validation import validate_alter_request
-from nodes.state import commands, databases
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, Scope
 from quiesce.limits import DEFINITION_BYTES, DEFINITIONS_BYTES, MESSAGE_BYTES
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import peer_pb2, record_pb2
 from quiesce_core.schema import changes
+from quiesce_node import levels
+from quiesce_node.api.validation import validate_alter_request
+from quiesce_node.state import commands, databases
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import (
     Entry,

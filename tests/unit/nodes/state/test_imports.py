@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from nodes.store.engine import PAGES
 from quiesce import reasons
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import peer_pb2, record_pb2
 from quiesce.v1.record_pb2 import RecordId
+from quiesce_node.store.engine import PAGES
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import (
     BLOB,

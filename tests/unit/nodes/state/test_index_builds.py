@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nodes.offline.check_content import ContentCheck
-from nodes.offline.check_files import Finding, Findings
-from nodes.store import keys
-from nodes.store.engine import INDEXES, META, PAGES, RECORDS
 from quiesce import reasons
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.peer_pb2 import Command
+from quiesce_node.offline.check_content import ContentCheck
+from quiesce_node.offline.check_files import Finding, Findings
+from quiesce_node.store import keys
+from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import (
     Replica,

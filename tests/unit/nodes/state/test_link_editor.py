@@ -8,11 +8,11 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nodes.store.keys import ENTRY_RID
 from quiesce.records import RID, LinkBag, LinkList, decode_document, encode_document
 from quiesce.records.changes import apply_link_change
 from quiesce.v1.change_pb2 import LinkChange
 from quiesce_core._native import change_links, keep_edge_fields
+from quiesce_node.store.keys import ENTRY_RID
 
 EDGE_FIELDS = ["out_", "in_", "out_Knows", 'in_Ä"😀']
 links = st.builds(RID, st.just(7), st.integers(8, 11))

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from nodes.state.membership import MAX_NODES, MAX_VOTERS
-from nodes.store import keys
-from nodes.store.engine import META
 from quiesce.v1 import peer_pb2
+from quiesce_node.state.membership import MAX_NODES, MAX_VOTERS
+from quiesce_node.store import keys
+from quiesce_node.store.engine import META
 from tests.support.nodes.entries import Replica, acquire_lease, adopt, change, command, dump_store, readdress, tick
 
 

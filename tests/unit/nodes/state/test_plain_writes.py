@@ -9,11 +9,11 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from nodes.api import validation
-from nodes.state.writes import applier
 from quiesce.errors import QuiesceError
 from quiesce.limits import BATCH_OPERATIONS
 from quiesce.v1 import record_pb2
+from quiesce_node.api import validation
+from quiesce_node.state.writes import applier
 from tests.support.nodes.entries import (
     DOCUMENT,
     Replica,

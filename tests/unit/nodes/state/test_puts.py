@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nodes.store import keys
-from nodes.store.engine import META
 from quiesce.v1 import database_pb2 as db
+from quiesce_node.store import keys
+from quiesce_node.store.engine import META
 from tests.support.nodes import checksums
 from tests.support.nodes.entries import (
     BLOB,

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from nodes.state import sessions
-from nodes.store import keys
-from nodes.store.engine import META
 from quiesce.v1 import record_pb2
+from quiesce_node.state import sessions
+from quiesce_node.store import keys
+from quiesce_node.store.engine import META
 from tests.support.nodes.changes import LoggingReplica
 from tests.support.nodes.entries import (
     BLOB,

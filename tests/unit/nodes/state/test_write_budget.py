@@ -11,15 +11,15 @@ from unittest import mock
 
 import pytest
 
-from nodes.state import commands, databases, user_work
-from nodes.state.pending import PendingChanges
-from nodes.state.writes import applier
 from quiesce.limits import RECORD_BYTES, WRITE_WORK
 from quiesce.v1.database_pb2 import IndexField
 from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce.v1.record_pb2 import Expect, Operation
 from quiesce_core.schema import write_budget
 from quiesce_core.schema.write_budget import WriteBudget
+from quiesce_node.state import commands, databases, user_work
+from quiesce_node.state.pending import PendingChanges
+from quiesce_node.state.writes import applier
 from tests.robustness.costs.cases import Case
 from tests.support.nodes import entries
 from tests.support.nodes.entries import Replica, alter, command, create, new_class, new_database, new_index, write

@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nodes.store import keys
-from nodes.store.engine import RECORDS
 from quiesce.records import RID, expect, expect_free_key
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import record_pb2
 from quiesce.v1.record_pb2 import LookupResponse
+from quiesce_node.store import keys
+from quiesce_node.store.engine import RECORDS
 from tests.support.nodes.entries import (
     BLOB,
     PERSON,

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from nodes.store import CheckpointReader, Store, keys
-from nodes.store.engine import META, Engine
 from quiesce.errors import DamagedStore, DiskFailed
+from quiesce_node.store import CheckpointReader, Store, keys
+from quiesce_node.store.engine import META, Engine
 from tests.support.nodes.directories import list_open_files
 
 

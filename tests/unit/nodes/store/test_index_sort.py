@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from nodes.store import index_sort
-from nodes.store.index_sort import IndexSorter
-from nodes.store.keys import CLUSTER, ENTRY_RID, RECORD_HEADER
 from quiesce.errors import DiskFailed, DuplicateKey
 from quiesce.indexing import encode_key, plan_index
 from quiesce.v1.database_pb2 import IndexDefinition, IndexField
 from quiesce_core._native import merge_segments
+from quiesce_node.store import index_sort
+from quiesce_node.store.index_sort import IndexSorter
+from quiesce_node.store.keys import CLUSTER, ENTRY_RID, RECORD_HEADER
 
 
 def sort(index_type: str, keys_by_record: list[list[int]], directory: Path) -> tuple[list, list]:

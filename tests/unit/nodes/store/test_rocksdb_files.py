@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from nodes.store.engine import FAMILIES, META, Engine
-from nodes.store.rocksdb_files import check_manifest, compute_masked_crc32c, find_manifest, validate_log
-from nodes.store.store import CURRENT_FILE, Store, encode_current_file, find_current_directory
 from quiesce.errors import DamagedStore
+from quiesce_node.store.engine import FAMILIES, META, Engine
+from quiesce_node.store.rocksdb_files import check_manifest, compute_masked_crc32c, find_manifest, validate_log
+from quiesce_node.store.store import CURRENT_FILE, Store, encode_current_file, find_current_directory
 
 
 @pytest.fixture(scope="module")

@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from nodes.store import keys
-from nodes.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA
-from nodes.store.keys import FORMER_DATABASES
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1 import peer_pb2 as peer
+from quiesce_node.store import keys
+from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA
+from quiesce_node.store.keys import FORMER_DATABASES
 from tests.support.nodes.entries import (
     BLOB,
     Replica,

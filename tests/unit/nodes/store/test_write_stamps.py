@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from nodes.store.engine import FAMILIES, META, RECORDS, Engine, KeyRange
-from nodes.store.keys import APPLIED, get_prefix_end
-from nodes.store.rocksdb_files import validate_log
 from quiesce.errors import DamagedStore
+from quiesce_node.store.engine import FAMILIES, META, RECORDS, Engine, KeyRange
+from quiesce_node.store.keys import APPLIED, get_prefix_end
+from quiesce_node.store.rocksdb_files import validate_log
 
 pytestmark = pytest.mark.promise("P24")
 _WRITES = 12

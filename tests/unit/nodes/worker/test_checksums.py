@@ -11,13 +11,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from nodes.offline.restore import restore_node
-from nodes.store import CheckpointReader
-from nodes.worker.walk import TallyMismatch, compute_store_content_id
 from quiesce.errors import DamagedObject
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.snapshot.manifest import Manifest, TableSummary
 from quiesce_core.snapshot.pages import SegmentRow
+from quiesce_node.offline.restore import restore_node
+from quiesce_node.store import CheckpointReader
+from quiesce_node.worker.walk import TallyMismatch, compute_store_content_id
 from tests.support.nodes.snapshots import (
     RECORD_CHANGES,
     MemoryStore,

@@ -11,7 +11,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dev.harness.reference_segments import encode_page
-from nodes.worker import deltas
 from quiesce.errors import QuiesceError, RepositoryUnusable
 from quiesce_core.repository import DirectoryStore, markers, open_repository
 from quiesce_core.repository.archive.window import compute_window
@@ -30,6 +29,7 @@ from quiesce_core.snapshot.containers import (
 )
 from quiesce_core.snapshot.manifest import Manifest
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
+from quiesce_node.worker import deltas
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.contents import read_live_records, read_snapshot_records
 from tests.support.repository.stores import WatchedStore

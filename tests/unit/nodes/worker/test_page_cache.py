@@ -1,4 +1,4 @@
-"""nodes/worker/priority.py: a worker drops the pages that it has read, and no others.
+"""nodes/quiesce_node/worker/priority.py: a worker drops the pages that it has read, and no others.
 
 The kernel may evict a page at any time, also while memory is free. So no test expects an unlocked page to stay cached.
 """
@@ -14,8 +14,8 @@ from unittest import mock
 
 import pytest
 
-from nodes.worker.priority import CheckpointCache, find_uncached_ranges
 from quiesce_core.repository import DirectoryStore
+from quiesce_node.worker.priority import CheckpointCache, find_uncached_ranges
 
 _PART = 8 << 20
 # The smallest default of RLIMIT_MEMLOCK.

@@ -9,11 +9,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodes.worker.repository_check import RepositoryWriteChecks
 from quiesce import reasons
 from quiesce.errors import RepositoryUnreachable
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_node.worker.repository_check import RepositoryWriteChecks
 from tests.support.errors import raises_error
 
 
@@ -37,7 +37,7 @@ async def test_a_file_system_that_hangs_blocks_one_thread_at_most(
         assert location == "/other" or responds.wait(30)
         return Mock()
 
-    monkeypatch.setattr("nodes.worker.repository_check.open_repository", open_slowly)
+    monkeypatch.setattr("quiesce_node.worker.repository_check.open_repository", open_slowly)
     node = RepositoryWriteChecks()
     first = asyncio.create_task(node.run(7, str(tmp_path)))
     await asyncio.sleep(0)

@@ -11,11 +11,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dev.harness.reference_segments import PAGE_POSITIONS
-from nodes.worker import snapshot as snapshot_module
-from nodes.worker.reuse import SPARSE_FRACTION, find_reusable_content
-from nodes.worker.snapshot import SegmentPipeline, SnapshotBuilder, SnapshotRequest
-from nodes.worker.uploads import PackUploader
-from nodes.worker.walk import SnapshotCounts
 from quiesce import reasons
 from quiesce.errors import DamagedStore, RepositoryFull, UnknownDatabase
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
@@ -26,6 +21,11 @@ from quiesce_core.snapshot import containers
 from quiesce_core.snapshot.containers import PackBuilder
 from quiesce_core.snapshot.manifest import GUARANTEED_PACKS, ManifestPosition, PackSummary, encode_manifest
 from quiesce_core.snapshot.pages import GUARANTEED_TABLE_ROWS, MAX_TABLE_BYTES, DeltaBase, SegmentRow
+from quiesce_node.worker import snapshot as snapshot_module
+from quiesce_node.worker.reuse import SPARSE_FRACTION, find_reusable_content
+from quiesce_node.worker.snapshot import SegmentPipeline, SnapshotBuilder, SnapshotRequest
+from quiesce_node.worker.uploads import PackUploader
+from quiesce_node.worker.walk import SnapshotCounts
 from quiesce_tools.cli.main import run
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import (

@@ -10,9 +10,9 @@ from queue import SimpleQueue
 import pytest
 
 from dev.harness.waiting import until
-from nodes.worker.uploads import PackUploader
 from quiesce.errors import RepositoryFull
 from quiesce_core.snapshot.containers import PACK_BYTES, PackBuilder
+from quiesce_node.worker.uploads import PackUploader
 
 FRAME = bytes(1 << 20)
 PARALLEL = 6

@@ -15,9 +15,6 @@ from msgspec.structs import replace
 
 from coordinator.config import KEYS as COORDINATOR_KEYS
 from coordinator.config import parse_coordinator_config
-from nodes.config import KEYS, NodeConfig, parse_node_config
-from nodes.data_directory import DataDirectory
-from nodes.restore_mode import needs_restore
 from quiesce import reasons
 from quiesce.contexts import read_contexts
 from quiesce.errors import FileUnusable, InvalidConfiguration, RepositoryMissing
@@ -27,6 +24,9 @@ from quiesce_core.repository.keys.key_files import KeyFile, read_key_file, read_
 from quiesce_core.repository.keys.kit_file import format_kit
 from quiesce_core.server.certificates import create_authority
 from quiesce_core.server.signed_tokens import compute_authority_fingerprints
+from quiesce_node.config import KEYS, NodeConfig, parse_node_config
+from quiesce_node.data_directory import DataDirectory
+from quiesce_node.restore_mode import needs_restore
 from quiesce_tools.cli.main import run
 from quiesce_tools.host_directories import parse_hosts
 from tests.support.errors import raises_error

@@ -272,7 +272,7 @@ def test_commands_print_through_output_only() -> None:
     }
     assert found == {
         "quiesce_tools/cli/output.py",
-        "nodes/raft/disk.py",
+        "nodes/quiesce_node/raft/disk.py",
     }
 
 

@@ -1,0 +1,315 @@
+"""Calls that carry several independent requests.
+
+A gRPC call costs about 400 microseconds at each end. A stream in both directions would cost less, but gRPC buffers a
+whole message for each open stream before any limit applies.
+
+Small writes of one call share a log entry, and small reads share a read barrier and a view. So each of them costs
+little more than its own data. All other requests are executed like calls of their own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from typing import TypeVar
+
+import structlog
+
+from quiesce import reasons
+from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, ReadTooLarge, Scope
+from quiesce.limits import BATCHED_REQUESTS, BATCHED_RESPONSE_BYTES, OPEN_BATCHED_REQUESTS
+from quiesce.v1.record_pb2 import (
+    READ_CONSISTENCY_LINEARIZABLE,
+    READ_CONSISTENCY_STALE,
+    CombineRequest,
+    CombineResponse,
+    Error,
+    GetRequest,
+    GetResponse,
+    LookupMatch,
+    LookupRequest,
+    LookupResponse,
+    WriteRequest,
+)
+from quiesce_core.schema.system import SYSTEM
+from quiesce_core.server.admission import get_max_response_bytes
+from quiesce_core.server.calls import Context
+from quiesce_core.server.measurements import OK, ClientLatencies, get_cancellation_code, is_client_request
+from quiesce_core.server.shares import PRINCIPAL
+from quiesce_node.api.validation import validate_get_request
+from quiesce_node.api.views import ReadScheduler, ViewProvider
+from quiesce_node.api.writes import WriteHandler, is_control_write, may_use_reserve, needs_restore_right
+from quiesce_node.serving.calls import ClientCalls, get_remaining_timeout_s
+from quiesce_node.serving.proposals import Proposer, build_outcome_error
+from quiesce_node.store import StoreView
+from quiesce_node.store.view import LOOKUP_LIMIT
+
+Part = CombineResponse.Part
+Request = TypeVar("Request", GetRequest, WriteRequest, CombineRequest.Part)
+# The tags and lengths around one part of an answer.
+_PART_BYTES = 16
+# Larger writes get log entries of their own, so that the others do not wait for them.
+_SMALL_WRITE_BYTES = 8 << 10
+# The reads of one call run in one step of the event loop, and read at most this many records together.
+_MAX_BATCHED_RECORDS = 256
+_log = structlog.get_logger("records")
+
+
+class BatchExecutor:
+    """Executes the requests of combined calls. Each gets its own answer or error.
+
+    `get` and `lookup` are the handlers of single calls.
+    """
+
+    def __init__(
+        self,
+        calls: ClientCalls,
+        reads: ViewProvider,
+        proposals: Proposer,
+        latencies: ClientLatencies,
+        *,
+        scheduler: ReadScheduler,
+        writes: WriteHandler,
+        get: Callable[[GetRequest, Context], Awaitable[GetResponse]],
+        lookup: Callable[[LookupRequest, Context], Awaitable[LookupResponse]],
+    ) -> None:
+        self._scheduler = scheduler
+        self._writes = writes
+        self._get = get
+        self._lookup = lookup
+        self._calls = calls
+        self._reads = reads
+        self._proposals = proposals
+        self._latencies = latencies
+        self._open_requests = calls.create_pool("combined_requests", OPEN_BATCHED_REQUESTS)
+
+    async def execute(self, request: CombineRequest, context: Context) -> AsyncIterator[CombineResponse]:
+        """Execute the requests at the same time, and yield the answers as they come.
+
+        Raises:
+            InvalidRequest: there is no request, or there are too many.
+            NodeOverloaded: the open calls of this caller carry too many.
+        """
+        count = len(request.parts)
+        if not 0 < count <= BATCHED_REQUESTS:
+            raise InvalidRequest(detail=f"the call has {count} parts; it must have 1 to {BATCHED_REQUESTS}")
+        limit_bytes = max(1, get_max_response_bytes(request) // count - _PART_BYTES)
+        slot = self._open_requests.acquire(PRINCIPAL.get(), count)
+        running: set[asyncio.Future[CombineResponse]] = set()
+        try:
+            running.update(map(asyncio.ensure_future, self._split_into_groups(request.parts, limit_bytes, context)))
+            while running:
+                finished, running = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+                response = finished.pop().result()
+                for task in finished:
+                    response.MergeFrom(task.result())
+                yield response
+        finally:
+            slot.release()
+            for task in running:
+                task.cancel()
+
+    def _split_into_groups(
+        self, parts: Sequence[CombineRequest.Part], limit_bytes: int, context: Context
+    ) -> Iterator[Awaitable[CombineResponse]]:
+        """Yield the work for a call: for all small writes together, for all small reads, and for each other request."""
+        writes: dict[int, WriteRequest] = {}
+        gets: dict[int, GetRequest] = {}
+        record_count = 0
+        for part_index, part in enumerate(parts):
+            match part.WhichOneof("request"):
+                case "write" if _is_small_write(part.write):
+                    writes[part_index] = part.write
+                case "get" if (
+                    _reads_current_state(part.get) and record_count + len(part.get.ids) <= _MAX_BATCHED_RECORDS
+                ):
+                    gets[part_index] = part.get
+                    record_count += len(part.get.ids)
+                case kind:
+                    yield self._execute_group(
+                        kind or "", {part_index: part}, self._execute_single_request, limit_bytes, context
+                    )
+        if writes:
+            yield self._execute_group("write", writes, self._execute_writes, limit_bytes, context)
+        if gets:
+            yield self._execute_group("get", gets, self._execute_gets, limit_bytes, context)
+
+    async def _execute_group(
+        self,
+        kind: str,
+        requests: dict[int, Request],
+        handler: Callable[[dict[int, Request], CombineResponse, int, Context], Awaitable[None]],
+        limit_bytes: int,
+        context: Context,
+    ) -> CombineResponse:
+        """Execute requests of one kind. An error of `handler` is the answer to all requests that it has not answered.
+
+        `kind` is `write`, `get` or `lookup`. It is empty for a part without a request.
+        """
+        started_s, counts_latency, response = time.monotonic(), True, CombineResponse()
+        try:
+            await handler(requests, response, limit_bytes, context)
+        except Exception as error:  # noqa: BLE001  the others of the call must get their answers
+            counts_latency = isinstance(error, DeadlineExceeded)
+            for part_index in requests.keys() - {part.place for part in response.parts}:
+                _add_error_part(response, part_index, error)
+        finally:
+            seconds = (now := time.monotonic()) - started_s
+            # Also if the caller gave up, but not for refusals: many fast ones would hide slow calls.
+            if counts_latency and (client_requests := _count_client_requests(kind, requests.values())):
+                latencies = self._latencies.writes if kind == "write" else self._latencies.reads
+                latencies.record_latency(seconds, now, client_requests)
+            if kind:
+                self._record_metrics(kind, response, seconds, len(requests), context)
+        return response
+
+    def _record_metrics(
+        self, kind: str, response: CombineResponse, seconds: float, request_count: int, context: Context
+    ) -> None:
+        """Count requests for the metrics, like calls of their own."""
+        counts = self._latencies.requests.get_method_counts(f"Records/{kind.capitalize()}")
+        errors = [
+            reasons.build_error_from_reason(part.error.reason, {}) for part in response.parts if part.HasField("error")
+        ]
+        for error in errors:
+            counts.count_requests(error.status.name, seconds)
+        if succeeded_count := len(response.parts) - len(errors):
+            counts.count_requests(OK, seconds, succeeded_count)
+        if abandoned_count := request_count - len(response.parts):
+            counts.count_requests(get_cancellation_code(context), seconds, abandoned_count)
+
+    async def _execute_writes(
+        self, writes: dict[int, WriteRequest], response: CombineResponse, limit_bytes: int, context: Context
+    ) -> None:
+        """Propose small writes together."""
+        self._writes.admit_call(context)
+        await self._reads.wait_for_session(max(request.session_id for request in writes.values()), context)
+        encoded_writes: dict[int, bytes] = {}
+        for part_index, request in writes.items():
+            try:
+                encoded_writes[part_index] = self._writes.validate_and_encode(request)
+            except Exception as error:  # noqa: BLE001  as above
+                _add_error_part(response, part_index, error)
+        if not encoded_writes:
+            return
+        outcomes = await self._proposals.propose_writes(
+            list(encoded_writes.values()),
+            may_use_reserve=all(map(may_use_reserve, writes.values())),
+            is_control=all(map(is_control_write, writes.values())),
+            timeout_s=get_remaining_timeout_s(context),
+        )
+        for part_index, outcome in zip(encoded_writes, outcomes, strict=True):
+            if outcome.HasField("failure"):
+                _add_error_part(response, part_index, build_outcome_error(outcome))
+            elif outcome.write.ByteSize() > limit_bytes:
+                _add_error_part(response, part_index, reasons.max_response_bytes_exceeded(limit=limit_bytes))
+            else:
+                response.parts.add(place=part_index).write.CopyFrom(outcome.write)
+
+    async def _execute_gets(
+        self, gets: dict[int, GetRequest], response: CombineResponse, limit_bytes: int, context: Context
+    ) -> None:
+        """Read single records from one view. Those that take too long for the event loop are read like single calls."""
+        async with self._calls.admit_read(context) as timeout_s:
+            with await self._reads.open_view(READ_CONSISTENCY_LINEARIZABLE, timeout_s, for_user_data=True) as view:
+                async with self._scheduler.run_inline(view, len(gets)):
+                    _add_get_parts(view, gets, response, min(limit_bytes, BATCHED_RESPONSE_BYTES))
+        for part_index in list(gets)[len(response.parts) :]:
+            parts = {part_index: CombineRequest.Part(get=gets[part_index])}
+            try:
+                await self._execute_single_request(parts, response, limit_bytes, context)
+            except QuiesceError as error:
+                _add_error_part(response, part_index, error)
+
+    async def _execute_single_request(
+        self, parts: dict[int, CombineRequest.Part], response: CombineResponse, limit_bytes: int, context: Context
+    ) -> None:
+        """Execute one request like a call of its own. A read gets at most BATCHED_RESPONSE_BYTES."""
+        ((part_index, part),) = parts.items()
+        response_part = Part(place=part_index)
+        match part.WhichOneof("request"):
+            case "write":
+                self._writes.admit_call(context)
+                response_part.write.CopyFrom(await self._writes.execute(part.write, context))
+            case "get":
+                part.get.max_response_bytes = min(get_max_response_bytes(part.get), limit_bytes, BATCHED_RESPONSE_BYTES)
+                response_part.get.CopyFrom(await self._get(part.get, context))
+            case "lookup":
+                part.lookup.max_response_bytes = min(
+                    get_max_response_bytes(part.lookup), limit_bytes, BATCHED_RESPONSE_BYTES
+                )
+                response_part.lookup.CopyFrom(lookup_response := await self._lookup(part.lookup, context))
+                if is_truncated_by_size(part.lookup, lookup_response.matches):
+                    # Alone, the same lookup finds more.
+                    raise reasons.max_response_bytes_exceeded(limit=part.lookup.max_response_bytes)
+            case _:
+                raise InvalidRequest(detail="a part of the call has no request")
+        if response_part.ByteSize() > limit_bytes + _PART_BYTES:
+            raise reasons.max_response_bytes_exceeded(limit=limit_bytes)
+        response.parts.append(response_part)
+
+
+def _is_small_write(request: WriteRequest) -> bool:
+    """Return whether a write can share a log entry. One that puts records back needs another right."""
+    return request.ByteSize() <= _SMALL_WRITE_BYTES and not needs_restore_right(request)
+
+
+def _reads_current_state(request: GetRequest) -> bool:
+    """Return whether a get reads the current state of user data, so that it can share a view."""
+    if request.database == SYSTEM:
+        return False
+    return request.consistency != READ_CONSISTENCY_STALE and not request.min_index and not request.view
+
+
+def _add_get_parts(view: StoreView, gets: dict[int, GetRequest], response: CombineResponse, limit_bytes: int) -> None:
+    """Answer gets in their order, until the time of the view ends."""
+    for part_index, request in gets.items():
+        try:
+            get_response = _read_records(view, request, limit_bytes)
+        except Exception as error:
+            if isinstance(error, QuiesceError) and error.scope is Scope.NODE:
+                # This node must not answer any of them.
+                raise
+            if view.is_out_of_time():
+                return
+            _add_error_part(response, part_index, error)
+        else:
+            response.parts.add(place=part_index).get.CopyFrom(get_response)
+
+
+def _read_records(view: StoreView, request: GetRequest, limit_bytes: int) -> GetResponse:
+    validate_get_request(request)
+    limit_bytes = min(limit_bytes, get_max_response_bytes(request))
+    try:
+        response = view.get(request.database, request.ids, limit_bytes)
+    except ReadTooLarge:
+        raise reasons.max_response_bytes_exceeded(limit=limit_bytes) from None
+    if response.ByteSize() > limit_bytes + _PART_BYTES:
+        raise reasons.max_response_bytes_exceeded(limit=limit_bytes)
+    return response
+
+
+def _add_error_part(response: CombineResponse, part_index: int, exception: Exception) -> None:
+    """Add the error of one request to the answers."""
+    error = exception if isinstance(exception, QuiesceError) else QuiesceError(detail=repr(exception))
+    if error is not exception:
+        _log.error("unexpected error", exc_info=exception)
+    response.parts.add(place=part_index).error.CopyFrom(
+        Error(reason=error.reason, metadata=error.fields, retryable=error.retryable, message=error.message())
+    )
+
+
+def is_truncated_by_size(request: LookupRequest, matches: Iterable[LookupMatch]) -> bool:
+    """Return whether a lookup ended at the size limit, not at the requested number of records."""
+    return any(match.truncated and len(match.records) < (request.limit or LOOKUP_LIMIT) for match in matches)
+
+
+def _count_client_requests(kind: str, requests: Iterable[Request]) -> int:
+    """Return how many of these requests of one kind come from clients. A part without a request is none."""
+    if not kind:
+        return 0
+    return sum(
+        is_client_request(getattr(request, kind) if isinstance(request, CombineRequest.Part) else request)
+        for request in requests
+    )

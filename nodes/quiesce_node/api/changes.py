@@ -1,0 +1,456 @@
+"""The gRPC service `Changes`, and the leader's task that keeps the change log within its limit.
+
+A watch has no queue: it reads the change log from its own position, as fast as its client receives. It holds no view
+between two reads. So neither a drain nor a state transfer ends it.
+"""
+# ruff: noqa: N802
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+from typing import NamedTuple, TypeVar
+
+import structlog
+
+from quiesce import reasons
+from quiesce.errors import (
+    ClusterReplaced,
+    DamagedStore,
+    DiskFailed,
+    InvalidRequest,
+    QuiesceError,
+    UnknownClass,
+    UnknownDatabase,
+    WrongCluster,
+)
+from quiesce.limits import (
+    CHANGE_LOG_FULL_DISK_BYTES,
+    CHANGE_LOG_KEPT_S,
+    LARGE_RESPONSES,
+    MEBIBYTE,
+    MESSAGE_BYTES,
+    WATCHES,
+)
+from quiesce.records.changes import ChangePosition, WatchToken, remove_secret
+from quiesce.v1 import change_pb2, change_pb2_grpc
+from quiesce.v1.change_pb2 import Change, ChangeLogStatus, Replication, WatchRequest, WatchResponse
+from quiesce.v1.peer_pb2 import AdvanceClock, SetChangeLog, TrimChanges
+from quiesce.v1.record_pb2 import ScanRequest, ScanResponse
+from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.schema.system import SYSTEM
+from quiesce_core.server.admission import get_max_response_bytes
+from quiesce_core.server.calls import Context
+from quiesce_core.server.majority import compute_changes_digest, compute_sequence_digest
+from quiesce_core.server.shares import PRINCIPAL, EvictableBlock
+from quiesce_node.api.records import generate_scan_responses
+from quiesce_node.api.validation import validate_database_name
+from quiesce_node.api.views import ReadScheduler, get_online_database, send_stream_message
+from quiesce_node.raft import Consensus
+from quiesce_node.raft.consensus import encode_protobuf_field
+from quiesce_node.serving.calls import ClientCalls, get_remaining_timeout_s
+from quiesce_node.serving.proposals import Proposer
+from quiesce_node.state import ReplicatedState
+from quiesce_node.store.change_log import ChangeLogView, build_change_log_status
+from quiesce_node.store.store import Store
+
+Result = TypeVar("Result")
+# A watch looks for new changes this often. So one message carries many small writes.
+_POLL_INTERVAL_S = 0.05
+# The archiver collects changes for seconds anyway, and each message takes processor time from the writes.
+_ARCHIVER_POLL_INTERVAL_S = 0.2
+# An idle watch confirms this often that its node still follows a leader, and then reports its progress.
+_PROGRESS_INTERVAL_S = 1.0
+_CONSENSUS_TIMEOUT_S = 5.0
+# One read ends with the change that reaches this size.
+_READ_BYTES = MEBIBYTE // 2
+# Only a few watches at a time may hold an answer above this size.
+_LARGE_ANSWER_BYTES = MEBIBYTE
+# The tags and the length around a fragment.
+_FRAGMENT_OVERHEAD_BYTES = 8
+_MIN_RESPONSE_BYTES = 1 << 10
+# The leader looks at the change log this often. If no command has come meanwhile, it advances the time.
+_MAINTENANCE_INTERVAL_S = 1.0
+# Each trim costs a compaction. So a trim waits until the oldest change is due for this long, and goes below the limit.
+_TRIM_DELAY_MS = 300_000
+_TRIM_TARGET_SHARE = 7 / 8
+# If writes are refused for this long, the change log gives up its space. Until then the archiver can catch up.
+_FULL_DISK_GRACE_S = 30.0
+_log = structlog.get_logger("changes")
+
+
+class ChangesService(change_pb2_grpc.ChangesServicer):
+    """Implements `Changes` of change.proto.
+
+    Args:
+        get_limit_bytes: returns the size that the change log may have on all nodes.
+        stall_s: a watch ends if its client reads nothing for this many seconds.
+    """
+
+    def __init__(
+        self,
+        calls: ClientCalls,
+        consensus: Consensus,
+        state: ReplicatedState,
+        proposals: Proposer,
+        scheduler: ReadScheduler,
+        *,
+        get_limit_bytes: Callable[[], int],
+        stall_s: float,
+    ) -> None:
+        self._calls = calls
+        self._consensus = consensus
+        self._state = state
+        self._proposals = proposals
+        self._scheduler = scheduler
+        self._get_limit_bytes = get_limit_bytes
+        self._stall_s = stall_s
+        self._watches = calls.create_pool("watches", WATCHES)
+        self._large_answers = calls.create_pool("large_changes", LARGE_RESPONSES)
+
+    async def Watch(self, request: WatchRequest, context: Context) -> None:  # type: ignore[override]
+        """Stream the changes of one database."""
+        validate_database_name(request.database)
+        with self._watches.acquire(PRINCIPAL.get()) as slot, EvictableBlock(slot):
+            await self._stream_changes(request, context)
+
+    async def WatchAll(self, request: WatchRequest, context: Context) -> None:  # type: ignore[override]
+        """Stream all changes. The limits of `Watch` do not apply, so that clients cannot delay the archive."""
+        if request.database:
+            raise InvalidRequest(detail="WatchAll takes no database; use Watch")
+        await self._stream_changes(request, context)
+
+    async def ConfirmChanges(
+        self, request: change_pb2.ConfirmChangesRequest, context: Context
+    ) -> change_pb2.ConfirmChangesResponse:
+        """Compare an answer of another replica with the change log of this one."""
+        self._check_token(request.after)
+        self._abstain_if_diverged()
+        state = self._state.store.state
+        time_ms = state.change_log.time_ms if state.change_log else 0
+        if state.position < ChangePosition.from_message(request.until) or time_ms < request.time_ms:
+            await self._await_read_barrier(context)
+        confirmed = await self._read_store(lambda: _has_same_changes(self._state.store, request))
+        return change_pb2.ConfirmChangesResponse(confirmed=confirmed)
+
+    async def GetChangeLog(
+        self, _request: change_pb2.GetChangeLogRequest, context: Context
+    ) -> change_pb2.GetChangeLogResponse:
+        """Return the state of the change log."""
+        await self._await_read_barrier(context)
+        state = self._state.store.state
+        log_end = WatchToken(self._calls.cluster_id, state.position).to_message()
+        return change_pb2.GetChangeLogResponse(status=build_change_log_status(state.change_log), log_end=log_end)
+
+    async def GetDocumentsDigest(
+        self, request: change_pb2.GetDocumentsDigestRequest, context: Context
+    ) -> change_pb2.GetDocumentsDigestResponse:
+        """Return a digest of one class of the coordinators' documents."""
+        await self._await_read_barrier(context)
+        bodies = _iter_document_bodies(self._state.store, request.class_name)
+        digest = await self._read_store(lambda: compute_sequence_digest(bodies))
+        return change_pb2.GetDocumentsDigestResponse(digest=digest)
+
+    async def SetChangeLog(self, request: change_pb2.SetChangeLogRequest, context: Context) -> ChangeLogStatus:
+        """Turn the change log on or off."""
+        timeout_s = self._calls.admit_change(context, request)
+        command = SetChangeLog(enabled=request.enabled, limit_bytes=self._get_limit_bytes())
+        await self._proposals.propose(timeout_s=timeout_s, set_change_log=command)
+        return build_change_log_status(self._state.store.state.change_log)
+
+    async def ReportArchived(self, request: change_pb2.ReportArchivedRequest, context: Context) -> ChangeLogStatus:
+        """Record up to which position the archives have the changes."""
+        timeout_s = self._calls.admit_change(context, request)
+        archived = self._check_token(request.archived)
+        await self._proposals.propose(timeout_s=timeout_s, record_archived=archived.to_message())
+        return build_change_log_status(self._state.store.state.change_log)
+
+    async def GetReplication(self, _request: change_pb2.GetReplicationRequest, context: Context) -> Replication:
+        """Return the role of the cluster."""
+        await self._await_read_barrier(context)
+        return self._state.store.state.replication
+
+    async def ApplyChanges(self, request: change_pb2.ApplyChangesRequest, context: Context) -> Replication:
+        """Propose changes from the archive of the primary."""
+        timeout_s = self._calls.admit_change(context, request)
+        return (await self._proposals.propose(timeout_s=timeout_s, apply_changes=request)).replication
+
+    async def ChangeRole(self, request: change_pb2.ChangeRoleRequest, context: Context) -> Replication:
+        """Propose another role."""
+        timeout_s = self._calls.admit_change(context, request)
+        return (await self._proposals.propose(timeout_s=timeout_s, change_role=request)).replication
+
+    async def _await_read_barrier(self, context: Context) -> None:
+        self._calls.check_cluster_id(context)
+        if self._calls.gate.stopping:
+            raise self._calls.build_not_serving_error()
+        await self._consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
+        self._abstain_if_diverged()
+
+    def _abstain_if_diverged(self) -> None:
+        if self._state.node_id in self._state.store.state.diverged.named_at:
+            raise reasons.node_abstains(node_id=self._state.node_id)
+
+    async def _read_store(self, read: Callable[[], Result]) -> Result:
+        """Run a read in a thread. Raises OutOfService if it finds damage."""
+        try:
+            return await asyncio.wrap_future(await self._scheduler.submit(read))
+        except (DamagedStore, DiskFailed) as error:
+            raise self._calls.report_damage(error) from error
+
+    def _check_token(self, token: change_pb2.WatchToken) -> ChangePosition:
+        """Return the position of a token. A restored or salvaged cluster has other changes at the same positions."""
+        if token.cluster_id != self._calls.cluster_id:
+            raise WrongCluster(actual=self._calls.cluster_id, expected=token.cluster_id)
+        return ChangePosition.from_message(token.position)
+
+    async def _stream_changes(self, request: WatchRequest, context: Context) -> None:
+        self._calls.check_cluster_id(context)
+        if get_max_response_bytes(request) < _MIN_RESPONSE_BYTES:
+            raise InvalidRequest(detail=f"`max_response_bytes` of a watch must be at least {_MIN_RESPONSE_BYTES}")
+        after = self._check_token(request.after) if request.HasField("after") else None
+        self._check_may_serve()
+        # After this, the node has every position that another node has sent.
+        await self._consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
+        end = self._state.store.state.position
+        if after is not None and after.log_index > end.log_index:
+            raise InvalidRequest(detail=f"a watch cannot begin after position {after}, because the log ends at {end}")
+        position, max_bytes = after or end, 0
+        confirm_at_s = time.monotonic() + _PROGRESS_INTERVAL_S
+        send_at_s, poll_interval_s = 0.0, _POLL_INTERVAL_S if request.database else _ARCHIVER_POLL_INTERVAL_S
+        while True:
+            self._check_not_replaced(request, position)
+            step = await self._send_next_answer(request, context, position, max_bytes, time.monotonic() >= send_at_s)
+            if step.has_answer:
+                send_at_s = time.monotonic() + _PROGRESS_INTERVAL_S
+            if step.is_database_gone:
+                raise UnknownDatabase(database=request.database)
+            position, max_bytes = step.position, _READ_BYTES
+            if step.is_at_end:
+                await self._wait_for_change(position, send_at_s, poll_interval_s)
+            if time.monotonic() >= confirm_at_s:
+                # Otherwise a node that is cut off would report for ever that nothing happens.
+                await self._consensus.await_read_barrier(timeout_s=_CONSENSUS_TIMEOUT_S)
+                confirm_at_s = time.monotonic() + _PROGRESS_INTERVAL_S
+
+    def _check_not_replaced(self, request: WatchRequest, position: ChangePosition) -> None:
+        """Raise ClusterReplaced once a watch has the last write of a replaced cluster. The archiver continues."""
+        replication = self._state.store.state.replication
+        if not (request.database and replication.successor_id):
+            return
+        if position >= ChangePosition.from_message(replication.demoted_at):
+            raise ClusterReplaced(successor_id=replication.successor_id)
+
+    def _check_may_serve(self) -> None:
+        """Raise OutOfService if this node stops, or has diverged."""
+        if self._calls.gate.stopping or self._state.node_id in self._state.store.state.diverged.named_at:
+            raise self._calls.build_not_serving_error()
+
+    async def _wait_for_change(self, position: ChangePosition, deadline_s: float, poll_interval_s: float) -> None:
+        """Wait until there is something to read after a position, or until a monotonic time."""
+        while True:
+            await asyncio.sleep(poll_interval_s)
+            self._check_may_serve()
+            change_log = self._state.store.state.change_log
+            if change_log is None or change_log.last > position or time.monotonic() >= deadline_s:
+                return
+
+    async def _send_next_answer(
+        self, request: WatchRequest, context: Context, after: ChangePosition, max_bytes: int, needs_progress: bool
+    ) -> _WatchStep:
+        """Send the next changes. If the watch gets none of them, send its progress only with `needs_progress`."""
+        self._check_may_serve()
+        token = WatchToken(self._calls.cluster_id, after)
+        answer, step = await self._read_store(lambda: _read_answer(self._state.store, request, token, max_bytes))
+        if not (step.has_answer or needs_progress):
+            return step
+        is_limited = bool(request.database) and len(answer) > _LARGE_ANSWER_BYTES
+        slot = self._large_answers.try_acquire(PRINCIPAL.get()) if is_limited else None
+        if is_limited and slot is None:
+            # Wait without the answer in memory, and show the client that this node is alive.
+            answer, step = WatchResponse(token=token.to_message()).SerializeToString(), _WatchStep(after)
+            await asyncio.sleep(_PROGRESS_INTERVAL_S)
+        with slot or contextlib.nullcontext():
+            for message in split_into_fragments(answer, get_max_response_bytes(request)):
+                await send_stream_message(context, message, self._stall_s)
+        return step._replace(has_answer=True)
+
+
+class _WatchStep(NamedTuple):
+    """Where a watch is after one read."""
+
+    position: ChangePosition
+    # There is an answer for the client.
+    has_answer: bool = False
+    is_at_end: bool = False
+    is_database_gone: bool = False
+
+
+def _read_answer(store: Store, request: WatchRequest, after: WatchToken, max_bytes: int) -> tuple[bytes, _WatchStep]:
+    """Return the next encoded WatchResponse. An empty `database` stands for all."""
+    with store.open_change_log() as log:
+        values, position, time_ms = log.read_changes(after.position, max_bytes)
+    if database := request.database:
+        values = list(_select_visible_changes(values, database))
+    elif not request.with_secrets:
+        values = list(map(remove_secret, values))
+    # Joined messages are one message. So the archiver's changes are not encoded again.
+    parts = [encode_protobuf_field(WatchResponse.CHANGES_FIELD_NUMBER, value) for value in values]
+    token = WatchToken(after.cluster_id, position).to_message()
+    parts.append(WatchResponse(token=token, time_ms=time_ms).SerializeToString())
+    is_at_end = position >= log.position
+    is_database_gone = is_at_end and bool(database) and database not in log.database_names
+    return b"".join(parts), _WatchStep(position, bool(values), is_at_end, is_database_gone)
+
+
+def _has_same_changes(store: Store, request: change_pb2.ConfirmChangesRequest) -> bool:
+    after = ChangePosition.from_message(request.after.position)
+    until = ChangePosition.from_message(request.until)
+    with store.open_change_log() as log:
+        # An intact sender has stopped at the same size. So if changes remain up to `until`, it has left some out.
+        changes = log.read_changes(after, _READ_BYTES, until)
+        next_key = log.find_key_after(changes.position)
+    is_complete = after <= until <= log.position and (next_key is None or next_key.position > until)
+    if not is_complete or request.time_ms > changes.time_ms:
+        return False
+    values = changes.values if request.with_secrets else map(remove_secret, changes.values)
+    return compute_changes_digest(map(Change.FromString, values)) == request.digest
+
+
+def _iter_document_bodies(store: Store, class_name: str) -> Iterator[bytes]:
+    request = ScanRequest(database=SYSTEM, class_name=class_name, max_response_bytes=MESSAGE_BYTES)
+    with store.open_view() as view, contextlib.suppress(UnknownDatabase, UnknownClass):
+        for response in generate_scan_responses(view, request, get_online_database(view, SYSTEM)):
+            yield from (record.body for record in ScanResponse.FromString(response).records)
+
+
+def _select_visible_changes(values: list[bytes], database: str) -> Iterator[bytes]:
+    """Yield the encoded changes that a watch of a database gets."""
+    name = database.encode()
+    # The search is much faster than decoding the changes of other databases.
+    for change in (Change.FromString(value) for value in values if name in value):
+        if not change.hidden and database in (change.database, change.schema.former_name):
+            yield _remove_hidden_parts(change).SerializeToString()
+
+
+def _remove_hidden_parts(change: Change) -> Change:
+    """Remove what a reader of the database cannot see, or does not need."""
+    del change.key_owners[:]
+    for number in reversed(range(len(change.clusters))):
+        if change.clusters[number].hidden:
+            del change.clusters[number]
+    if change.schema.HasField("definition"):
+        definition = change.schema.definition
+        definition.ClearField("allocation")
+        for number in reversed(range(len(definition.clusters))):
+            if definition.clusters[number].importing:
+                del definition.clusters[number]
+    return change
+
+
+def split_into_fragments(answer: bytes, limit_bytes: int) -> Iterator[bytes]:
+    """Yield an encoded WatchResponse as encoded messages of at most `limit_bytes`."""
+    if len(answer) <= limit_bytes:
+        yield answer
+        return
+    fragment_bytes = min(limit_bytes - _FRAGMENT_OVERHEAD_BYTES, _LARGE_ANSWER_BYTES)
+    for begin in range(0, len(answer), fragment_bytes):
+        end = begin + fragment_bytes
+        yield WatchResponse(fragment=answer[begin:end], last_fragment=end >= len(answer)).SerializeToString()
+
+
+# --- trimming
+
+
+def plan_trim(log: ChangeLogView, limit_bytes: int) -> ChangePosition:
+    """Return the position through which to trim. If it is `complete_after`, nothing is due.
+
+    Changes that are not archived are trimmed only if the change log would otherwise stay above its limit.
+    """
+    state = log.state
+    if state.size_bytes > limit_bytes:
+        begin_offset = state.end_offset - int(limit_bytes * _TRIM_TARGET_SHARE)
+        through = log.find_last_position(lambda key: key.offset < begin_offset)
+        unarchived = log.find_key_after(state.archived)
+        if unarchived is None or state.end_offset - unarchived.offset <= limit_bytes:
+            return log.find_last_position(lambda key: key.position <= min(through, state.archived))
+        return through
+    due_ms = state.time_ms - CHANGE_LOG_KEPT_S * 1000
+    oldest = log.find_key_after(state.complete_after)
+    if oldest is None or oldest.time_ms > due_ms - _TRIM_DELAY_MS:
+        return state.complete_after
+    return log.find_last_position(lambda key: key.position <= state.archived and key.time_ms <= due_ms)
+
+
+class ChangeLogTrimmer:
+    """Trims the change log and advances its time, while this node leads. `run` must run as long as the node.
+
+    Args:
+        limit_bytes: the size that the change log may have on this node.
+        refuses_writes: returns whether full disks keep this node from accepting writes.
+    """
+
+    def __init__(
+        self,
+        consensus: Consensus,
+        store: Store,
+        proposals: Proposer,
+        *,
+        limit_bytes: int,
+        refuses_writes: Callable[[], bool],
+    ) -> None:
+        self._consensus = consensus
+        self._store = store
+        self._proposals = proposals
+        self._limit_bytes = limit_bytes
+        self._refuses_writes = refuses_writes
+        self._accepted_writes_at_s = time.monotonic()
+        self._last_time_ms = 0
+
+    def get_limit_bytes(self) -> int:
+        """Return the lowest limit of all nodes that have reported one."""
+        disks = self._consensus.peers.get_voter_disk_states().values()
+        return min([self._limit_bytes, *(disk.change_log_limit for disk in disks if disk.change_log_limit)])
+
+    async def run(self) -> None:
+        """Run until cancelled.
+
+        Raises:
+            DamagedStore, DiskFailed: the change log cannot be read.
+        """
+        while True:
+            await asyncio.sleep(_MAINTENANCE_INTERVAL_S)
+            if not self._refuses_writes():
+                self._accepted_writes_at_s = time.monotonic()
+            try:
+                await self._maintain_change_log()
+            except (DamagedStore, DiskFailed):
+                raise
+            except QuiesceError as error:
+                _log.info("the change log was not maintained", error=str(error))
+
+    async def _maintain_change_log(self) -> None:
+        state = self._store.state.change_log
+        if state is None or not self._consensus.is_leader:
+            return
+        limit_bytes = self.get_limit_bytes()
+        if time.monotonic() - self._accepted_writes_at_s >= _FULL_DISK_GRACE_S:
+            limit_bytes = min(limit_bytes, CHANGE_LOG_FULL_DISK_BYTES)
+        through = await asyncio.to_thread(self._plan_trim, limit_bytes)
+        if through > state.complete_after or limit_bytes != state.limit_bytes:
+            if through > max(state.archived, state.complete_after):
+                _log.warning("trimming changes that are not archived", through=str(through), limit=limit_bytes)
+            command = TrimChanges(through=through.to_message(), limit_bytes=limit_bytes)
+            hit_failpoint("node.changes.trim.before")
+            await self._proposals.propose(timeout_s=_CONSENSUS_TIMEOUT_S, trim_changes=command)
+            hit_failpoint("node.changes.trim.after")
+        elif state.time_ms == self._last_time_ms:
+            # An archive can restore a time only if it knows that the log has passed it.
+            await self._proposals.propose(timeout_s=_CONSENSUS_TIMEOUT_S, advance_clock=AdvanceClock())
+        self._last_time_ms = (self._store.state.change_log or state).time_ms
+
+    def _plan_trim(self, limit_bytes: int) -> ChangePosition:
+        with self._store.open_change_log() as log:
+            return plan_trim(log, limit_bytes)

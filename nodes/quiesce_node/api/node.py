@@ -1,0 +1,416 @@
+"""The gRPC service `Node` of a running node, and the status of the node as metrics."""
+# ruff: noqa: N802
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing
+from dataclasses import dataclass, field
+
+from prometheus_client import Metric
+
+from quiesce import __version__, reasons
+from quiesce.errors import ClusterDegraded, DamagedStore
+from quiesce.text import clock_ms
+from quiesce.v1 import latency_pb2, node_pb2, node_pb2_grpc, verify_pb2
+from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, SERVING_STATE_SERVING, NodeStatus, ServingState
+from quiesce_core.daemon.metrics import build_gauge, build_unlabeled_gauge
+from quiesce_core.repository.storage.protection import Protection
+from quiesce_core.repository.storage.sas_token import read_sas_expiry_ms
+from quiesce_core.server.calls import Context
+from quiesce_core.server.measurements import ClientLatencies
+from quiesce_core.server.tls import read_certificate_expiry
+from quiesce_node.data_directory import DataDirectory, NodeIdentity
+from quiesce_node.disk.compactor import Compactor
+from quiesce_node.disk.watermark import Watermark
+from quiesce_node.levels import LEVEL
+from quiesce_node.membership.checks import check_can_drain, check_ttl
+from quiesce_node.membership.members import ClusterMembers, check_drainable
+from quiesce_node.raft import Consensus
+from quiesce_node.serving.calls import ClientCalls, get_remaining_timeout_s
+from quiesce_node.serving.control import ServingControl
+from quiesce_node.serving.leadership import NodeLeadership
+from quiesce_node.serving.proposals import Proposer
+from quiesce_node.state import ReplicatedState
+from quiesce_node.state.divergence import list_diverged_members
+from quiesce_node.store.change_log import build_change_log_status
+from quiesce_node.worker.repository_check import RepositoryWriteChecks
+from quiesce_node.worker.runner import CheckpointWorkers
+
+_DRAIN_CHECK_TIMEOUT_S = 1.0
+_POLL_INTERVAL_S = 0.05
+_MAX_LISTED_HOLDERS = 10
+
+
+@dataclass(kw_only=True, eq=False)
+class NodeService(node_pb2_grpc.NodeServicer):
+    """Reports the state of the node, and controls members, leases, checkpoints and snapshots."""
+
+    identity: NodeIdentity
+    address: str
+    members: ClusterMembers
+    max_lag_entries: int
+    data: DataDirectory
+    consensus: Consensus
+    state: ReplicatedState
+    proposals: Proposer
+    leadership: NodeLeadership
+    calls: ClientCalls
+    serving_control: ServingControl
+    workers: CheckpointWorkers
+    write_checks: RepositoryWriteChecks = field(default_factory=RepositoryWriteChecks)
+    latencies: ClientLatencies
+    watermark: Watermark
+    compactor: Compactor
+    get_scrub_status: Callable[[], node_pb2.ScrubStatus]
+    get_disk_latency: Callable[[], node_pb2.DiskLatency]
+    get_repair_status: Callable[[], node_pb2.RepairStatus] = node_pb2.RepairStatus
+
+    async def GetStatus(self, _request: node_pb2.GetStatusRequest, context: Context) -> node_pb2.NodeStatus:
+        """Return the node's status."""
+        self.calls.check_cluster_id(context)
+        return self.get_status()
+
+    def get_status(self) -> node_pb2.NodeStatus:
+        """Return the node's status."""
+        status = self.consensus.get_status()
+        with self.state.store.open_view() as view:
+            lease, log_time_ms = view.get_lease(), view.get_log_time_ms()
+        return node_pb2.NodeStatus(
+            node_id=self.identity.node_id,
+            cluster_id=self.identity.cluster_id,
+            cluster_name=self.identity.lineage.name,
+            address=self.consensus.peers.addresses.get(self.identity.node_id, self.address),
+            role=status.role,
+            serving=self.calls.gate.state.value,
+            term=status.term,
+            leader_id=status.leader_id,
+            commit_index=status.commit_index,
+            applied_index=status.applied_index,
+            first_log_index=status.first_index,
+            log_bytes=status.log_bytes,
+            lease=lease,
+            log_time_ms=log_time_ms,
+            members=self.members.build_member_list().members,
+            version=__version__,
+            restored_by=self.identity.restored_by,
+            checkpoints=self.data.list_checkpoint_epochs(),
+            state_changes=self.calls.gate.state_changes,
+            disk=node_pb2.DiskSpace(
+                free_bytes=self.watermark.free,
+                reserve_bytes=self.watermark.write_threshold,
+                full=self.watermark.full,
+                ballast_bytes=self.compactor.ballast.size_bytes,
+                dropped_bytes=self.compactor.dropped_bytes,
+                holders=[
+                    *self.compactor.find_holding_checkpoints().values(),
+                    *self.compactor.find_holding_reads().values(),
+                ][:_MAX_LISTED_HOLDERS],
+            ),
+            disk_latency=self.get_disk_latency(),
+            **read_certificate_expiry()._asdict(),
+            sas_token_expires_ms=read_sas_expiry_ms(),
+            supported_level=LEVEL,
+            cluster_level=self.state.level,
+            clock_ms=clock_ms(),
+            long_reads=self.calls.count_long_reads(),
+            diverged_nodes=list_diverged_members(self.state.store.state),
+            change_log=build_change_log_status(self.state.store.state.change_log),
+            replication=self.state.store.state.replication,
+            scrub=self.get_scrub_status(),
+            repair=self.get_repair_status(),
+            state_transfers=self.consensus.state_transfers.pacer.list_transfers() if self.consensus.is_leader else [],
+        )
+
+    async def ListMembers(self, _request: node_pb2.ListMembersRequest, context: Context) -> node_pb2.MemberList:
+        """Return the members of the cluster. The leader adds the progress of each."""
+        self.calls.check_cluster_id(context)
+        return self.members.build_member_list()
+
+    async def WatchDrain(self, request: node_pb2.WatchDrainRequest, context: Context) -> node_pb2.MemberList:
+        """Return the members as soon as the drained node is not the one in the request, or after its wait."""
+        self.calls.check_cluster_id(context)
+        if self.calls.gate.stopping:
+            raise self.calls.build_not_serving_error()
+        wait_s = min(request.wait_ms / 1000, get_remaining_timeout_s(context))
+        await self.serving_control.wait_for_drain_change(request.drained_node_id, wait_s)
+        return self.members.build_member_list()
+
+    async def TransferLeadership(
+        self, request: node_pb2.TransferLeadershipRequest, context: Context
+    ) -> node_pb2.TransferLeadershipResponse:
+        """Hand leadership to a follower that is not drained."""
+        self.calls.check_cluster_id(context)
+        leader = await self.leadership.hand_over_to(request.to_node_id, get_remaining_timeout_s(context))
+        return node_pb2.TransferLeadershipResponse(leader_id=leader)
+
+    async def AddNode(self, request: node_pb2.AddNodeRequest, context: Context) -> node_pb2.MemberList:
+        """Add a learner."""
+        timeout_s = self.calls.admit_change(context, request)
+        return await self.members.add(request, timeout_s)
+
+    async def ReplaceNode(self, request: node_pb2.ReplaceNodeRequest, context: Context) -> node_pb2.MemberList:
+        """Replace a dead node by a learner."""
+        timeout_s = self.calls.admit_change(context, request)
+        return await self.members.replace_node(request, timeout_s)
+
+    async def PromoteNode(self, request: node_pb2.PromoteNodeRequest, context: Context) -> node_pb2.MemberList:
+        """Turn a learner into a voter."""
+        timeout_s = self.calls.admit_change(context, request)
+        return await self.members.promote(request.node_id, timeout_s)
+
+    async def RemoveNode(self, request: node_pb2.RemoveNodeRequest, context: Context) -> node_pb2.MemberList:
+        """Remove a node permanently."""
+        timeout_s = self.calls.admit_change(context, request)
+        return await self.members.remove(request.node_id, timeout_s, force=request.force)
+
+    async def ChangeNodeAddress(
+        self, request: node_pb2.ChangeNodeAddressRequest, context: Context
+    ) -> node_pb2.MemberList:
+        """Change the address of a node."""
+        timeout_s = self.calls.admit_change(context, request)
+        return await self.members.change_address(request, timeout_s)
+
+    async def HoldLevel(self, request: node_pb2.HoldLevelRequest, context: Context) -> node_pb2.ClusterLevel:
+        """Hold the level of the cluster, or let it rise again."""
+        return await self.members.hold_level(request, self.calls.admit_change(context, request))
+
+    async def AcquireLease(self, request: node_pb2.AcquireLeaseRequest, context: Context) -> node_pb2.ReplicaLease:
+        """Grant the lease on a node. The node is drained only if the cluster can do without it."""
+        timeout_s = self.calls.admit_change(context, request)
+        check_ttl(request.ttl_ms)
+        check_drainable(request.node_id, self.state.membership)
+        await self._wait_until_drainable(
+            request.node_id, min(timeout_s / 2, _DRAIN_CHECK_TIMEOUT_S), keep_serving=request.keep_serving
+        )
+        return (await self.proposals.propose(timeout_s=timeout_s, acquire_lease=request)).lease
+
+    async def RenewLease(self, request: node_pb2.RenewLeaseRequest, context: Context) -> node_pb2.ReplicaLease:
+        """Extend a valid lease."""
+        timeout_s = self.calls.admit_change(context, request)
+        check_ttl(request.ttl_ms)
+        return (await self.proposals.propose(timeout_s=timeout_s, renew_lease=request)).lease
+
+    async def ReleaseLease(
+        self, request: node_pb2.ReleaseLeaseRequest, context: Context
+    ) -> node_pb2.ReleaseLeaseResponse:
+        """Release a lease."""
+        timeout_s = self.calls.admit_change(context, request)
+        await self.proposals.propose(timeout_s=timeout_s, release_lease=request)
+        return node_pb2.ReleaseLeaseResponse()
+
+    async def Checkpoint(self, request: node_pb2.CheckpointRequest, context: Context) -> node_pb2.CheckpointPosition:
+        """Write a checkpoint command to the log, and return its log position with the calendar time."""
+        timeout_s = self.calls.admit_change(context, request)
+        taken_ms = self.proposals.calendar_ms()
+        applied = (await self.proposals.propose(timeout_s=timeout_s, checkpoint=request)).log_position
+        # The outcome is shared with the state machine, so it must not change.
+        position = node_pb2.CheckpointPosition()
+        position.CopyFrom(applied)
+        position.time_ms = taken_ms
+        return position
+
+    async def CheckRepository(
+        self, request: node_pb2.CheckRepositoryRequest, context: Context
+    ) -> node_pb2.CheckRepositoryResponse:
+        """Check that this node can write to a repository."""
+        self.calls.check_cluster_id(context)
+        protection = Protection.from_message(request.protection)
+        await self.write_checks.run(self.identity.node_id, request.repository, protection)
+        return node_pb2.CheckRepositoryResponse()
+
+    async def TakeSnapshot(
+        self, request: node_pb2.TakeSnapshotRequest, context: Context
+    ) -> AsyncIterator[node_pb2.SnapshotProgress]:
+        """Run the snapshot worker on the checkpoint."""
+        self.calls.check_cluster_id(context)
+        # The leader may answer the checkpoint command before this node has applied it.
+        await self.consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
+        self.serving_control.refresh_lease()
+        if self.identity.node_id in list_diverged_members(self.state.store.state):
+            raise reasons.replica_diverged(
+                node_id=self.identity.node_id, detail="an earlier backup or its scrub has found that"
+            )
+        async with aclosing(self.workers.create_snapshot(request)) as reports:
+            async for progress in reports:
+                yield progress
+
+    async def DeleteCheckpoint(
+        self, request: node_pb2.DeleteCheckpointRequest, context: Context
+    ) -> node_pb2.DeleteCheckpointResponse:
+        """Remove the checkpoint of an epoch, if it exists."""
+        self.calls.check_cluster_id(context)
+        await self.workers.remove_checkpoint(request.epoch)
+        return node_pb2.DeleteCheckpointResponse()
+
+    async def ReleaseSpace(
+        self, _request: node_pb2.ReleaseSpaceRequest, context: Context
+    ) -> node_pb2.ReleaseSpaceResponse:
+        """End the views and remove the checkpoints that hold space."""
+        self.calls.check_cluster_id(context)
+        reads, checkpoints = self.compactor.find_holding_reads(), self.compactor.find_holding_checkpoints()
+        for read in reads:
+            read.cancel("an administrator has ended this read, because it held disk space")
+        for holder in checkpoints.values():
+            if holder.kind == node_pb2.SpaceHolder.KIND_BACKUP:
+                await self.workers.remove_checkpoint(int(holder.name))
+            else:
+                await self.consensus.state_transfers.remove_checkpoint(holder.name)
+        return node_pb2.ReleaseSpaceResponse(views=len(reads), checkpoints=len(checkpoints))
+
+    async def ComputeContentId(
+        self, request: verify_pb2.ComputeContentIdRequest, context: Context
+    ) -> AsyncIterator[verify_pb2.ContentIdProgress]:
+        """Return the digests or the content id of this node's checkpoint."""
+        self.calls.check_cluster_id(context)
+        # The leader may answer the checkpoint command before this node has applied it.
+        await self.consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
+        damage = self.get_scrub_status().damage
+        if damage and self.identity.node_id in list_diverged_members(self.state.store.state):
+            # Its records may equal those of the others, but it must not return to service with a damaged index.
+            raise DamagedStore(path=self.data.store, detail=f"the scrub has found that {damage}")
+        async with aclosing(self.workers.compute_content_id(request)) as reports:
+            async for progress in reports:
+                yield progress
+
+    async def RecordVerification(
+        self, request: verify_pb2.RecordVerificationRequest, context: Context
+    ) -> verify_pb2.RecordVerificationResponse:
+        """Record which replicas differ from the majority."""
+        timeout_s = self.calls.admit_change(context, request)
+        await self.proposals.propose(timeout_s=timeout_s, record_verification=request)
+        return verify_pb2.RecordVerificationResponse()
+
+    async def GetClientLatency(
+        self, request: latency_pb2.GetClientLatencyRequest, context: Context
+    ) -> latency_pb2.GetClientLatencyResponse:
+        """Return the latencies of client calls on this node."""
+        self.calls.check_cluster_id(context)
+        return self.latencies.build_latency_response(request.since, time.monotonic())
+
+    async def GetRequestRate(
+        self, request: latency_pb2.GetRequestRateRequest, context: Context
+    ) -> latency_pb2.RequestRate:
+        """Return how many requests of clients this node has served in each of the last seconds."""
+        self.calls.check_cluster_id(context)
+        return self.latencies.build_request_rate(request.seconds, time.monotonic())
+
+    async def PrepareRestore(
+        self, _request: node_pb2.PrepareRestoreRequest, _context: Context
+    ) -> node_pb2.PrepareRestoreResponse:
+        """Refuse, because this node has data."""
+        raise reasons.not_awaiting_restore(node_id=self.identity.node_id, address=self.address)
+
+    async def Restore(
+        self, _request: node_pb2.RestoreNodeRequest, _context: Context
+    ) -> AsyncIterator[node_pb2.RestoreProgress]:
+        """Refuse, because this node has data."""
+        for _ in ():
+            yield node_pb2.RestoreProgress()
+        raise reasons.not_awaiting_restore(node_id=self.identity.node_id, address=self.address)
+
+    async def _wait_until_drainable(self, node_id: int, timeout_s: float, *, keep_serving: bool) -> None:
+        """Check that a node can get the lease.
+
+        A new leader must first hear from the other nodes, so the check is repeated for `timeout_s` seconds.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        while True:
+            with self.state.store.open_view() as view:
+                lease, log_time_ms = view.get_lease(), view.get_log_time_ms()
+            try:
+                check_can_drain(
+                    node_id,
+                    voters=self.leadership.get_voters_as_leader(),
+                    last_index=self.consensus.get_status().last_index,
+                    max_lag=self.max_lag_entries,
+                    lease=lease,
+                    log_time_ms=log_time_ms,
+                    calendar_ms=min(log_time_ms, self.proposals.calendar_ms()),
+                    keep_serving=keep_serving,
+                    diverged=list_diverged_members(self.state.store.state),
+                )
+                return
+            except ClusterDegraded:
+                if loop.time() >= deadline:
+                    raise
+            await asyncio.sleep(_POLL_INTERVAL_S)
+
+
+def build_node_metrics(status: NodeStatus) -> list[Metric]:
+    """Return a node's status as metrics."""
+    disk, scrub = status.disk, status.scrub
+    is_drained = status.HasField("lease") and status.lease.node_id == status.node_id and not status.lease.keep_serving
+    metrics = [
+        build_gauge("build_info", "Always 1. The label is the version.", [((status.version,), 1)], ["version"]),
+        build_unlabeled_gauge(
+            "node_serving", "1 if the node answers clients.", status.serving == SERVING_STATE_SERVING
+        ),
+        build_gauge(
+            "node_state",
+            "1 for the current state of the node.",
+            [
+                ((name.removeprefix("SERVING_STATE_").lower(),), status.serving == state)
+                for name, state in ServingState.items()
+                if state
+            ],
+            ["state"],
+        ),
+        build_unlabeled_gauge("node_drained", "1 if the node is drained for a backup or maintenance.", is_drained),
+        build_unlabeled_gauge("raft_leads", "1 if the node is the leader.", status.role == NODE_ROLE_LEADER),
+        build_unlabeled_gauge("raft_has_leader", "1 if the node has a leader.", status.leader_id != 0),
+        build_unlabeled_gauge("raft_term", "Current term.", status.term),
+        build_unlabeled_gauge(
+            "raft_commit_index", "Last log entry that the node knows to be committed.", status.commit_index
+        ),
+        build_unlabeled_gauge("raft_applied_index", "Last log entry that the node has applied.", status.applied_index),
+        build_unlabeled_gauge("raft_log_bytes", "Size of the Raft log on the disk.", status.log_bytes),
+        build_unlabeled_gauge(
+            "node_checkpoints", "Checkpoints that the node keeps for backups.", len(status.checkpoints)
+        ),
+        build_unlabeled_gauge(
+            "state_transfer_write_limit_bytes",
+            "Bytes of writes that the leader accepts in a second, so that a state transfer ends. 0: no limit.",
+            min((transfer.write_limit for transfer in status.state_transfers if transfer.write_limit), default=0),
+        ),
+        build_unlabeled_gauge("disk_free_bytes", "Free space on the disk of the data directory.", disk.free_bytes),
+        build_unlabeled_gauge("disk_reserve_bytes", "Free space that the node keeps on this disk.", disk.reserve_bytes),
+        build_unlabeled_gauge("disk_full", "1 if the node refuses writes because its disk is full.", disk.full),
+        build_unlabeled_gauge("disk_slow", "1 if the disk of the data directory is slow.", status.disk_latency.slow),
+        build_unlabeled_gauge(
+            "raft_fsync_pending_seconds",
+            "How long the current write to the Raft log has been running. It grows while the disk hangs.",
+            status.disk_latency.pending_ms / 1000,
+        ),
+        build_unlabeled_gauge(
+            "scrub_running", "1 if a pass of the scrub has begun and not ended.", scrub.started_ms > 0
+        ),
+        build_unlabeled_gauge("scrub_damaged", "1 if the last pass of the scrub found damage.", bool(scrub.damage)),
+        build_unlabeled_gauge(
+            "scrub_last_success_timestamp_seconds",
+            "When the last pass ended that found no damage; 0: never.",
+            scrub.completed_ms / 1000,
+        ),
+        build_unlabeled_gauge(
+            "scrub_deadline_timestamp_seconds", "When the next pass must have ended.", scrub.deadline_ms / 1000
+        ),
+    ]
+    # Only the leader knows these values.
+    active_samples = [((str(member.node_id),), member.active) for member in status.members]
+    lag_samples = [
+        ((str(member.node_id),), max(0, status.commit_index - member.match_index)) for member in status.members
+    ]
+    if status.role == NODE_ROLE_LEADER:
+        metrics += [
+            build_gauge("raft_member_answers", "1 if the member answers the leader.", active_samples, ["node"]),
+            build_gauge(
+                "raft_member_lag_entries",
+                "Committed log entries that the member has not stored yet.",
+                lag_samples,
+                ["node"],
+            ),
+        ]
+    return [*metrics]

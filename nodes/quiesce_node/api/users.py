@@ -1,0 +1,431 @@
+"""The gRPC service `Users`.
+
+Users are replicated state, so every node checks tokens in memory. Passwords are hashed with Argon2id, which takes a
+third of a second on purpose. So a password is only checked at log-in.
+"""
+# ruff: noqa: N802
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import math
+import os
+import re
+import secrets
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from cryptography.exceptions import InvalidKey
+from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
+
+from quiesce import reasons
+from quiesce.errors import InvalidRequest, NoLeader, NotAllowed, NotApplied, NotAuthenticated, QuiesceError, is_error
+from quiesce.limits import LOG_INS, PASSWORD_HASHES, TOKENS, USER_DATABASES
+from quiesce.rpc.credentials import AUTHORIZATION, BEARER
+from quiesce.text import clock_ms
+from quiesce.v1 import access_pb2, access_pb2_grpc, record_pb2
+from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_USERS, Token, TokenInfo, User
+from quiesce.v1.peer_pb2 import Account, ChangeAccount
+from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller, hash_token
+from quiesce_core.server.admission import paginate
+from quiesce_core.server.calls import Context, get_forwarded_host, get_peer_host
+from quiesce_core.server.log_in_delays import LogInDelays, LogInSource
+from quiesce_core.server.shares import PRINCIPAL, AdmissionController, EvictableBlock, Pool, Principal
+from quiesce_node.api.views import ViewProvider
+from quiesce_node.serving.calls import ClientCalls, get_remaining_timeout_s
+from quiesce_node.serving.proposals import Proposer
+from quiesce_node.state import ReplicatedState
+
+Result = TypeVar("Result")
+
+_USER_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,99}")
+# The names that Quiesce gives to certificates. Audit log, history and sessions identify a caller only by its name.
+_DAEMON_NAME_PATTERN = re.compile(r"(node|coordinator)(-\d+)?|daemon|first-admin", re.IGNORECASE)
+_PASSWORD_CHARACTERS = range(8, 1_001)
+_DESCRIPTION_CHARACTERS = 200
+# Callers see only this beginning of the hash of a token, as its id.
+_TOKEN_ID_CHARACTERS = 16
+# How long the token of a log-in is valid.
+LOG_IN_TTL_MS = 7 * 24 * 3_600_000
+_MAX_CHANGE_ATTEMPTS = 5
+# The parameters that RFC 9106 recommends for little memory: 64 MiB and three passes.
+_MEMORY_KIB, _PASSES = 64 << 10, 3
+# Seconds for which a log-in waits until its password is hashed.
+_HASH_WAIT_S = 10.0
+# If this node does not know a token, it may be new, and the node asks the leader.
+_TOKEN_REFRESH_TIMEOUT_S = 2.0
+# A node that is cut off misses revocations. So it trusts its tokens for this long after a majority has confirmed them.
+TOKEN_TRUST_S = 10.0
+_TOKEN_CONFIRM_INTERVAL_S = 2.0
+
+
+class UserTokens:
+    """Finds the user of a token, for the guard of the server. Users are replicated state, so this is fast."""
+
+    def __init__(self, reads: ViewProvider, state: ReplicatedState) -> None:
+        self._reads = reads
+        self._state = state
+        # The accounts from which `_tokens` was made: the caller behind each token, and when the token expires.
+        self._cached_accounts: Mapping[str, Account] = {}
+        self._tokens: dict[str, tuple[Caller, int]] = {}
+        # This node has applied all changes from before this time of the monotonic clock.
+        self._confirmed_at_s = -math.inf
+
+    async def confirm_periodically(self) -> None:
+        """Keep the tokens confirmed, so that no call must wait for that. Runs until cancelled."""
+        while True:
+            await asyncio.sleep(_TOKEN_CONFIRM_INTERVAL_S)
+            with suppress(QuiesceError):
+                await self._catch_up(TOKEN_TRUST_S)
+
+    async def authenticate(self, token: str, confirmed: bool) -> Caller:
+        """Return the user of a token. `confirmed`: this node was up to date at most TOKEN_TRUST_S seconds ago.
+
+        Raises:
+            NotAuthenticated: the token is unknown or has expired, or its user is locked.
+            NoLeader: this node does not know the token or must confirm it, and cannot ask the leader.
+        """
+        caller = self.find_cached_caller(token, confirmed)
+        if caller is None:
+            try:
+                await self._catch_up(_TOKEN_REFRESH_TIMEOUT_S)
+            except QuiesceError:
+                # Another node may know the token.
+                raise NoLeader from None
+            caller = self._look_up_token(token)
+        if caller is None:
+            raise NotAuthenticated(detail="the token is unknown, revoked or expired, or its user is locked")
+        return caller
+
+    def find_cached_caller(self, token: str, confirmed: bool) -> Caller | None:
+        """Return the user of a token, or None if this node must ask the leader first."""
+        is_outdated = confirmed and time.monotonic() - self._confirmed_at_s > TOKEN_TRUST_S
+        return None if is_outdated else self._look_up_token(token)
+
+    async def _catch_up(self, timeout_s: float) -> None:
+        """Wait until this node has applied all changes that were acknowledged before this call."""
+        started_s = time.monotonic()
+        (await self._reads.open_view(record_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s)).close()
+        self._confirmed_at_s = max(self._confirmed_at_s, started_s)
+
+    def _look_up_token(self, token: str) -> Caller | None:
+        accounts = self._state.store.state.accounts
+        if accounts is not self._cached_accounts:
+            self._cached_accounts = accounts
+            self._tokens = {
+                info.id: (caller, info.expires_ms)
+                for account in accounts.values()
+                if not account.user.locked
+                for caller in [Caller.from_user(account.user)]
+                for info in account.user.tokens
+            }
+        caller, expires_ms = self._tokens.get(hash_token(token), (None, 0))
+        return None if expires_ms and expires_ms <= clock_ms() else caller
+
+
+class UsersService(access_pb2_grpc.UsersServicer):
+    """Implements `Users` of access.proto."""
+
+    def __init__(self, calls: ClientCalls, tokens: UserTokens, proposals: Proposer, state: ReplicatedState) -> None:
+        self._calls = calls
+        self._tokens = tokens
+        self._proposals = proposals
+        self._state = state
+        self._log_in_delays = LogInDelays(time.monotonic)
+        self._hasher = PasswordHasher(calls.admission)
+
+    async def LogIn(self, request: access_pb2.LogInRequest, context: Context) -> Token:
+        """Exchange a password for a token."""
+        self._calls.check_cluster_id(context)
+        # Only the leader has the latest passwords. Refuse the call before the expensive part.
+        self._proposals.check_accepts_writes()
+        source = LogInSource(request.name, get_peer_host(context), get_forwarded_host(context))
+        with self._log_in_delays.track_attempt(source):
+            account = self._state.store.state.accounts.get(request.name)
+            # A user that does not exist must take the same time.
+            password_hash = (account.password_hash if account is not None else "") or _generate_dummy_password_hash()
+            matches = await self._hasher.verify(
+                request.password, password_hash, Principal.from_address(source.host), context
+            )
+            if account is None or account.user.locked or not matches:
+                raise reasons.log_in_failed(user=request.name)
+        return await self._add_token(context, request.name, "log-in", LOG_IN_TTL_MS, verified_account=account)
+
+    async def WhoAmI(self, request: access_pb2.WhoAmIRequest, context: Context) -> User:
+        """Return the user of a token."""
+        self._calls.check_cluster_id(context)
+        caller = CALLER.get()
+        if caller is None:
+            raise NotAuthenticated(detail="this cluster has no certificates, and so no users")
+        if request.token:
+            caller.require_right(RIGHT_COORDINATE)
+            caller = await self._tokens.authenticate(request.token, request.confirmed)
+        account = self._state.store.state.accounts.get(caller.name)
+        return _hide_token_hashes(account.user) if account is not None else User(name=caller.name)
+
+    async def Create(self, request: access_pb2.CreateUserRequest, context: Context) -> User:
+        """Create a user."""
+        if _USER_NAME_PATTERN.fullmatch(request.name) is None:
+            raise InvalidRequest(
+                detail=f"`{request.name}` is not a user name of 1 to 100 letters, digits and the characters . _ - @"
+            )
+        if _DAEMON_NAME_PATTERN.fullmatch(request.name):
+            raise InvalidRequest(detail=f"the name `{request.name}` is reserved for daemons. Choose another one")
+        user = User(name=request.name, roles=request.roles, databases=request.databases, created_ms=clock_ms())
+        _validate_user(user)
+        password_hash = await self._hasher.validate_and_hash(request.password, context) if request.password else ""
+
+        def create_account(account: Account | None) -> Account:
+            if account is not None:
+                raise reasons.user_exists(user=request.name)
+            return Account(user=user, password_hash=password_hash)
+
+        return await self._change_account(context, request.name, create_account)
+
+    async def Update(self, request: access_pb2.UpdateUserRequest, context: Context) -> User:
+        """Change roles, databases or the lock of a user."""
+        fields = set(request.fields.paths)
+        if not fields or not fields <= {"roles", "databases", "locked"}:
+            raise InvalidRequest(detail="`fields` must name `roles`, `databases` or `locked`")
+        _validate_user(request.user)
+
+        def update_account(account: Account | None) -> Account:
+            changed = _require_account(account, request.name)
+            request.fields.MergeMessage(request.user, changed.user, replace_repeated_field=True)
+            return changed
+
+        return await self._change_account(context, request.name, update_account)
+
+    async def SetPassword(self, request: access_pb2.SetPasswordRequest, context: Context) -> User:
+        """Change a password, and end all tokens of the user."""
+        caller, verified_account = CALLER.get(), None
+        if caller is not None and caller.name == request.name:
+            verified_account = self._state.store.state.accounts.get(request.name)
+            if verified_account is None or not verified_account.password_hash:
+                # Otherwise, a token that has leaked could be exchanged for a password.
+                caller.require_right(RIGHT_USERS)
+            else:
+                with self._log_in_delays.track_attempt(LogInSource(request.name, "")):
+                    if not await self._hasher.verify(
+                        request.old_password, verified_account.password_hash, caller.principal, context
+                    ):
+                        raise reasons.log_in_failed(user=request.name)
+        elif caller is not None:
+            caller.require_right(RIGHT_USERS)
+        password_hash = await self._hasher.validate_and_hash(request.password, context)
+
+        def replace_password(account: Account | None) -> Account:
+            changed = _require_account(account, request.name)
+            _check_password_unchanged(changed, verified_account)
+            changed.password_hash = password_hash
+            del changed.user.tokens[:]
+            return changed
+
+        return await self._change_account(context, request.name, replace_password)
+
+    async def Delete(self, request: access_pb2.DeleteUserRequest, context: Context) -> access_pb2.DeleteUserResponse:
+        """Delete a user."""
+        await self._change_account(
+            context, request.name, lambda account: _require_account(account, request.name), delete=True
+        )
+        return access_pb2.DeleteUserResponse()
+
+    async def List(self, request: access_pb2.ListUsersRequest, context: Context) -> access_pb2.ListUsersResponse:
+        """Return the users that the caller may manage."""
+        self._calls.check_cluster_id(context)
+        self._proposals.check_accepts_writes()
+        accounts = self._state.store.state.accounts
+        all_users = (_hide_token_hashes(accounts[name].user) for name in sorted(accounts))
+        users, token = paginate(request, filter(_may_manage, all_users), lambda user: user.name)
+        return access_pb2.ListUsersResponse(users=users, next_page_token=token)
+
+    async def CreateToken(self, request: access_pb2.CreateTokenRequest, context: Context) -> Token:
+        """Create a token for a program."""
+        if len(request.description) > _DESCRIPTION_CHARACTERS:
+            raise InvalidRequest(detail=f"the description has more than {_DESCRIPTION_CHARACTERS} characters")
+        return await self._add_token(context, request.user, request.description, request.ttl_ms, verified_account=None)
+
+    async def RevokeTokens(
+        self, request: access_pb2.RevokeTokensRequest, context: Context
+    ) -> access_pb2.RevokeTokensResponse:
+        """End tokens."""
+        caller, name, revoked_id = CALLER.get(), request.user, request.id
+        if not name:
+            if caller is None:
+                raise InvalidRequest(detail="the call has no token that could end")
+            presented = dict(context.invocation_metadata() or ())[AUTHORIZATION]
+            name, revoked_id = caller.name, hash_token(str(presented).removeprefix(BEARER))
+        elif caller is not None and caller.name != name:
+            caller.require_right(RIGHT_USERS)
+
+        def remove_tokens(account: Account | None) -> Account:
+            changed = _require_account(account, name)
+            remaining_tokens = [info for info in changed.user.tokens if not info.id.startswith(revoked_id)]
+            if revoked_id and len(changed.user.tokens) - len(remaining_tokens) != 1:
+                raise reasons.unknown_token(user=name, token=revoked_id[:8])
+            del changed.user.tokens[:]
+            changed.user.tokens.extend(remaining_tokens)
+            return changed
+
+        await self._change_account(context, name, remove_tokens)
+        return access_pb2.RevokeTokensResponse()
+
+    async def _add_token(
+        self, context: Context, name: str, description: str, ttl_ms: int, *, verified_account: Account | None
+    ) -> Token:
+        token, now_ms = secrets.token_urlsafe(32), clock_ms()
+        info = TokenInfo(
+            id=hash_token(token),
+            description=description,
+            created_ms=now_ms,
+            expires_ms=now_ms + ttl_ms if ttl_ms else 0,
+        )
+
+        def append_token(account: Account | None) -> Account:
+            changed = _require_account(account, name)
+            _check_password_unchanged(changed, verified_account)
+            valid_tokens = [token_info for token_info in changed.user.tokens if not 0 < token_info.expires_ms <= now_ms]
+            if len(valid_tokens) >= TOKENS:
+                # Log-ins end first, because programs could not get a new token by themselves.
+                oldest = min(
+                    (token_info for token_info in valid_tokens if token_info.expires_ms),
+                    key=lambda token_info: token_info.expires_ms,
+                    default=None,
+                )
+                if oldest is None:
+                    raise InvalidRequest(detail=f"user `{name}` has {TOKENS} tokens that never expire. Revoke some")
+                valid_tokens.remove(oldest)
+            del changed.user.tokens[:]
+            changed.user.tokens.extend([*valid_tokens, info])
+            return changed
+
+        await self._change_account(context, name, append_token)
+        info.id = info.id[:_TOKEN_ID_CHARACTERS]
+        return Token(token=token, info=info)
+
+    async def _change_account(
+        self, context: Context, name: str, change: Callable[[Account | None], Account], *, delete: bool = False
+    ) -> User:
+        """Replace an account by what `change` makes of a copy. Repeat this if another request was faster."""
+        self._calls.check_cluster_id(context)
+        for attempt in range(_MAX_CHANGE_ATTEMPTS):
+            self._proposals.check_accepts_writes()
+            current_account = self._state.store.state.accounts.get(name)
+            copy = None
+            if current_account is not None:
+                _check_caller_may_manage(current_account.user)
+                copy = Account()
+                copy.CopyFrom(current_account)
+            changed = change(copy)
+            _check_caller_may_manage(changed.user)
+            command = ChangeAccount(
+                account=changed, delete=delete, expected_version=current_account.version if current_account else 0
+            )
+            try:
+                await self._proposals.propose(timeout_s=get_remaining_timeout_s(context), change_account=command)
+            except NotApplied as error:
+                if not is_error(error, reasons.user_changed) or attempt == _MAX_CHANGE_ATTEMPTS - 1:
+                    raise
+                continue
+            return _hide_token_hashes(changed.user)
+        raise AssertionError
+
+
+def _hide_token_hashes(stored_user: User) -> User:
+    """Return a user for an answer. In the replicated state, the id of a token is its whole hash."""
+    user = User()
+    user.CopyFrom(stored_user)
+    for info in user.tokens:
+        info.id = info.id[:_TOKEN_ID_CHARACTERS]
+    return user
+
+
+def _require_account(account: Account | None, name: str) -> Account:
+    if account is None:
+        raise reasons.unknown_user(user=name)
+    return account
+
+
+def _may_manage(user: User) -> bool:
+    """Return False if the caller is limited to databases, and lacks a database or a right of the user."""
+    caller = CALLER.get()
+    if caller is None or not caller.databases:
+        return True
+    managed = Caller.from_user(user)
+    # An empty set stands for all databases.
+    return bool(managed.databases) and managed.databases <= caller.databases and managed.rights <= caller.rights
+
+
+def _check_caller_may_manage(user: User) -> None:
+    if (caller := CALLER.get()) is not None and not _may_manage(user):
+        raise NotAllowed(user=caller.name, right=f"to manage `{user.name}` with more databases or rights than its own")
+
+
+def _check_password_unchanged(account: Account, verified_account: Account | None) -> None:
+    """Refuse a password that was right when the call began, but has been changed since. None: there was no password.
+
+    Otherwise an intruder who knows the old password could get a token just after the change, which ends all tokens.
+    """
+    if verified_account is not None and (
+        account.user.locked or account.password_hash != verified_account.password_hash
+    ):
+        raise reasons.log_in_failed(user=account.user.name)
+
+
+def _validate_user(user: User) -> None:
+    if unknown := [role for role in user.roles if role not in ROLE_RIGHTS]:
+        raise InvalidRequest(detail=f"there is no role {unknown[0]}")
+    if len(user.roles) > len(ROLE_RIGHTS):
+        raise InvalidRequest(detail="a role is given twice")
+    if len(user.databases) > USER_DATABASES:
+        raise InvalidRequest(detail=f"a user can be limited to {USER_DATABASES} databases, not {len(user.databases)}")
+
+
+class PasswordHasher:
+    """Limits the processor time and the memory for passwords. Its methods raise TooManyLogIns."""
+
+    def __init__(self, admission: AdmissionController) -> None:
+        def build_error(_pool: Pool, _detail: str) -> NotApplied:
+            return reasons.too_many_log_ins(retry_ms=1_000)
+
+        self._log_ins = admission.create_pool("log_ins", LOG_INS, build_error, stranger_share=1)
+        self._hashes = admission.create_pool("password_hashes", PASSWORD_HASHES, build_error, stranger_share=1)
+
+    async def verify(self, password: str, password_hash: str, principal: Principal, context: Context) -> bool:
+        """Return whether a password has this hash."""
+        return await self._run_in_slot(partial(_verify_password, password, password_hash), principal, context)
+
+    async def validate_and_hash(self, password: str, context: Context) -> str:
+        """Return the hash of a new password. Raises InvalidRequest if it is too short or too long."""
+        if len(password) not in _PASSWORD_CHARACTERS:
+            raise InvalidRequest(detail=f"a password has at least {_PASSWORD_CHARACTERS.start} characters")
+        return await self._run_in_slot(partial(_hash_password, password), PRINCIPAL.get(), context)
+
+    async def _run_in_slot(self, work: Callable[[], Result], principal: Principal, context: Context) -> Result:
+        with self._log_ins.acquire(principal, connection=context.peer()) as log_in:
+            with EvictableBlock(log_in):
+                slot = await self._hashes.wait_and_acquire(principal, _HASH_WAIT_S)
+            return await slot.run_in_thread(work)
+
+
+def _hash_password(password: str) -> str:
+    hasher = Argon2id(salt=os.urandom(16), length=32, iterations=_PASSES, lanes=1, memory_cost=_MEMORY_KIB)
+    return hasher.derive_phc_encoded(password.encode())
+
+
+def _verify_password(password: str, password_hash: str) -> bool:
+    try:
+        Argon2id.verify_phc_encoded(password.encode(), password_hash)
+    except InvalidKey:
+        return False
+    return True
+
+
+def _generate_dummy_password_hash() -> str:
+    """Return a hash that no password has."""
+    salt, digest = (base64.b64encode(os.urandom(size)).decode().rstrip("=") for size in (16, 32))
+    return f"$argon2id$v=19$m={_MEMORY_KIB},t={_PASSES},p=1${salt}${digest}"

@@ -1,0 +1,281 @@
+"""Checks requests before they are processed. The limits are in client/quiesce/limits.py and docs/limits.md.
+
+These checks need no state. The work that depends on the schema or on stored records has a budget, which the state
+machine enforces: core/quiesce_core/schema/write_budget.py.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from quiesce import reasons
+from quiesce.errors import BatchTooLarge, InvalidRequest
+from quiesce.limits import (
+    BATCH_BYTES,
+    BATCH_OPERATIONS,
+    GET_IDS,
+    INDEX_BUILD_BATCH_RECORDS,
+    INDEX_RANGES,
+    RECORD_BYTES,
+    UNDO_STATEMENTS,
+)
+from quiesce.records.temporary_ids import is_valid_temporary_id
+from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
+from quiesce.unicode import to_lower_case
+from quiesce.v1 import database_pb2, record_pb2
+from quiesce_core._native import created_sizes
+from quiesce_core.schema.compiled_schema import CompiledSchema
+from quiesce_node.state.commands import encode_rejecting_unknown_fields
+from quiesce_node.store import StoreView
+
+_KINDS = (record_pb2.RECORD_KIND_DOCUMENT, record_pb2.RECORD_KIND_BLOB)
+# The preserved sections that an export interprets. It copies the others.
+_SECTION_TYPES = {"schema": dict[str, msgspec.Raw], "indexes": dict[str, msgspec.Raw], "flatRecords": list[str]}
+_INDEXED_BY = frozenset(database_pb2.IndexField.By.values())
+
+
+def validate_database_name(name: str) -> None:
+    """Check that a request names a database. The state machine checks whether it exists.
+
+    Raises:
+        InvalidRequest: it names none.
+    """
+    if not name:
+        raise InvalidRequest(detail="the database name is missing")
+
+
+def validate_alter_request(request: database_pb2.AlterSchemaRequest) -> None:
+    """Check the form of schema changes. The state machine checks them against the current schema.
+
+    Raises:
+        InvalidRequest: the request names no database, has an enum value that this node does not know, or has JSON that
+            an export could not read.
+    """
+    validate_database_name(request.database)
+    for change in request.changes:
+        if text := change.preserve.json:
+            section = change.preserve.section
+            _validate_json(text, _SECTION_TYPES.get(section, msgspec.Raw), f"the preserved section `{section}`")
+        if text := change.create_index.metadata:
+            _validate_json(text, msgspec.Raw, f"the metadata of index `{change.create_index.name}`")
+        for field in change.create_index.fields:
+            if field.by not in _INDEXED_BY:
+                # A newer node may know the value, and would then reach a different state.
+                raise InvalidRequest(
+                    detail=f"index `{change.create_index.name}`: field `{field.name}` has an unknown by={field.by}"
+                )
+
+
+def _validate_json(text: bytes, expected_type: Any, description: str) -> None:
+    try:
+        # The decoder does not check the encoding of strings that it skips.
+        msgspec.json.decode(text.decode(), type=expected_type)
+    except (ValueError, msgspec.MsgspecError, RecursionError) as error:
+        raise InvalidRequest(detail=f"{description} is not the JSON that an export needs: {error}") from None
+
+
+def validate_used_ids(used: database_pb2.UsedIds) -> None:
+    """Check the next ids of a database in a snapshot. Raises InvalidRequest if one is out of range."""
+    location = f"the next ids of database `{used.name}`"
+    # The next id is one above the highest, if all are used.
+    validate_rid(location, max(used.next_cluster - 1, 0), 0)
+    for cluster, position in used.next_positions.items():
+        validate_rid(location, cluster, max(position - 1, 0))
+
+
+def needs_stepwise_index_build(request: database_pb2.AlterSchemaRequest, view: StoreView) -> bool:
+    """Return whether the new indexes of a request have too many records to be filled at once.
+
+    Every node would apply nothing else meanwhile. A merge should fail as a whole, so only its budget decides.
+
+    Raises:
+        UnknownDatabase: there is no database with that name.
+    """
+    created = Counter(
+        to_lower_case(change.create_index.class_name) for change in request.changes if change.HasField("create_index")
+    )
+    if not created or any(change.HasField("publish_cluster") for change in request.changes):
+        return False
+    schema = view.get_schema(request.database)
+    records = {cluster.id: cluster.records for cluster in view.get_database(request.database).clusters}
+    return (
+        sum(
+            index_count * sum(records[cluster] for cluster in schema.list_cluster_ids(name))
+            for name, index_count in created.items()
+            if name in schema.classes
+        )
+        > INDEX_BUILD_BATCH_RECORDS
+    )
+
+
+def only_frees_space(request: database_pb2.AlterSchemaRequest, schema: CompiledSchema) -> bool:
+    """Return whether a request only drops data, and writes almost nothing for that. A full disk accepts it.
+
+    An index that stays loses the dropped records one by one. That could take the last free space of all nodes.
+    """
+    kinds = {change.WhichOneof("change") for change in request.changes}
+    if not kinds <= {"drop_class", "drop_cluster", "drop_index", "discard_cluster"}:
+        return False
+    indexed_classes = {to_lower_case(index.class_name) for index in schema.definition.indexes}
+    # The classes whose records are in an index of a super-class.
+    inheriting_classes = schema.collect_descendants(indexed_classes)
+    indexed_classes |= inheriting_classes
+    indexed_clusters = {
+        to_lower_case(schema.clusters[cluster].name)
+        for cluster, owner in schema.owners.items()
+        if to_lower_case(owner.name) in indexed_classes
+    }
+    return not any(
+        to_lower_case(change.drop_class) in inheriting_classes or to_lower_case(change.drop_cluster) in indexed_clusters
+        for change in request.changes
+    )
+
+
+def validate_get_request(request: record_pb2.GetRequest) -> None:
+    """Check a read of records.
+
+    Raises:
+        BatchTooLarge: it has too many ids.
+        InvalidRequest: it names no database.
+    """
+    validate_database_name(request.database)
+    if len(request.ids) > GET_IDS:
+        raise BatchTooLarge(size=len(request.ids), unit="records", limit=GET_IDS)
+
+
+def validate_lookup_request(request: record_pb2.LookupRequest) -> None:
+    """Check a read by index.
+
+    Raises:
+        BatchTooLarge: it has too many keys.
+        InvalidRequest: it names no database or no index.
+    """
+    validate_database_name(request.database)
+    if not request.index_name:
+        raise InvalidRequest(detail="the index name is missing")
+    if len(request.keys) > GET_IDS:
+        raise BatchTooLarge(size=len(request.keys), unit="keys", limit=GET_IDS)
+
+
+def validate_ranges_request(request: record_pb2.ReadRangesRequest) -> None:
+    """Check a read of ranges of an index.
+
+    Raises:
+        BatchTooLarge: it has too many ranges.
+        InvalidRequest: it names no database or no index, or its ranges are not in order.
+    """
+    validate_database_name(request.database)
+    if not request.index_name:
+        raise InvalidRequest(detail="the index name is missing")
+    if len(request.ranges) > INDEX_RANGES:
+        raise BatchTooLarge(size=len(request.ranges), unit="ranges", limit=INDEX_RANGES)
+    bounds = [bound for key_range in request.ranges for bound in (key_range.begin, key_range.end)]
+    if bounds != sorted(bounds):
+        raise InvalidRequest(detail="the ranges must ascend, and must not overlap")
+
+
+def validate_and_encode_write(request: record_pb2.WriteRequest) -> bytes:
+    """Check the form of a batch of writes, and return it encoded. The state machine checks it against the records.
+
+    Raises:
+        BatchTooLarge: it has too many operations, or too many bytes in total.
+        RecordTooLarge: a record is too large.
+        InvalidRequest: a value is missing or out of range. The error has the number of the operation, from 0.
+    """
+    validate_database_name(request.database)
+    # In a session, a batch without operations settles its sequence number.
+    if not request.operations and not request.session_id:
+        raise InvalidRequest(detail="the batch is empty")
+    if (count := len(request.operations)) > BATCH_OPERATIONS:
+        raise BatchTooLarge(size=count, unit="operations", limit=BATCH_OPERATIONS)
+    if len(request.undoes) > UNDO_STATEMENTS:
+        raise BatchTooLarge(size=len(request.undoes), unit="undone statements", limit=UNDO_STATEMENTS)
+    if request.session_id and request.sequence <= request.acknowledged_through:
+        raise InvalidRequest(
+            detail=f"sequence {request.sequence} is not above acknowledged_through, {request.acknowledged_through}"
+        )
+    encoded = encode_rejecting_unknown_fields(request)
+    # Most batches only create documents. Native code measures these.
+    sizes = created_sizes(encoded)
+    if sizes is None:
+        sizes = []
+        for operation_index, operation in enumerate(request.operations):
+            operation_sizes = _validate_operation(operation_index, operation)
+            sizes += operation_sizes
+            # Each record of a fill counts as an operation.
+            if operation.HasField("fill"):
+                count += max(0, len(operation_sizes) - 1)
+    if (largest := max(sizes, default=0)) > RECORD_BYTES:
+        raise reasons.record_too_large(size=largest, limit=RECORD_BYTES)
+    if count > BATCH_OPERATIONS:
+        raise BatchTooLarge(size=count, unit="operations", limit=BATCH_OPERATIONS)
+    if (total := sum(sizes)) > BATCH_BYTES:
+        raise BatchTooLarge(size=total, unit="bytes", limit=BATCH_BYTES)
+    return encoded
+
+
+def _validate_operation(operation_index: int, operation: record_pb2.Operation) -> Sequence[int]:
+    """Check an operation, and return the sizes of its contents in bytes."""
+    match operation.WhichOneof("operation"):
+        case "create":
+            return (_validate_create(operation_index, operation.create),)
+        case "update":
+            validate_rid(f"operation {operation_index}", operation.update.cluster, operation.update.position)
+            return len(operation.update.body), len(operation.update.expected_body)
+        case "delete":
+            validate_rid(f"operation {operation_index}", operation.delete.cluster, operation.delete.position)
+            return (len(operation.delete.expected_body),)
+        case "unlink":
+            validate_rid(f"operation {operation_index}", operation.unlink.cluster, operation.unlink.position)
+            for link in operation.unlink.links:
+                validate_rid(f"operation {operation_index}", link.cluster, link.position)
+            return ()
+        case "expect":
+            expect = operation.expect
+            validate_rid(f"operation {operation_index}", expect.record.cluster, expect.record.position)
+            if expect.WhichOneof("what") is None:
+                raise InvalidRequest(detail=f"operation {operation_index}: the expectation is empty")
+            return (len(expect.free_key.key),)
+        case "fill":
+            # The state machine checks the rest.
+            if operation.fill.kind not in _KINDS:
+                raise InvalidRequest(detail=f"operation {operation_index}: the kind of record is missing")
+            return list(map(len, operation.fill.bodies))
+        case "put":
+            # The state machine checks the kind, and the links of a merge after it has charged for them.
+            validate_rid(f"operation {operation_index}", operation.put.cluster, operation.put.position)
+            return len(operation.put.body), len(operation.put.merge.expected_body)
+        case _:
+            raise InvalidRequest(detail=f"operation {operation_index}: it is empty or of an unknown kind")
+
+
+def _validate_create(operation_index: int, create: record_pb2.Create) -> int:
+    """Check a create, and return the size of its contents in bytes."""
+    if create.kind not in _KINDS:
+        raise InvalidRequest(detail=f"operation {operation_index}: the kind of record is missing")
+    target = create.WhichOneof("place")
+    if target is None or (target == "class_name" and not create.class_name):
+        raise InvalidRequest(detail=f"operation {operation_index}: the record cluster or the class is missing")
+    validate_rid(f"operation {operation_index}", create.cluster, create.position)
+    if create.temporary_id and not is_valid_temporary_id(create.temporary_id):
+        raise InvalidRequest(
+            detail=f"operation {operation_index}: `{create.temporary_id[:50]}` is not a temporary id; "
+            "an example is #12:-2"
+        )
+    return len(create.body) + len(create.out_key.key) + len(create.in_key.key)
+
+
+def validate_rid(location: str, cluster: int, position: int) -> None:
+    """Check the parts of a record id.
+
+    Raises:
+        InvalidRequest: a part is out of range.
+    """
+    if cluster > MAX_CLUSTER_ID:
+        raise InvalidRequest(detail=f"{location}: record cluster {cluster} is above {MAX_CLUSTER_ID}")
+    if position > MAX_POSITION:
+        raise InvalidRequest(detail=f"{location}: position {position} is above {MAX_POSITION}")

@@ -1,0 +1,169 @@
+"""Detects a slow or hanging disk, and keeps leadership and clients away from it.
+
+All nodes write the same entries to their logs, so the durations of these writes are comparable. Each node reports its
+mean with its Raft messages. A leader compares itself with its fastest follower, and a follower with its leader.
+A slow node gives way only to a much faster one, so nothing moves if all disks are slow.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import structlog
+
+from quiesce.v1.node_pb2 import DiskLatency
+from quiesce_node.raft import Consensus
+from quiesce_node.raft.timing import MovingAverage
+from quiesce_node.serving.control import ServingControl
+from quiesce_node.serving.leadership import NodeLeadership, is_much_slower
+from quiesce_node.state.leases import get_drained_node_id
+
+_CHECK_INTERVAL_S = 0.25
+# A follower that is much slower than its leader serves no reads from this latency on.
+_READ_DELAY_MS = 100
+# From this latency on, a disk is reported even if no other disk is faster.
+_VERY_SLOW_MS = 500
+# How long a disk must be slower than another, or very slow. One stall leaves the moving average sooner than that.
+_SLOWER_FOR_S = 10.0
+_VERY_SLOW_FOR_S = 30.0
+_RECOVERED_FOR_S = 5.0
+# A write hangs after this time, or after an election timeout if that is longer.
+_MIN_HANG_S = 3.0
+# On a busy node, a write also waits for the processor and the interpreter lock, as the event loop does. This many times
+# the lag of the event loop is not blamed on the disk.
+_LAG_FACTOR = 3
+_PROBE_INTERVAL_S = 1.0
+# A leadership transfer holds back writes, so a failed one is not repeated at once.
+_STEP_DOWN_PAUSE_S = 5.0
+_STEP_DOWN_TIMEOUT_S = 5.0
+_log = structlog.get_logger("disk")
+
+
+class _DebouncedFlag:
+    """A flag that changes only after the opposite value has been observed for some time without a break."""
+
+    def __init__(self, set_after_s: float, clear_after_s: float = _RECOVERED_FOR_S) -> None:
+        self.is_set = False
+        self._set_after_s = set_after_s
+        self._clear_after_s = clear_after_s
+        self._differs_for_s = 0.0
+
+    def observe(self, value: bool) -> None:
+        """Record the result of a check. Checks are counted, so time in which the process was suspended is ignored."""
+        self._differs_for_s = 0.0 if value == self.is_set else self._differs_for_s + _CHECK_INTERVAL_S
+        if self._differs_for_s > (self._clear_after_s if self.is_set else self._set_after_s):
+            self.is_set = value
+            self._differs_for_s = 0.0
+
+
+class DiskLatencyMonitor:
+    """Watches the writes to the Raft log in the data directory `path`. `run` must run as long as the node."""
+
+    def __init__(
+        self,
+        *,
+        path: Path,
+        consensus: Consensus,
+        leadership: NodeLeadership,
+        serving_control: ServingControl,
+        election_timeout_s: float,
+    ) -> None:
+        self._path = str(path.absolute())
+        self._consensus = consensus
+        self._leadership = leadership
+        self._serving_control = serving_control
+        self._hang_s = max(_MIN_HANG_S, election_timeout_s)
+        self._loop_lag = MovingAverage()
+        self._slower_than_peer = _DebouncedFlag(_SLOWER_FOR_S)
+        self._delays_reads = _DebouncedFlag(_SLOWER_FOR_S)
+        self._very_slow = _DebouncedFlag(_VERY_SLOW_FOR_S)
+        self._hanging = _DebouncedFlag(_CHECK_INTERVAL_S, clear_after_s=0)
+
+    async def run(self) -> None:
+        """Check the disk regularly. Runs until cancelled."""
+        clock = asyncio.get_running_loop().time
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._step_down_while_slow())
+            while True:
+                due_at_s = clock() + _CHECK_INTERVAL_S
+                await asyncio.sleep(_CHECK_INTERVAL_S)
+                self._loop_lag.add_sample(clock() - due_at_s, clock())
+                self._check_disk()
+
+    def get_status(self) -> DiskLatency:
+        """Return the measurements and the verdict, without touching the disk."""
+        timer = self._consensus.fsync_timer
+        return DiskLatency(
+            path=self._path,
+            fsync_ms=round(timer.latency.compute_mean() * 1000),
+            pending_ms=round(timer.pending_s * 1000),
+            slow=self._slower_than_peer.is_set or self._very_slow.is_set,
+            hanging=self._hanging.is_set,
+        )
+
+    def _check_disk(self) -> None:
+        status = self.get_status()
+        peer_latencies_ms = self._list_peer_latencies_ms()
+        disk_ms = status.fsync_ms - _LAG_FACTOR * self._loop_lag.compute_mean() * 1000
+        is_slower = any(is_much_slower(disk_ms, peer_ms) for peer_ms in peer_latencies_ms)
+        is_very_slow = disk_ms >= _VERY_SLOW_MS
+        self._slower_than_peer.observe(is_slower)
+        self._delays_reads.observe(disk_ms >= _READ_DELAY_MS)
+        self._very_slow.observe(is_very_slow)
+        self._hanging.observe(status.pending_ms >= self._hang_s * 1000)
+
+        # Without writes, old measurements would stand for ever. Both sides of a comparison need new ones.
+        has_slower_peer = any(is_much_slower(peer_ms, status.fsync_ms) for peer_ms in peer_latencies_ms)
+        if (is_slower or is_very_slow or has_slower_peer) and self._consensus.fsync_timer.idle_s >= _PROBE_INTERVAL_S:
+            self._consensus.probe_disk()
+
+        self._report_to_peers(status.fsync_ms)
+        self._consensus.is_disk_hanging = self._hanging.is_set
+        self._serving_control.set_obstacle("disk", self._describe_serving_obstacle())
+        _log_change(status, self.get_status())
+
+    def _list_peer_latencies_ms(self) -> list[int]:
+        """Return the latencies of the voters that this node hears from. Followers hear only from the leader."""
+        peers = {node for node, voter in self._leadership.get_voter_progress().items() if voter.active}
+        peers.add(self._consensus.get_status().leader_id)
+        disks = self._consensus.peers.get_voter_disk_states()
+        return [disk.fsync_ms for node, disk in disks.items() if node in peers]
+
+    def _report_to_peers(self, fsync_ms: int) -> None:
+        peers = self._consensus.peers
+        was_slow = peers.disk_state.disk_slow
+        peers.report_disk_state(peers.disk_state._replace(fsync_ms=fsync_ms, disk_slow=self._slower_than_peer.is_set))
+        if peers.disk_state.disk_slow != was_slow:
+            self._leadership.update_election_priority()
+
+    def _describe_serving_obstacle(self) -> str:
+        """Return why clients should read from other nodes, or an empty string."""
+        if self._hanging.is_set:
+            return "its disk hangs"
+        # A backup may slow the disk of the node that it has drained, and no read may fail because of a backup.
+        is_drained = get_drained_node_id(self._serving_control.lease) == self._consensus.node_id
+        # If this node leads, reads on other nodes wait for it anyway.
+        has_faster_leader = self._slower_than_peer.is_set and not self._consensus.is_leader
+        if self._delays_reads.is_set and has_faster_leader and not is_drained:
+            return "its disk is slow"
+        return ""
+
+    async def _step_down_while_slow(self) -> None:
+        while True:
+            await asyncio.sleep(_CHECK_INTERVAL_S)
+            # A state transfer may be what slows the disk. Each new leader would start it again, and become slow too.
+            if self._slower_than_peer.is_set and not self._consensus.state_transfers.pacer.list_transfers():
+                await self._leadership.step_down(_STEP_DOWN_TIMEOUT_S)
+                await asyncio.sleep(_STEP_DOWN_PAUSE_S)
+
+
+def _log_change(previous: DiskLatency, current: DiskLatency) -> None:
+    if (current.slow, current.hanging) == (previous.slow, previous.hanging):
+        return
+    if current.hanging:
+        _log.warning("disk hangs: a write does not return", path=current.path, pending_ms=current.pending_ms)
+    elif current.slow:
+        _log.warning("disk is slow", path=current.path, fsync_ms=current.fsync_ms)
+    else:
+        _log.info("disk has recovered", path=current.path)

@@ -1,0 +1,69 @@
+"""The child process of an index build: it sorts the entries of a checkpoint, and reports them as steps for the log."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+from quiesce.errors import DuplicateKey, InvalidDocument
+from quiesce.indexing import plan_index
+from quiesce.v1.database_pb2 import IndexDefinition
+from quiesce.v1.peer_pb2 import BuildIndex, Failure
+from quiesce_core._native import segment_rows
+from quiesce_core.daemon.child_protocol import Parent
+from quiesce_core.schema.compiled_schema import CompiledSchema
+from quiesce_node.store import keys
+from quiesce_node.store.checkpoint_reader import SnapshotReader
+from quiesce_node.store.engine import Engine
+from quiesce_node.store.index_entries import check_key_work
+from quiesce_node.store.index_sort import BATCH_BYTES, IndexSorter
+from quiesce_node.store.metadata import load_state
+
+
+def report_build_steps(task: Path, parent: Parent[BuildIndex]) -> None:
+    """The function of the child: report the steps of all indexes that are being built in the checkpoint `task`."""
+    engine, acknowledgements = Engine(task, read_only=True, strict_wal=True), parent.iter_orders(bool)
+    reader = SnapshotReader(engine)
+    for schema, definition in load_state(engine).list_index_builds():
+        for step in iter_build_steps(reader, schema, definition, task.parent):
+            if step.keys or step.WhichOneof("end") or parent.is_progress_due():
+                parent.report(step)
+                # Otherwise the steps would gather in the memory of the daemon.
+                next(acknowledgements)
+
+
+def iter_build_steps(
+    reader: SnapshotReader,
+    schema: CompiledSchema,
+    definition: IndexDefinition,
+    directory: Path,
+    step_bytes: int = BATCH_BYTES,
+) -> Generator[BuildIndex]:
+    """Yield the steps of one build: the progress of reading, then the sorted entries, and last its end.
+
+    Raises:
+        DamagedStore, DiskFailed, OSError: the store cannot be read, or `directory` takes no temporary file.
+    """
+    index, record_count, entry_count = plan_index(schema.id, definition), 0, 0
+    build_step = partial(BuildIndex, database_id=schema.id, index_id=index.id)
+    try:
+        with closing(IndexSorter(directory)) as sorter:
+            for cluster in sorted(schema.list_cluster_ids(definition.class_name)):
+                key_prefix = keys.CLUSTER.pack(schema.id, cluster)
+                for page, raw, count in reader.iter_verified_segments(schema.id, cluster):
+                    if index.list_fields:
+                        check_key_work(schema, index, segment_rows(key_prefix, page, raw))
+                    sorter.add_segment(index, key_prefix, page, raw)
+                    record_count += count
+                    yield build_step(records_read=record_count)
+            for batch in sorter.iter_batches(index, step_bytes):
+                entry_count += len(batch)
+                yield build_step(
+                    records_read=record_count, entries_added=entry_count, keys=list(batch), values=list(batch.values())
+                )
+    except (DuplicateKey, InvalidDocument) as error:
+        yield build_step(failure=Failure(reason=error.reason, fields=error.fields))
+    else:
+        yield build_step(complete=True)

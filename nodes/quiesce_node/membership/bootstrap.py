@@ -1,0 +1,383 @@
+"""The first start of a new cluster: its initial members meet before any of them takes part (docs/decisions/0017).
+
+A node whose data directory was lost looks like a node that starts for the first time. The two must be distinguished,
+because a node without its old directory has forgotten its votes and acknowledgements. So each initial member records
+whom it answers, and waits until every other one has answered it.
+
+The members meet under the name of the cluster, and agree on its random id (docs/decisions/0086).
+"""
+
+# ruff: noqa: N802
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import structlog
+
+from quiesce import __version__, reasons
+from quiesce.addresses import format_members, to_client_address, to_internal_address
+from quiesce.errors import (
+    DiskFailed,
+    InvalidConfiguration,
+    InvalidRequest,
+    NoLeader,
+    QuiesceError,
+    WrongCluster,
+    is_error,
+)
+from quiesce.v1 import node_pb2, node_pb2_grpc
+from quiesce.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello
+from quiesce_core.base.durable_files import sync_directory
+from quiesce_core.server.calls import Context
+from quiesce_core.server.server import RpcServer
+from quiesce_core.snapshot.lineage import Lineage, generate_cluster_id
+from quiesce_node.config import NodeConfig
+from quiesce_node.data_directory import (
+    BOOTSTRAP_FILE,
+    BootstrapRecord,
+    DataDirectory,
+    NodeIdentity,
+    read_bootstrap_record,
+    write_bootstrap_record,
+    write_identity,
+)
+from quiesce_node.membership.addresses import resolve_initial_members
+from quiesce_node.membership.members import build_member_message
+from quiesce_node.raft import initialise_log
+from quiesce_node.raft.disk import check_not_rolled_back
+from quiesce_node.raft.transport import IncomingCall, PeerServer, call_peer
+from quiesce_node.serving.calls import start_rejecting_server
+from quiesce_node.state.membership import MAX_VOTERS
+
+_log = structlog.get_logger("new cluster")
+_REQUEST_TIMEOUT_S = 2.0
+_RETRY_INTERVAL_S = 0.1
+_WARNING_INTERVAL_S = 10.0
+# Time for running answers to finish when the server stops.
+_GRACE_S = 0.5
+
+
+def check_bootstrap_config(config: NodeConfig) -> None:
+    """Check that the configuration has all values that a new node needs.
+
+    Raises:
+        InvalidConfiguration: `members` or `cluster_name` is missing, or there are too many members.
+    """
+    for key, value in (("members", config.members), ("cluster_name", config.cluster_name)):
+        if not value:
+            raise InvalidConfiguration(detail=f"{key}: it is missing, and {config.data} has no data of a node")
+    if len(config.members) > MAX_VOTERS:
+        raise InvalidConfiguration(
+            detail=f"members: there are {len(config.members)}; a cluster has {MAX_VOTERS} voting nodes at most"
+        )
+
+
+def create_initial_member(config: NodeConfig, data: DataDirectory) -> NodeIdentity:
+    """Create a node of a new cluster in an empty data directory. After a crash, the next start begins again.
+
+    Raises:
+        InvalidConfiguration: `members` or `cluster_name` is missing.
+        DirectoryNotEmpty: the directory has other files.
+        DiskFailed: the disk reported an error.
+    """
+    check_bootstrap_config(config)
+    members = dict(config.members)
+    cluster_id = generate_cluster_id() if len(members) == 1 else ""
+    identity = NodeIdentity.from_lineage(config.node_id, Lineage(cluster_id, config.cluster_name), members, members)
+    data.begin_initialization()
+    initialise_log(data.raft, voters=sorted(members))
+    if not cluster_id:
+        write_bootstrap_record(data.path, BootstrapRecord(frozenset()))
+    write_identity(data.path, identity)
+    data.finish_initialization()
+    _log.info("new node created", cluster_name=identity.cluster_name, members=format_members(members))
+    return identity
+
+
+def confirm_identity(config: NodeConfig, data: DataDirectory, identity: NodeIdentity) -> NodeIdentity:
+    """Return the identity of an existing node, after checking that the configuration means the same node.
+
+    The configured members are compared later, because the store knows the current members better.
+
+    Raises:
+        NodeRemoved: the node was removed from its cluster.
+        LogRolledBack: an earlier run found that the log lacks acknowledged entries.
+        InvalidConfiguration: the configuration names another node, or another cluster at other addresses.
+    """
+    data.finish_initialization()
+    if identity.node_id != config.node_id:
+        raise InvalidConfiguration(
+            detail=f"node_id: it is {config.node_id}, but {data.path} belongs to node {identity.node_id}"
+        )
+    _check_cluster_name(config, identity)
+    check_not_rolled_back(data.path)
+    if identity.removed:
+        raise reasons.node_removed(node_id=identity.node_id, cluster_id=identity.cluster_id)
+    return identity
+
+
+def _check_cluster_name(config: NodeConfig, identity: NodeIdentity) -> None:
+    """The configured name is for an empty directory. Another name alone must not keep a node from starting."""
+    name = identity.lineage.name
+    if config.cluster_name in ("", name, identity.cluster_id):
+        return
+    detail = f"cluster_name: it is {config.cluster_name}, but {config.data} belongs to cluster {name}"
+    known_addresses = identity.configured or identity.members
+    if any(known_addresses.get(node, address) != address for node, address in config.members.items()):
+        # Probably the wrong directory. The node would move the members of its cluster to the configured addresses.
+        raise InvalidConfiguration(detail=f"{detail}, whose members have other addresses. Correct data or cluster_name")
+    if not identity.cluster_id:
+        # The other initial members would wait for this node under the configured name.
+        raise InvalidConfiguration(detail=f"{detail}, which has not started yet. To change the name, empty it")
+    _log.warning(f"{detail}. The cluster keeps its name")
+
+
+async def agree_on_cluster_id(
+    config: NodeConfig,
+    stored_identity: NodeIdentity,
+    data: DataDirectory,
+    server: RpcServer,
+    peer_server: PeerServer,
+    stop: asyncio.Event,
+) -> NodeIdentity | None:
+    """Agree with all other initial members on the cluster id. Return the identity with it, or None if stopped earlier.
+
+    If this node took part before with another directory, the new directory is left empty, for a node with a new id.
+
+    Raises:
+        DirectoryLost: this node took part in the cluster before, with another directory.
+        InvalidConfiguration: the configuration names other members than the data directory.
+        PeersUnreachable: not all members answered within the time that is required for a leader.
+        DamagedStore, DiskFailed: the record of the answers cannot be read or written.
+    """
+    # Use the addresses of the configuration: a wrong address may be the reason why a member has not answered.
+    identity = replace(stored_identity, members=resolve_initial_members(stored_identity, config.members))
+    bootstrap = Bootstrap(data.path, stored_identity)
+    responder = BootstrapResponder(identity, bootstrap)
+    peer_server.set_handlers(
+        {PeerHello.METHOD_MEET: responder.handle_bootstrap_request}, "the node is waiting for the other initial members"
+    )
+    status_service = BootstrapNodeService(identity, to_client_address(config.advertise), __version__)
+    node_pb2_grpc.add_NodeServicer_to_server(status_service, server.grpc)
+    await start_rejecting_server(server, NoLeader)
+    _log.info("listening, and waiting for all initial members", members=format_members(identity.members))
+    poll_task = asyncio.ensure_future(_poll_initial_members(identity, bootstrap, config.require_leader_within))
+    stop_task = asyncio.ensure_future(stop.wait())
+    try:
+        await asyncio.wait((poll_task, stop_task, responder.failed), return_when=asyncio.FIRST_COMPLETED)
+        if responder.failed.done():
+            responder.failed.result()
+        if not poll_task.done():
+            return None
+        poll_task.result()
+        agreed_identity = await asyncio.to_thread(bootstrap.commit_cluster_id)
+        _log.info("the initial members have agreed on the cluster id", cluster_id=agreed_identity.cluster_id)
+        return agreed_identity
+    except QuiesceError as error:
+        if not is_error(error, reasons.directory_lost):
+            raise
+        data.discard_contents()
+        raise
+    finally:
+        for task in (poll_task, stop_task, responder.failed):
+            task.cancel()
+        await asyncio.gather(poll_task, stop_task, return_exceptions=True)
+        await server.stop(_GRACE_S)
+
+
+async def _poll_initial_members(identity: NodeIdentity, bootstrap: Bootstrap, require_within_s: float) -> None:
+    started_at = warned_at = time.monotonic()
+    other_ids = sorted(identity.members.keys() - {identity.node_id})
+    causes: dict[int, str] = {}
+    while bootstrap.missing_members:
+        # Ask those again that have answered: the member that proposes the id may have lost its directory since.
+        responses = await asyncio.gather(*(_send_bootstrap_request(identity, node) for node in other_ids))
+        for node, response in zip(other_ids, responses, strict=True):
+            if isinstance(response, QuiesceError):
+                causes[node] = str(response)
+            else:
+                causes[node] = "it has not accepted the cluster id yet"
+                bootstrap.process_response(node, response)
+        if not bootstrap.missing_members:
+            return
+        now = time.monotonic()
+        if require_within_s and now - started_at >= require_within_s:
+            raise reasons.peers_unreachable(
+                members=_format_missing_members(identity.members, bootstrap), seconds=f"{require_within_s:g}"
+            )
+        if now - warned_at >= _WARNING_INTERVAL_S:
+            warned_at = now
+            for node in sorted(bootstrap.missing_members):
+                _log.warning(
+                    "a new cluster starts when all initial members are running", missing=node, reason=causes[node]
+                )
+        await asyncio.sleep(_RETRY_INTERVAL_S)
+
+
+async def _send_bootstrap_request(identity: NodeIdentity, node: int) -> MeetResponse | QuiesceError:
+    address = to_internal_address(identity.members[node])
+    caller = PeerHello(cluster_id=identity.lineage.name, from_node_id=identity.node_id)
+    request = MeetRequest(initial_member_ids=sorted(identity.members))
+    try:
+        return await call_peer(
+            node, address, PeerHello.METHOD_MEET, caller, request, MeetResponse, timeout_s=_REQUEST_TIMEOUT_S
+        )
+    except QuiesceError as error:
+        return error
+
+
+def _format_missing_members(members: Mapping[int, str], bootstrap: Bootstrap) -> str:
+    return format_members({node: members[node] for node in bootstrap.missing_members})
+
+
+class Bootstrap:
+    """The meeting as one initial member sees it. The member may take part after every other one has named its id.
+
+    Each member first records what it answers, and then answers. It takes part only after all others have answered it.
+    So if another member takes part already, this node has answered it, and with that member's cluster id. If this
+    directory has no record of that, the answer came from another directory that was lost.
+
+    The member with the lowest node id proposes the cluster id, and the others repeat its latest proposal. A member
+    never returns to an earlier proposal. So two members cannot end with two ids.
+    """
+
+    def __init__(self, directory: Path, identity: NodeIdentity) -> None:
+        self._directory = directory
+        self._identity = identity
+        self._cluster_name = identity.lineage.name
+        self._proposer = min(identity.members)
+        self._record = read_bootstrap_record(directory) or BootstrapRecord(frozenset())
+        # The id is written after all members have named it. The node crashed before it removed the record.
+        self._finished = bool(identity.cluster_id)
+        self._cluster_id = identity.cluster_id
+        if not self._cluster_id and identity.node_id == self._proposer:
+            self._cluster_id = next(iter(self._record.cluster_ids), generate_cluster_id())
+        # The id that each member has named last, since this process started.
+        self._reported_ids: dict[int, str] = {}
+        # Answers are recorded by several threads. An answer after the end must not create the file again.
+        self._lock = threading.Lock()
+
+    @property
+    def missing_members(self) -> set[int]:
+        """The other members that have not named the cluster id that this node would accept."""
+        other_ids = set() if self._finished else self._identity.members.keys() - {self._identity.node_id}
+        return {node for node in other_ids if not self._cluster_id or self._reported_ids.get(node) != self._cluster_id}
+
+    def record_and_build_response(self, caller_id: int) -> MeetResponse:
+        """Record durably what `caller_id` gets as an answer, and return it. Any thread.
+
+        Raises:
+            DiskFailed: the record could not be written. No answer may be sent.
+        """
+        with self._lock:
+            cluster_id = self._cluster_id
+            cluster_ids = dict.fromkeys(filter(None, (*self._record.cluster_ids, cluster_id)))
+            record = BootstrapRecord(self._record.answered | {caller_id}, tuple(cluster_ids))
+            if not self._finished and record != self._record:
+                write_bootstrap_record(self._directory, record)
+                self._record = record
+            return MeetResponse(has_met_all=self._finished, cluster_id=cluster_id)
+
+    def process_response(self, member: int, response: MeetResponse) -> None:
+        """Process the answer of another member.
+
+        Raises:
+            DirectoryLost: the member takes part, so this node must have answered it, from another directory.
+        """
+        cluster_id = response.cluster_id
+        was_reported = cluster_id in self._record.cluster_ids
+        if response.has_met_all and not (member in self._record.answered and was_reported):
+            raise reasons.directory_lost(
+                node_id=self._identity.node_id, cluster_id=self._cluster_name, witness=member, path=self._directory
+            )
+        self._reported_ids[member] = cluster_id
+        if member == self._proposer:
+            self._cluster_id = cluster_id
+
+    def commit_cluster_id(self) -> NodeIdentity:
+        """Record the agreed cluster id, and return the identity with it. From now on this node takes part.
+
+        Raises:
+            DiskFailed: the disk reported an error.
+        """
+        with self._lock:
+            identity = replace(self._identity, cluster_id=self._cluster_id)
+            write_identity(self._directory, identity)
+            try:
+                (self._directory / BOOTSTRAP_FILE).unlink()
+            except OSError as error:
+                raise reasons.build_disk_error("remove", self._directory / BOOTSTRAP_FILE, error) from error
+            sync_directory(self._directory)
+            self._finished = True
+            return identity
+
+
+class BootstrapResponder:
+    """Answers the other initial members. It takes no part in the consensus: no vote, no acknowledgement."""
+
+    def __init__(self, identity: NodeIdentity, bootstrap: Bootstrap) -> None:
+        self._identity = identity
+        self._bootstrap = bootstrap
+        # Fails if the disk could not record an answer.
+        self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    async def handle_bootstrap_request(self, call: IncomingCall) -> MeetResponse:
+        """Answer whether this node takes part. If it does not, the answer is recorded before it is sent."""
+        identity, initial_members = self._identity, sorted(self._identity.members)
+        caller, request = call.caller, await call.read_request(MeetRequest)
+        if caller.cluster_id != identity.lineage.name:
+            raise WrongCluster(actual=identity.lineage.name, expected=caller.cluster_id)
+        if sorted(request.initial_member_ids) != initial_members:
+            detail = (
+                f"node {identity.node_id} has the initial members {initial_members}, not {request.initial_member_ids}"
+            )
+            raise InvalidRequest(detail=detail)
+        if caller.from_node_id not in self._identity.members:
+            raise InvalidRequest(
+                detail=f"node {caller.from_node_id} is not an initial member; these are {initial_members}"
+            )
+        try:
+            return await asyncio.to_thread(self._bootstrap.record_and_build_response, caller.from_node_id)
+        except DiskFailed as error:
+            if not self.failed.done():
+                self.failed.set_exception(error)
+            raise
+
+
+class BootstrapNodeService(node_pb2_grpc.NodeServicer):
+    """Reports the status of this node, without a cluster id. All other calls are refused.
+
+    That includes `ListMembers`, because a client keeps the cluster id of the first answer.
+    """
+
+    def __init__(self, identity: NodeIdentity, address: str, version: str) -> None:
+        self._identity = identity
+        self._address = address
+        self._version = version
+
+    async def GetStatus(self, _request: node_pb2.GetStatusRequest, _context: Context) -> node_pb2.NodeStatus:
+        """Report that the node runs and has no leader."""
+        return node_pb2.NodeStatus(
+            node_id=self._identity.node_id,
+            cluster_name=self._identity.lineage.name,
+            address=self._address,
+            role=node_pb2.NODE_ROLE_FOLLOWER,
+            serving=node_pb2.SERVING_STATE_CATCHING_UP,
+            version=self._version,
+            members=[build_member_message(node, address) for node, address in sorted(self._identity.members.items())],
+        )
+
+    async def _refuse_call(self, _request: Any, _context: Context) -> Any:
+        raise NoLeader
+
+    refuse: Any = _refuse_call
+    ListMembers = TransferLeadership = AcquireLease = RenewLease = ReleaseLease = PrepareRestore = Restore = refuse
+    AddNode = PromoteNode = RemoveNode = ReplaceNode = ChangeNodeAddress = HoldLevel = refuse
+    Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = RecordVerification = ReleaseSpace = refuse
+    GetClientLatency = GetRequestRate = CheckRepository = WatchDrain = refuse

@@ -1,0 +1,210 @@
+"""Joins a new node to a running cluster: it waits until it is a member, and then starts with an empty store.
+
+Later it can ask for a vote.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable
+
+import structlog
+
+from quiesce import reasons
+from quiesce.addresses import format_members, parse_node_address, to_client_address
+from quiesce.client.connections import ConnectionPool
+from quiesce.errors import InvalidConfiguration, QuiesceError, WrongCluster
+from quiesce.rpc import methods_pb2 as rpc
+from quiesce.v1 import node_pb2
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from quiesce_core.server.daemon_client import DaemonClient
+from quiesce_core.snapshot.lineage import Lineage
+from quiesce_node.config import NodeConfig
+from quiesce_node.data_directory import DataDirectory, NodeIdentity, write_identity
+from quiesce_node.levels import check_level_supported
+from quiesce_node.raft import initialise_log
+from quiesce_node.state import ReplicatedState, membership
+
+_REQUEST_TIMEOUT_S = 2.0
+_RETRY_INTERVAL_S = 0.5
+_WARNING_INTERVAL_S = 10.0
+_log = structlog.get_logger("join")
+
+
+def check_join_config(config: NodeConfig) -> None:
+    """Check the configuration of a node that joins.
+
+    Raises:
+        InvalidConfiguration: it sets options that the cluster decides, or names no other node.
+    """
+    for key, is_set in (("members", bool(config.members)), ("await_restore", config.await_restore)):
+        if is_set:
+            raise InvalidConfiguration(detail=f"join: it cannot be used together with {key}; remove one of them")
+    if set(config.join) == {to_client_address(config.advertise)}:
+        raise InvalidConfiguration(
+            detail=f"join: {config.join[0]} is the address of this node; set the address of a member"
+        )
+
+
+def build_identity_if_added(config: NodeConfig, member_list: node_pb2.MemberList) -> NodeIdentity | None:
+    """Return the identity of the new node from a member's answer, or None if it must wait.
+
+    Only an answer of the leader counts. It has the progress of each node, and other members may not know the change
+    yet.
+
+    Raises:
+        WrongCluster: it is not the cluster that the configuration names.
+        NodeRemoved: the id belonged to a member that was removed.
+        NodeBelowLevel: the cluster needs a newer version of this program.
+        DirectoryLost, NodeIdTaken: a node with this id has taken part already, at this address or at another one.
+        InvalidConfiguration: the node was added with a different address.
+    """
+    lineage = Lineage.from_member_list(member_list)
+    if config.cluster_name not in ("", lineage.name, lineage.cluster_id):
+        raise WrongCluster(actual=lineage.name, expected=config.cluster_name)
+    if config.node_id in member_list.removed_node_ids:
+        raise reasons.node_removed(node_id=config.node_id, cluster_id=member_list.cluster_id)
+    check_level_supported(member_list.level)
+    members = {member.node_id: member for member in member_list.members}
+    own_member = members.get(config.node_id)
+    if own_member is None or not any(member.HasField("match_index") for member in members.values()):
+        return None
+    if not own_member.learner or own_member.match_index:
+        if own_member.address != to_client_address(config.advertise):
+            detail = f"the node at {own_member.address} is already part of the cluster"
+            raise reasons.node_id_taken(node_id=config.node_id, detail=detail)
+        # The node has lost entries that it acknowledged, and the leader relies on them.
+        raise reasons.directory_lost(
+            node_id=config.node_id, cluster_id=lineage.name, witness=member_list.leader_id, path=config.data
+        )
+    addresses = {
+        node: parse_node_address(f"node {node}", f"{member.address}@{member.internal_port}")
+        for node, member in members.items()
+    }
+    added_address = addresses[config.node_id]
+    if added_address != config.advertise:
+        raise InvalidConfiguration(
+            detail=f"advertise: it is {config.advertise}, but node {config.node_id} was added at {added_address}. "
+            f"Start it with --advertise {added_address}, or run: "
+            f"quiesce nodes address {config.node_id}={config.advertise}"
+        )
+    return NodeIdentity.from_lineage(config.node_id, lineage, addresses)
+
+
+async def join_cluster(config: NodeConfig, data: DataDirectory, stop: asyncio.Event) -> NodeIdentity | None:
+    """Wait until the node is a member, then create its data directory. Return None if stopped earlier.
+
+    After a crash in between, the directory is created again. No other node relies on its content yet.
+
+    Raises:
+        PeersUnreachable: there was no leader within the required time.
+        WrongCluster, NodeRemoved, NodeBelowLevel, DirectoryLost, NodeIdTaken, InvalidConfiguration: it cannot join.
+        DirectoryNotEmpty: the data directory is not empty.
+        DiskFailed: a disk operation failed.
+    """
+    wait_task = asyncio.ensure_future(_wait_until_added(config, time.monotonic))
+    stop_task = asyncio.ensure_future(stop.wait())
+    try:
+        await asyncio.wait([wait_task, stop_task], return_when=asyncio.FIRST_COMPLETED)
+        if not wait_task.done():
+            return None
+        identity = wait_task.result()
+    finally:
+        for task in (wait_task, stop_task):
+            task.cancel()
+        await asyncio.gather(wait_task, stop_task, return_exceptions=True)
+    create_joined_node(data, identity)
+    return identity
+
+
+def create_joined_node(data: DataDirectory, identity: NodeIdentity) -> None:
+    """Create a node that gets all its data from the leader. Raises DirectoryNotEmpty or DiskFailed."""
+    data.begin_initialization()
+    # An empty log at index 0 is older than any log of a cluster. So the leader sends a checkpoint, which also names the
+    # voters.
+    initialise_log(data.raft, index=0, term=0, voters=())
+    write_identity(data.path, identity)
+    data.finish_initialization()
+    _log.info("joined", cluster_id=identity.cluster_id, members=format_members(identity.members))
+
+
+async def _wait_until_added(config: NodeConfig, monotonic: Callable[[], float]) -> NodeIdentity:
+    started_at = warned_at = monotonic()
+    own_address = to_client_address(config.advertise)
+    addresses = [address for address in config.join if address != own_address]
+    had_leader = False
+    _log.info("joining", asking=", ".join(addresses), node=f"{config.node_id}={config.advertise}")
+    async with ConnectionPool(get_daemon_credentials()) as connections:
+        while True:
+            responses, errors = await fetch_member_lists(connections, addresses)
+            cluster_ids = {response.cluster_id for response in responses}
+            if len(cluster_ids) > 1:
+                raise InvalidConfiguration(
+                    detail=f"join: the nodes belong to different clusters: {', '.join(cluster_ids)}"
+                )
+            for response in responses:
+                had_leader = had_leader or bool(response.leader_id)
+                if (identity := build_identity_if_added(config, response)) is not None:
+                    return identity
+            # The leader may be a member that the configuration does not name.
+            member_addresses = (member.address for response in responses for member in response.members)
+            addresses = [
+                address for address in dict.fromkeys([*config.join, *member_addresses]) if address != own_address
+            ]
+            now = monotonic()
+            if config.require_leader_within and not had_leader and now - started_at >= config.require_leader_within:
+                raise reasons.peers_unreachable(
+                    members=", ".join(config.join), seconds=f"{config.require_leader_within:g}"
+                )
+            if now - warned_at >= _WARNING_INTERVAL_S:
+                warned_at = now
+                _log.warning("still waiting to join", **_describe_wait_reason(config, responses, errors))
+            await asyncio.sleep(_RETRY_INTERVAL_S)
+
+
+async def fetch_member_lists(
+    connections: ConnectionPool, addresses: Iterable[str]
+) -> tuple[list[node_pb2.MemberList], list[QuiesceError]]:
+    """Ask all addresses at once. Return the answers, and the errors of the nodes that gave none."""
+
+    async def fetch_member_list(address: str) -> node_pb2.MemberList | QuiesceError:
+        try:
+            return await connections.call(address, rpc.Node.ListMembers(), _REQUEST_TIMEOUT_S)
+        except QuiesceError as error:
+            return error
+
+    results = await asyncio.gather(*map(fetch_member_list, addresses))
+    responses = [result for result in results if isinstance(result, node_pb2.MemberList)]
+    return responses, [error for error in results if isinstance(error, QuiesceError)]
+
+
+async def become_voter(node_id: int, state: ReplicatedState, addresses: Iterable[str]) -> None:
+    """Ask the leader for a vote until this node has one."""
+    warned_at = time.monotonic()
+    async with DaemonClient(list(addresses)) as client:
+        while not is_voter(node_id, state):
+            try:
+                await client.admin.promote_node(node_id)
+            except QuiesceError as error:
+                if time.monotonic() - warned_at >= _WARNING_INTERVAL_S:
+                    warned_at = time.monotonic()
+                    _log.warning("still waiting to become a voter", error=str(error))
+            await asyncio.sleep(_RETRY_INTERVAL_S)
+
+
+def is_voter(node_id: int, state: ReplicatedState) -> bool:
+    """Return whether a node is a voter, as far as this node knows. Any thread."""
+    replicated_membership = state.membership
+    return replicated_membership is not None and node_id in membership.list_voter_ids(replicated_membership)
+
+
+def _describe_wait_reason(
+    config: NodeConfig, responses: list[node_pb2.MemberList], errors: list[QuiesceError]
+) -> dict[str, str]:
+    """Return log fields that explain what the node waits for."""
+    if not responses:
+        return {"until": "a member answers", "error": str(errors[0]) if errors else "none was asked"}
+    if not any(response.leader_id for response in responses):
+        return {"until": "the cluster has a leader"}
+    return {"until": f"the node is added: quiesce nodes add {config.node_id}={config.advertise}"}

@@ -1,0 +1,361 @@
+"""Lists and changes the members of the cluster. The leader checks each change before it proposes it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+
+import structlog
+
+from quiesce import __version__, reasons
+from quiesce.addresses import split_address, to_client_address, to_internal_address
+from quiesce.errors import ClusterDegraded, InvalidRequest, QuiesceError, is_error
+from quiesce.v1 import node_pb2
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_STANDBY
+from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange
+from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.snapshot.lineage import Lineage
+from quiesce_core.snapshot.manifest import Ancestor
+from quiesce_node.levels import compute_next_level
+from quiesce_node.membership.checks import check_learner_caught_up, check_majority_reachable, check_voter_removal
+from quiesce_node.raft import Consensus, PeerProgress
+from quiesce_node.serving.leadership import NodeLeadership
+from quiesce_node.serving.proposals import Proposer, raise_on_failure
+from quiesce_node.state import ReplicatedState, membership
+from quiesce_node.state.leases import get_drained_node_id
+
+_TIMEOUT_S = 1.0
+_POLL_INTERVAL_S = 0.05
+_LEVEL_POLL_INTERVAL_S = 0.2
+_log = structlog.get_logger("members")
+
+
+class ClusterMembers:
+    """The members as this node knows them. Only the leader can change them."""
+
+    def __init__(
+        self,
+        *,
+        lineage: Lineage,
+        backup_priority: int,
+        nobackup: bool,
+        consensus: Consensus,
+        state: ReplicatedState,
+        proposals: Proposer,
+        leadership: NodeLeadership,
+    ) -> None:
+        self._node_id = consensus.node_id
+        self._lineage = lineage
+        self._backup_priority = backup_priority
+        self._nobackup = nobackup
+        self._consensus = consensus
+        self._state = state
+        self._proposals = proposals
+        self._leadership = leadership
+
+    def build_member_list(self) -> node_pb2.MemberList:
+        """Return the members of the cluster. The leader adds the progress of each."""
+        current, addresses = self._state.membership, self._consensus.peers.members
+        progress = self._leadership.get_member_progress()
+        if current is None:
+            learners, ids = set[int](), sorted(addresses)
+        else:
+            learners, ids = set(membership.list_learner_ids(current)), [node.node_id for node in current.nodes]
+            # Consensus learns of a new member a moment after the state. A joining node needs its address at once.
+            addresses = {node.node_id: node.address for node in current.nodes} | dict(addresses)
+        members = []
+        for node in ids:
+            member = build_member_message(node, addresses[node])
+            member.learner = node in learners
+            if node in progress:
+                member.match_index, member.active = progress[node].match, progress[node].active
+            if node == self._node_id:
+                member.backup_priority, member.nobackup = self._backup_priority, self._nobackup
+            members.append(member)
+        store_state = self._state.store.state
+        replication = store_state.replication
+        # The identity of the node says only where a standby began.
+        lineage = self._lineage.advance_ancestor(replication)
+        may_replace_source = replication.role == CLUSTER_ROLE_STANDBY and not replication.source.staging
+        return node_pb2.MemberList(
+            members=members,
+            leader_id=self._consensus.get_status().leader_id,
+            cluster_id=self._lineage.cluster_id,
+            cluster_name=self._lineage.name,
+            ancestors=map(_build_ancestor_message, lineage.ancestors),
+            standby=replication.role == CLUSTER_ROLE_STANDBY,
+            primary_id=replication.source.cluster_id if may_replace_source else "",
+            demoted=replication.role == CLUSTER_ROLE_DEMOTED,
+            successor_id=replication.successor_id,
+            removed_node_ids=current.removed if current is not None else (),
+            replacements=current.replacements if current is not None else (),
+            level=self._state.level,
+            drained_node_id=get_drained_node_id(store_state.lease),
+            applied_index=store_state.applied[0],
+        )
+
+    async def add(self, request: node_pb2.AddNodeRequest, timeout_s: float) -> node_pb2.MemberList:
+        """Add a learner. Without an id, it gets a new one, and replaces a dead member that has its address.
+
+        Raises:
+            NotLeader, NoLeader, MembershipChanging: the call may succeed later or on another node.
+            NodeIdTaken, InvalidRequest, MembershipChangeRefused: the node cannot be added.
+        """
+        self._leadership.get_voters_as_leader()
+        if not request.node_id:
+            return await self._add_without_id(request.address, timeout_s)
+        new_node = Membership.Node(node_id=request.node_id, address=request.address, learner=True)
+        with self._succeed_if_done(lambda current: new_node in current.nodes):
+            await self._propose_membership_change(MembershipChange(add=new_node), timeout_s)
+        return self.build_member_list()
+
+    async def _add_without_id(self, address: str, timeout_s: float) -> node_pb2.MemberList:
+        """Add a node that has no data. After a crash between the two changes, the next call only adds it."""
+        current = self._state.membership
+        for old_node in current.nodes if current is not None else ():
+            if to_client_address(old_node.address) == to_client_address(address):
+                await self._check_replacement(old_node.node_id, "Stop it, or give the new node another address")
+                progress = self._leadership.get_member_progress().get(old_node.node_id)
+                if old_node.learner and progress is not None and not progress.match:
+                    # An earlier call has added it, and it has not started yet.
+                    return self.build_member_list()
+                # Without a dead voter, the others need no more votes than before.
+                await self._propose_membership_change(MembershipChange(remove=old_node.node_id), timeout_s)
+        new_node = Membership.Node(
+            node_id=membership.find_unused_node_id(self._state.membership), address=address, learner=True
+        )
+        return await self._propose_membership_change(MembershipChange(add=new_node), timeout_s)
+
+    async def replace_node(self, request: node_pb2.ReplaceNodeRequest, timeout_s: float) -> node_pb2.MemberList:
+        """Remove a dead node, and add its successor as a learner. The next call finishes an interrupted one.
+
+        Raises:
+            NotLeader, NoLeader, MembershipChanging: the call may succeed later or on another node.
+            UnknownNode, InvalidRequest, MembershipChangeRefused: the node cannot be replaced.
+        """
+        self._leadership.get_voters_as_leader()
+
+        def list_remaining_changes(current: Membership | None) -> list[MembershipChange]:
+            return membership.plan_replacement(current, request.node_id, request.address)
+
+        while changes := list_remaining_changes(self._state.membership):
+            with self._succeed_if_done(lambda current: changes[0] not in list_remaining_changes(current)):
+                if changes[0].HasField("remove"):
+                    await self._check_replacement(request.node_id, "Stop it first")
+                await self._propose_membership_change(changes[0], timeout_s)
+            hit_failpoint("node.replace.changed_members")
+        return self.build_member_list()
+
+    async def promote(self, node_id: int, timeout_s: float) -> node_pb2.MemberList:
+        """Turn a learner that has caught up into a voter. A voter stays as it is.
+
+        Raises:
+            NotLeader, NoLeader, MembershipChanging: nothing has changed. The call may succeed later or on another node.
+            UnknownNode, MembershipChangeRefused: the node cannot become a voter, or not yet.
+        """
+        self._leadership.get_voters_as_leader()
+        change = MembershipChange(promote=node_id)
+
+        def check_promotable(progress: Mapping[int, PeerProgress], _is_last_attempt: bool) -> None:
+            check_learner_caught_up(node_id, progress.get(node_id), self._consensus.get_status().last_index)
+            check_majority_reachable(self._list_voters_after(change), progress)
+
+        with self._succeed_if_done(lambda current: node_id in membership.list_voter_ids(current)):
+            membership.apply_change(self._state.membership, change)
+            await self._retry_check(check_promotable)
+            await self._propose_membership_change(change, timeout_s)
+        return self.build_member_list()
+
+    async def remove(self, node_id: int, timeout_s: float, *, force: bool = False) -> node_pb2.MemberList:
+        """Remove a node. A node that was already removed is no error. A leader hands over leadership and refuses.
+
+        Raises:
+            NotLeader, NoLeader, MembershipChanging: nothing has changed. The call may succeed later or on another node.
+            UnknownNode, MembershipChangeRefused: the node cannot be removed, or only with `force`.
+        """
+        self._leadership.get_voters_as_leader()
+        change = MembershipChange(remove=node_id)
+        before = self._state.membership
+        with self._succeed_if_done(lambda current: node_id in current.removed):
+            membership.apply_change(before, change)
+            if before is not None and node_id in membership.list_voter_ids(before):
+                await self._check_removal(change, force=force)
+            if node_id == self._node_id:
+                await self._transfer_leadership(timeout_s)
+            await self._propose_membership_change(change, timeout_s)
+        return self.build_member_list()
+
+    async def change_address(self, request: node_pb2.ChangeNodeAddressRequest, timeout_s: float) -> node_pb2.MemberList:
+        """Change the address of a node.
+
+        Raises:
+            NotLeader, NoLeader: nothing has changed. The call may succeed on another node.
+            UnknownNode, InvalidRequest, MembershipChangeRefused: the address cannot be changed.
+        """
+        self._leadership.get_voters_as_leader()
+        new_addresses = Membership(nodes=[Membership.Node(node_id=request.node_id, address=request.address)])
+        membership.change_addresses(self._state.membership, new_addresses)
+        await self._proposals.propose(timeout_s=timeout_s, change_addresses=new_addresses)
+        return self.build_member_list()
+
+    async def hold_level(self, request: node_pb2.HoldLevelRequest, timeout_s: float) -> node_pb2.ClusterLevel:
+        """Hold the level of the cluster, or let it rise again.
+
+        Raises:
+            NotLeader, NoLeader: nothing has changed. The call may succeed on another node.
+        """
+        await self._proposals.propose(timeout_s=timeout_s, hold_level=request)
+        return self._state.level
+
+    async def raise_level_when_supported(self) -> None:
+        """Raise the level of the cluster as soon as all members support it, while this node is the leader."""
+        while True:
+            current, current_level = self._state.membership, self._state.level
+            if current is not None and self._consensus.is_leader:
+                supported = self._consensus.peers.get_supported_levels()
+                level = compute_next_level(current_level, [node.node_id for node in current.nodes], supported)
+                if level is not None:
+                    await self._raise_level(node_pb2.ClusterLevel(level=level, version=__version__))
+            await asyncio.sleep(_LEVEL_POLL_INTERVAL_S)
+
+    async def _raise_level(self, level: node_pb2.ClusterLevel) -> None:
+        try:
+            await self._proposals.propose(timeout_s=_TIMEOUT_S, raise_level=level)
+            _log.info("the level of the cluster has risen", to=level.level)
+        except QuiesceError as error:
+            _log.info("the level of the cluster has not risen yet", error=str(error))
+
+    @contextmanager
+    def _succeed_if_done(self, is_done: Callable[[Membership], bool]) -> Iterator[None]:
+        """Suppress the refusal of a change if the membership shows that another call has made the same change.
+
+        The other call is an earlier attempt whose answer was lost, or comes from the node itself. It can take effect
+        at any moment, because another thread applies the log. A check before the change would therefore be a race.
+        """
+        try:
+            yield
+        except QuiesceError:
+            current = self._state.membership
+            if current is None or not is_done(current):
+                raise
+
+    async def _propose_membership_change(self, change: MembershipChange, timeout_s: float) -> node_pb2.MemberList:
+        # Check this first, so that a change that the state machine would refuse does not get into the log.
+        membership.apply_change(self._state.membership, change)
+        raise_on_failure(await self._consensus.propose(Command(change_membership=change), timeout_s=timeout_s))
+        kind = str(change.WhichOneof("change"))
+        _log.info("members changed", change=kind, of=change.add.node_id or change.promote or change.remove)
+        return self.build_member_list()
+
+    def _list_voters_after(self, change: MembershipChange) -> list[int]:
+        """Return the future voters. Call it for each check, because another change may end while this one waits."""
+        return membership.list_voter_ids(membership.apply_change(self._state.membership, change))
+
+    async def _check_removal(self, change: MembershipChange, *, force: bool) -> None:
+        """Check that the cluster can do without a voter.
+
+        Raises:
+            MembershipChangeRefused: too few of the remaining voters answer.
+        """
+
+        def check_removable(progress: Mapping[int, PeerProgress], is_last_attempt: bool) -> None:
+            # Only the whole wait proves that a node is dead.
+            dead = is_last_attempt and not (change.remove in progress and progress[change.remove].active)
+            check_voter_removal(
+                change.remove, self._list_voters_after(change), progress, require_spare=not (dead or force)
+            )
+
+        await self._retry_check(check_removable)
+
+    async def _check_replacement(self, node_id: int, remedy_if_running: str) -> None:
+        """Check that a member is dead, and that the cluster can do without it.
+
+        Raises:
+            MembershipChangeRefused: it answers, too few of the remaining voters do, or this node has wrong data.
+        """
+        change = MembershipChange(remove=node_id)
+        address = self._consensus.peers.members.get(node_id)
+        if node_id != self._node_id and self._node_id in self._state.store.state.diverged.named_at:
+            raise reasons.membership_change_refused(
+                detail=f"the new node would copy the damaged store of the leader, node {self._node_id}. First make "
+                "a healthy node the leader: see `quiesce nodes transfer-leader --help`"
+            )
+
+        def check_replaceable(progress: Mapping[int, PeerProgress], is_last_attempt: bool) -> None:
+            # Only the whole wait proves that a node is dead.
+            if not is_last_attempt or (node_id in progress and progress[node_id].active):
+                raise reasons.membership_change_refused(detail=f"node {node_id} runs at {address}. {remedy_if_running}")
+            check_voter_removal(node_id, self._list_voters_after(change), progress, require_spare=False)
+
+        await self._retry_check(check_replaceable)
+
+    async def _transfer_leadership(self, timeout_s: float) -> None:
+        """Hand over leadership, because the next leader must remove this node.
+
+        Raises:
+            NotLeader: another node is the leader now. The error names it.
+            MembershipChangeRefused: no other node can lead.
+            DeadlineExceeded: no other node took over in time. The call may be repeated.
+        """
+        try:
+            await self._leadership.hand_over(timeout_s)
+        except ClusterDegraded as error:
+            detail = f"node {self._node_id} is the leader, and no other node can take over"
+            raise reasons.membership_change_refused(detail=detail) from error
+        raise self._consensus.build_not_leader_error()
+
+    async def _retry_check(self, check: Callable[[Mapping[int, PeerProgress], bool], None]) -> None:
+        """Repeat a check for up to _TIMEOUT_S, until it succeeds. Only nodes that send a message from now on count.
+
+        A node that has just died still counts as active for up to an election timeout. That is too long for a change
+        that cannot be undone. Also, a new leader must first hear from the other nodes.
+
+        Args:
+            check: called with the nodes, and with whether this is the last attempt.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + _TIMEOUT_S
+        start_tick = self._consensus.get_status().tick
+        while True:
+            # Raises an error if this node is no longer the leader.
+            self._leadership.get_voters_as_leader()
+            is_last_attempt = loop.time() >= deadline
+            progress = {
+                node_id: replace(peer, active=node_id == self._node_id or peer.last_contact_tick > start_tick)
+                for node_id, peer in self._leadership.get_member_progress().items()
+            }
+            try:
+                return check(progress, is_last_attempt)
+            except QuiesceError as error:
+                if not is_error(error, reasons.membership_change_refused) or is_last_attempt:
+                    raise
+            await asyncio.sleep(_POLL_INTERVAL_S)
+
+
+def build_member_message(node_id: int, address: str) -> node_pb2.Member:
+    """Return a member as clients get it, with the two parts of its address."""
+    _, internal_port = split_address(to_internal_address(address))
+    return node_pb2.Member(node_id=node_id, address=to_client_address(address), internal_port=internal_port)
+
+
+def check_drainable(node_id: int, current_membership: Membership | None) -> None:
+    """Check that a node is not a learner. Learners are never drained.
+
+    Raises:
+        InvalidRequest: the node is a learner.
+    """
+    if current_membership is not None and node_id in membership.list_learner_ids(current_membership):
+        raise InvalidRequest(detail=f"node {node_id} has no vote yet; only voting nodes can be drained")
+
+
+def _build_ancestor_message(ancestor: Ancestor) -> node_pb2.ClusterAncestor:
+    message = node_pb2.ClusterAncestor(
+        cluster_id=ancestor.cluster_id, index=ancestor.index, end_index=ancestor.end_index
+    )
+    if (takeover := ancestor.takeover) is not None:
+        message.takeover.timeline_id = takeover.timeline_id
+        message.takeover.position.CopyFrom(takeover.position.to_message())
+        message.takeover.time_ms = takeover.time_ms
+    return message

@@ -1,0 +1,169 @@
+"""The daemon's part of `quiesce nodes replace`: a node that cannot continue waits, and then becomes its own successor.
+
+The command talks only to the leader, because a node without data knows no users. The waiting daemon polls the members,
+and changes nothing until the cluster has removed its old id. See docs/decisions/0192.
+
+The process restarts itself before and after the wait. So no thread, port or open file of the failed node remains.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import threading
+import time
+from dataclasses import replace
+from typing import NoReturn
+
+import structlog
+
+from quiesce import reasons
+from quiesce.addresses import is_same_or_successor, to_client_address
+from quiesce.client.connections import ConnectionPool
+from quiesce.errors import DamagedStore, QuiesceError, is_error
+from quiesce.v1.node_pb2 import MemberList
+from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.daemon.process import restart_process
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from quiesce_core.server.server import RpcServer
+from quiesce_node.config import NodeConfig
+from quiesce_node.data_directory import DataDirectory, NodeIdentity, read_intact_identity
+from quiesce_node.membership.join import build_identity_if_added, create_joined_node, fetch_member_lists
+from quiesce_node.serving.calls import start_rejecting_server
+
+# It carries the cause across the restart. Unlike a file, it lets the next start try the data again, for example after
+# an operator has mounted the right disk.
+_CAUSE_VARIABLE = "QUIESCE_REPLACEMENT_CAUSE"
+_CAUSES = (DamagedStore, reasons.damaged_log, reasons.log_rolled_back, reasons.directory_lost)
+_POLL_INTERVAL_S = 0.5
+_GRACE_S = 0.5
+_RESTART_TIMEOUT_S = 10.0
+_log = structlog.get_logger("replacement")
+
+
+def adopt_successor_id(config: NodeConfig) -> NodeConfig:
+    """Return the configuration for the node in the data directory, which may be a successor of the configured one."""
+    identity = _find_identity(config)
+    if identity is None or identity.node_id == config.node_id:
+        return config
+    if not is_same_or_successor(identity.node_id, config.node_id):
+        return config
+    # The initial members do not include the successor, so they only say where to find the cluster.
+    return replace(config, node_id=identity.node_id, members={}, join=_list_peer_addresses(config), promote=True)
+
+
+def can_await_replacement(config: NodeConfig, error: BaseException) -> bool:
+    """Return whether a replacement is the remedy for an error, and the node knows other members that could make it."""
+    return is_error(error, *_CAUSES) and not config.exit_if_lost and bool(_list_peer_addresses(config))
+
+
+async def is_replaced(config: NodeConfig) -> bool:
+    """Return whether a node that was removed has a successor at its address."""
+    async with ConnectionPool(get_daemon_credentials()) as connections:
+        member_lists, _ = await fetch_member_lists(connections, _list_peer_addresses(config))
+    return any(_find_successor_id(config, member_list) for member_list in member_lists)
+
+
+def restart_to_await_replacement(cause: QuiesceError) -> NoReturn:
+    """Restart this process. `take_replacement_cause` then returns the cause."""
+    os.environ[_CAUSE_VARIABLE] = json.dumps({"reason": cause.reason, "fields": cause.fields})
+    restart_process()
+
+
+def restart_after_fatal_error(config: NodeConfig, loop: asyncio.AbstractEventLoop, error: BaseException) -> None:
+    """Restart for a replacement, from any thread. If this returns, the caller must end the process."""
+    if not isinstance(error, QuiesceError) or not can_await_replacement(config, error):
+        return
+    if threading.current_thread() is threading.main_thread():
+        restart_to_await_replacement(error)
+    loop.call_soon_threadsafe(restart_to_await_replacement, error)
+    time.sleep(_RESTART_TIMEOUT_S)
+
+
+def take_replacement_cause() -> QuiesceError | None:
+    """Return why this process must wait for a replacement, or None. The next restart does not inherit the cause."""
+    text = os.environ.pop(_CAUSE_VARIABLE, "")
+    return reasons.build_error_from_reason(**json.loads(text)) if text else None
+
+
+async def serve_until_replaced(config: NodeConfig, data: DataDirectory, server: RpcServer, cause: QuiesceError) -> None:
+    """Refuse all calls with the cause until the node is replaced, and create its successor. The caller then restarts.
+
+    Raises:
+        DiskFailed, NodeBelowLevel: the successor cannot be created.
+    """
+    _log.error("waiting for an operator to replace this node", cause=cause.name, error=str(cause))
+    # Callers cannot be authenticated here. So they get only the name of the cause, and the log has the details.
+    await start_rejecting_server(
+        server, lambda: reasons.awaiting_replacement(address=config.advertise, cause=cause.name)
+    )
+    try:
+        identity = await wait_for_successor(config, may_restore=is_error(cause, reasons.directory_lost))
+    finally:
+        await server.stop(_GRACE_S)
+    if identity is None:
+        return
+    if (old_data := data.set_aside_contents(identity.node_id)) is not None:
+        _log.warning("the old data is set aside; delete it when the new node votes", path=str(old_data))
+    hit_failpoint("node.replace.set_aside")
+    create_joined_node(data, identity)
+
+
+async def wait_for_successor(config: NodeConfig, *, may_restore: bool) -> NodeIdentity | None:
+    """Return the identity of the successor. With `may_restore`, return None if the whole cluster needs a restore."""
+    addresses = set(_list_peer_addresses(config))
+    async with ConnectionPool(get_daemon_credentials()) as connections:
+        while True:
+            member_lists, errors = await fetch_member_lists(connections, addresses)
+            for member_list in member_lists:
+                if (identity := _build_successor_identity(config, member_list)) is not None:
+                    return identity
+                addresses.update(member.address for member in member_list.members)
+            addresses.discard(to_client_address(config.advertise))
+            if may_restore and not member_lists and any(is_error(error, reasons.awaiting_restore) for error in errors):
+                _log.warning("the other nodes have lost their data too")
+                return None
+            await asyncio.sleep(_POLL_INTERVAL_S)
+
+
+def _build_successor_identity(config: NodeConfig, member_list: MemberList) -> NodeIdentity | None:
+    if (successor_id := _find_successor_id(config, member_list)) is None:
+        return None
+    try:
+        return build_identity_if_added(replace(config, node_id=successor_id, cluster_name=""), member_list)
+    except QuiesceError as error:
+        if is_error(error, reasons.directory_lost):
+            # That successor has already taken part. It is the node that has lost its data, and needs a successor too.
+            return None
+        raise
+
+
+def _find_successor_id(config: NodeConfig, member_list: MemberList) -> int | None:
+    """Return the id of the node that replaces this one at its address, if the answer is from this node's cluster."""
+    identity = _find_identity(config)
+    if identity is not None and identity.cluster_id:
+        is_own_cluster = identity.cluster_id == member_list.cluster_id
+    else:
+        is_own_cluster = config.cluster_name in ("", member_list.cluster_name, member_list.cluster_id)
+    if not is_own_cluster:
+        return None
+    successor_ids = (
+        replacement.successor_id
+        for replacement in member_list.replacements
+        if is_same_or_successor(replacement.node_id, config.node_id)
+        and replacement.successor_id not in member_list.removed_node_ids
+        and replacement.address == config.advertise
+    )
+    return max(successor_ids, default=None)
+
+
+def _list_peer_addresses(config: NodeConfig) -> tuple[str, ...]:
+    identity = _find_identity(config)
+    stored_members = {} if identity is None else identity.members
+    addresses = map(to_client_address, (*config.join, *config.members.values(), *stored_members.values()))
+    return tuple(sorted(set(addresses) - {to_client_address(config.advertise)}))
+
+
+def _find_identity(config: NodeConfig) -> NodeIdentity | None:
+    return read_intact_identity(config.data) or DataDirectory(config.data).read_identity_copy()

@@ -1,0 +1,516 @@
+"""Checks that the contents of a store fit together: records, counters, checksums, pages, sessions and indexes.
+
+Index entries are compared with records in both directions. Checksums over all entries of an index are compared first.
+Only if they differ, the entries are compared one by one.
+
+The scrub of a running node uses the same rules, in parts: `check_record_clusters`, `look_up_entries` and
+`look_up_records`. Each yields the key from which it can continue, also in a later state of the store.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from itertools import islice
+
+from google.protobuf.message import DecodeError
+
+from quiesce.errors import DamagedStore, DiskFailed, QuiesceError
+from quiesce.indexing import IndexPlan, build_index_entries, plan_index
+from quiesce.v1.audit_pb2 import AuditEntry
+from quiesce.v1.peer_pb2 import FormerDatabases, Outcome
+from quiesce.v1.record_pb2 import RecordKind
+from quiesce_core._native import record_hash
+from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema
+from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, add_to_checksum
+from quiesce_node.offline.check_files import Findings
+from quiesce_node.store import keys
+from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS, Engine
+from quiesce_node.store.keys import ENTRY_RID, get_prefix_end
+from quiesce_node.store.metadata import StoreState
+
+_INDEX_KEY_PREFIX = struct.Struct(">II")
+AddFinding = Callable[[str, str], None]
+_KINDS = (RecordKind.RECORD_KIND_DOCUMENT, RecordKind.RECORD_KIND_BLOB)
+_PROGRESS_EVERY = 4096
+# The entries of a record with so many keys are remembered, in about 20 MiB for all records.
+_MANY_KEYS, _MAX_PROVEN_ENTRIES = 64, 1 << 18
+_STATE_KEYS = (
+    keys.APPLIED, keys.CLOCK, keys.LEASE, keys.MEMBERSHIP, keys.LEVEL, keys.FORMAT, keys.NEXT_DATABASE, keys.AUDIT,
+    keys.DIVERGED, keys.CHANGE_LOG, keys.REPLICATION,
+)  # fmt: skip
+_END_KEY = get_prefix_end(b"")
+IdPair = tuple[int, int]
+
+
+@dataclass(slots=True)
+class ContentCounts:
+    """The number of items that were checked."""
+
+    databases: int = 0
+    records: int = 0
+    entries: int = 0
+    pages: int = 0
+    sessions: int = 0
+    outcomes: int = 0
+
+
+class ContentCheck:
+    """Checks one store, one column family after the other."""
+
+    def __init__(
+        self, engine: Engine, state: StoreState, location: str, findings: Findings, progress: Callable[[int], None]
+    ) -> None:
+        self.counts = ContentCounts(databases=len(state.databases))
+        self._engine = engine
+        self._state = state
+        self._location = location
+        self._findings = findings
+        self._progress = progress
+        self._schemas = {schema.id: schema for schema in state.databases.values()}
+        self._meta = _MetaContents()
+        self._pages: dict[IdPair, set[int]] = {}
+        self.indexes = IndexCheck(engine, self._schemas, self._add_finding, progress)
+
+    def check_family(self, family: str) -> None:
+        """Check a column family. The families must come in the order of `_FAMILY_ORDER` in `node.py`.
+
+        Raises:
+            DamagedStore, DiskFailed: the column family cannot be read to its end.
+        """
+        {META: self._check_meta, PAGES: self._check_pages, RECORDS: self._check_records}.get(
+            family, self._check_indexes
+        )()
+
+    def check_record_clusters(self, begin: bytes) -> Iterator[bytes]:
+        """Check the records and pages from the key `begin` on, one record cluster at a time, without the indexes.
+
+        Raises:
+            DamagedStore, DiskFailed: they cannot be read.
+        """
+        ends = {
+            keys.get_cluster_range(schema.id, cluster)[1]
+            for schema in self._schemas.values()
+            for cluster in schema.clusters
+        }
+        # The ranges leave no gap, so they also have the keys that belong to no record cluster.
+        for end in sorted(end for end in {*ends, _END_KEY} if end > begin):
+            self._meta, self._pages = _MetaContents(), {}
+            for prefix in (keys.COUNTERS_PREFIX, keys.CHECKSUM_PREFIX):
+                self._read_meta(prefix + begin, prefix + end)
+            self._check_pages(begin, end)
+            self._check_records(begin, end, sums_entries=False)
+            yield (begin := end)
+
+    def _add_finding(self, key: str, detail: str) -> None:
+        self._findings.add(f"{self._location}: {key}", detail)
+
+    # --- meta
+
+    def _check_meta(self) -> None:
+        self._read_meta(b"", _END_KEY)
+        for session, discarded_through in self._meta.sessions.items():
+            if discarded_through < 0:
+                self._add_finding(f"session {session}", "it has outcomes, and is not there")
+        self._check_id_allocation()
+
+    def _read_meta(self, begin: bytes, end: bytes) -> None:
+        for key, value in self._engine.scan(META, begin, end):
+            try:
+                self._parse_meta_entry(key, value)
+            except (ValueError, struct.error, DecodeError, QuiesceError) as error:
+                self._add_finding(f"meta key {key.hex()}", str(error))
+
+    def _parse_meta_entry(self, key: bytes, value: bytes) -> None:
+        meta, kind = self._meta, key[:1]
+        if key in _STATE_KEYS:
+            # Already read as part of the state.
+            return
+        if key == keys.FORMER_DATABASES:
+            FormerDatabases.FromString(value)
+        elif kind == keys.COUNTERS_PREFIX:
+            next_position, count = keys.unpack_value(keys.COUNTERS_VALUE, value)
+            meta.counters[keys.parse_counters_key(key)] = next_position, count
+        elif kind == keys.CHECKSUM_PREFIX:
+            meta.checksums[keys.parse_counters_key(key)] = value
+        elif kind == keys.HIGHEST_VERSION_PREFIX or key.startswith(keys.WORK_PREFIX):
+            keys.unpack_value(keys.VERSION_VALUE if kind == keys.HIGHEST_VERSION_PREFIX else keys.WORK_VALUE, value)
+        elif kind == keys.ALLOCATION_PREFIX:
+            (database,) = keys.DATABASE.unpack(key[1:])
+            cluster, index = keys.unpack_value(keys.ALLOCATION_VALUE, value)
+            meta.allocation[database] = cluster, index
+        elif key.startswith((keys.ACCOUNT_PREFIX, keys.CHANGE_PART_PREFIX)):
+            # Accounts are part of the state, and a change is verified when it is applied.
+            return
+        elif key.startswith(keys.AUDIT_PREFIX):
+            AuditEntry.FromString(value)
+        elif kind == keys.SESSION_PREFIX:
+            meta.sessions[keys.parse_session_key(key)] = keys.SESSION_VALUE.unpack_from(value)[1]
+            self.counts.sessions += 1
+        elif kind == keys.OUTCOME_PREFIX:
+            self._check_outcome(key, value)
+        else:
+            self._findings.add_note(f"{self._location}: meta key {key.hex()} is not known to this version")
+
+    def _check_outcome(self, key: bytes, value: bytes) -> None:
+        self.counts.outcomes += 1
+        session, sequence = keys.parse_outcome_key(key)
+        Outcome.FromString(value)
+        # Outcome keys come before session keys. -1: no session key was read yet.
+        self._meta.sessions.setdefault(session, -1)
+        if sequence == 0:
+            raise ValueError("it is the outcome of no sequence")
+
+    def _check_id_allocation(self) -> None:
+        state = self._state
+        for schema in self._schemas.values():
+            clusters, indexes = self._meta.allocation.get(schema.id, (0, 1))
+            if schema.id >= state.next_database:
+                self._add_finding(f"database `{schema.name}`", f"its id {schema.id} is still to be given")
+            for kind, next_id, used_ids in (
+                ("clusters", clusters, schema.clusters),
+                ("indexes", indexes, [index.id for index in schema.definition.indexes]),
+            ):
+                if any(used_id >= next_id for used_id in used_ids):
+                    self._add_finding(
+                        f"database `{schema.name}`", f"it has {kind} from {next_id} on, which are still to be given"
+                    )
+
+    # --- pages
+
+    def _check_pages(self, begin: bytes = b"", end: bytes = _END_KEY) -> None:
+        newest = self._state.applied[0] + bool(self._state.commands_applied)
+        for key, value in self._engine.scan(PAGES, begin, end):
+            self.counts.pages += 1
+            try:
+                database, cluster, page = keys.RECORD.unpack(key)
+                (stamp,) = keys.unpack_value(keys.STAMP, value)
+            except (struct.error, QuiesceError) as error:
+                self._add_finding(f"page key {key.hex()}", str(error))
+                continue
+            self._pages.setdefault((database, cluster), set()).add(page)
+            if stamp > newest:
+                text = f"page {page} of cluster {cluster} of database {database}"
+                self._add_finding(text, f"it was changed by entry {stamp}, and {newest} is the last that is applied")
+
+    # --- records
+
+    def _check_records(self, begin: bytes = b"", end: bytes = _END_KEY, *, sums_entries: bool = True) -> None:
+        current_cluster: IdPair | None = None
+        count = last_position = 0
+        hash_sums: Counter[IdPair] = Counter()
+        for key, value in self._engine.scan(RECORDS, begin, end):
+            try:
+                database, cluster, position = keys.RECORD.unpack(key)
+            except struct.error as error:
+                self._add_finding(f"record key {key.hex()}", str(error))
+                continue
+            if (database, cluster) != current_cluster:
+                self._check_cluster_counters(current_cluster, count, last_position)
+                current_cluster, count = (database, cluster), 0
+                self._check_cluster_in_schema(database, cluster)
+            count, last_position = count + 1, position
+            hash_sums[database, cluster] += record_hash(position, value)
+            self._check_record(database, cluster, position, value, sums_entries=sums_entries)
+            self.counts.records += 1
+            if self.counts.records % _PROGRESS_EVERY == 0:
+                self._progress(_PROGRESS_EVERY)
+        self._check_cluster_counters(current_cluster, count, last_position)
+        for cluster_key, (_, expected_count) in self._meta.counters.items():
+            # The remaining counters belong to record clusters without records.
+            if expected_count and cluster_key[1] in self._get_clusters(cluster_key[0]):
+                self._add_finding(
+                    _format_cluster(*cluster_key), f"it should have {expected_count} records, and has none"
+                )
+        self._compare_checksums(hash_sums)
+
+    def _compare_checksums(self, hash_sums: Counter[IdPair]) -> None:
+        for cluster in sorted({*hash_sums, *self._meta.checksums}):
+            stored = self._meta.checksums.get(cluster, EMPTY_CHECKSUM)
+            computed = add_to_checksum(EMPTY_CHECKSUM, hash_sums[cluster])
+            if computed != stored:
+                detail = f"its rolling checksum is {stored.hex()}, and its records give {computed.hex()}"
+                self._add_finding(f"record cluster {cluster[1]} of {self._format_database_name(cluster[0])}", detail)
+
+    def _check_cluster_in_schema(self, database: int, cluster: int) -> None:
+        if cluster not in self._get_clusters(database):
+            self._add_finding(_format_cluster(database, cluster), "it has records, and is not in the schema")
+
+    def _check_cluster_counters(self, cluster_key: IdPair | None, count: int, last_position: int) -> None:
+        if cluster_key is None:
+            return
+        next_position, expected_count = self._meta.counters.pop(cluster_key, (0, 0))
+        if count != expected_count:
+            self._add_finding(
+                _format_cluster(*cluster_key), f"it should have {expected_count} records, and has {count}"
+            )
+        if last_position >= next_position:
+            self._add_finding(
+                _format_cluster(*cluster_key),
+                f"position {next_position} is the next to be given, and there is a {last_position}",
+            )
+
+    def _check_record(self, database: int, cluster: int, position: int, value: bytes, *, sums_entries: bool) -> None:
+        problem = None
+        if len(value) < keys.RECORD_HEADER.size:
+            problem = "it has no header"
+        else:
+            version, kind = keys.RECORD_HEADER.unpack_from(value)
+            if version > keys.MAX_VERSION or kind not in _KINDS:
+                problem = f"version {version} of kind {kind} cannot be"
+            elif position >> keys.PAGE_SHIFT not in self._pages.get((database, cluster), ()):
+                problem = f"its page {position >> keys.PAGE_SHIFT} has no stamp"
+            elif sums_entries and kind == RecordKind.RECORD_KIND_DOCUMENT:
+                problem = self.indexes.add_expected_entries(
+                    database, cluster, position, value[keys.RECORD_HEADER.size :]
+                )
+        if problem is not None:
+            self._add_finding(
+                f"record {keys.format_rid(cluster, position)} of {self._format_database_name(database)}", problem
+            )
+
+    # --- indexes
+
+    def _check_indexes(self) -> None:
+        next_ids = {database: index for database, (_, index) in self._meta.allocation.items()}
+        self.counts.entries = self.indexes.compare_entries(next_ids, self._findings.add_note)
+
+    def _get_clusters(self, database: int) -> dict[int, object]:
+        schema: CompiledSchema | None = self._schemas.get(database)
+        return dict(schema.clusters) if schema else {}
+
+    def _format_database_name(self, database: int) -> str:
+        schema = self._schemas.get(database)
+        return f"`{schema.name}`" if schema else f"database {database}"
+
+
+def _format_cluster(database: int, cluster: int) -> str:
+    return f"cluster {cluster} of database {database}"
+
+
+@dataclass(slots=True)
+class _MetaContents:
+    counters: dict[IdPair, tuple[int, int]] = field(default_factory=dict)
+    checksums: dict[IdPair, bytes] = field(default_factory=dict)
+    allocation: dict[int, tuple[int, int]] = field(default_factory=dict)
+    # By session: outcomes up to this sequence number have been deleted.
+    sessions: dict[int, int] = field(default_factory=dict)
+
+
+class IndexCheck:
+    """Collects the expected entries while documents are read, then compares them with the index."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        schemas: dict[int, CompiledSchema],
+        add_finding: AddFinding,
+        progress: Callable[[int], None],
+    ) -> None:
+        self._engine = engine
+        self._schemas = schemas
+        self._add_finding = add_finding
+        self._progress = progress
+        self._expected: dict[IdPair, _EntryChecksum] = {}
+        self._plans: dict[IdPair, ClassPlan | None] = {}
+        # Hashes of later entries of records that were read. Without them, n keys of a record would cost n * n.
+        self._proven_entries: set[int] = set()
+        # The key is (database id, index id).
+        self._indexes: dict[IdPair, IndexPlan] = {}
+        self._maintained = {
+            (schema.id, index.id)
+            for schema in schemas.values()
+            for index in schema.definition.indexes
+            if index.maintained
+        }
+        self._building = {(schema.id, index.id) for schema in schemas.values() for index in schema.building_indexes}
+
+    def add_expected_entries(self, database: int, cluster: int, position: int, body: bytes) -> str | None:
+        """Add the expected entries of a document. Return what is wrong with the document, or None."""
+        plan = self._get_class_plan(database, cluster)
+        if plan is None:
+            return None
+        try:
+            for index, entries, value in self._compute_expected_entries(database, plan, cluster, position, body):
+                if not index.replaces_duplicates:
+                    expected = self._expected.setdefault((database, index.id), _EntryChecksum())
+                    for key in entries:
+                        expected.add(key, value)
+        except QuiesceError as error:
+            return str(error)
+        return None
+
+    def compare_entries(self, next_ids: dict[int, int], add_note: Callable[[str], None]) -> int:
+        """Compare all entries with the documents, and return the number of entries.
+
+        Raises:
+            DamagedStore, DiskFailed: the entries cannot be read to the end.
+        """
+        actual: dict[IdPair, _EntryChecksum] = {}
+        total = 0
+        maintained, building = self._maintained, self._building
+        for key, value in self._engine.scan(INDEXES, b"", _END_KEY):
+            total += 1
+            if total % _PROGRESS_EVERY == 0:
+                self._progress(_PROGRESS_EVERY)
+            if len(key) < _INDEX_KEY_PREFIX.size:
+                self._add_finding(f"index key {key.hex()}", "it is of no index")
+                continue
+            index_ref = _INDEX_KEY_PREFIX.unpack_from(key)
+            checksum = actual.setdefault(index_ref, _EntryChecksum())
+            if index_ref in building and not keys.is_index_entry(key):
+                continue
+            index = self._get_index_plan(index_ref) if index_ref in maintained or index_ref in building else None
+            if index is None or not (index.replaces_duplicates or index_ref in building):
+                checksum.add(key, value)
+            elif (problem := self._find_entry_problem(index_ref[0], index, key, value)) is not None:
+                self._add_finding(_format_index_entry(index, key), problem)
+        for index_ref in sorted(actual.keys() - maintained - building):
+            text = f"index {index_ref[1]} of database {index_ref[0]}"
+            if index_ref[1] >= next_ids.get(index_ref[0], 1) and index_ref[0] in self._schemas:
+                add_note(f"{text}: {actual[index_ref].count} entries of an index that was not finished")
+            else:
+                self._add_finding(text, "it has entries, and is not in the schema")
+        for index_ref in sorted(maintained):
+            index = self._get_index_plan(index_ref)
+            if not index.replaces_duplicates and actual.get(index_ref, _EntryChecksum()) != self._expected.get(
+                index_ref, _EntryChecksum()
+            ):
+                self._report_index_differences(index_ref, index)
+        return total
+
+    def look_up_entries(self, begin: bytes) -> Iterator[bytes]:
+        """Check that each record from the key `begin` on has its entries. Raises DamagedStore and DiskFailed."""
+        for database, schema in sorted(self._schemas.items()):
+            for cluster in sorted(schema.clusters):
+                first_key, end = keys.get_cluster_range(database, cluster)
+                plan = self._get_class_plan(database, cluster) if end > begin else None
+                index_ids = {
+                    index.id
+                    for index in (plan.indexes if plan else ())
+                    if (database, index.id) in self._maintained and not index.replaces_duplicates
+                }
+                if plan is not None and index_ids:
+                    for key, value in self._engine.scan(RECORDS, max(begin, first_key), end):
+                        self._report_missing_entries(index_ids, plan, key, value)
+                        yield key + b"\x00"
+
+    def look_up_records(self, begin: bytes) -> Iterator[bytes]:
+        """Check that each entry from the key `begin` on has its record. Raises DamagedStore and DiskFailed."""
+        for key, value in self._engine.scan(INDEXES, begin, _END_KEY):
+            index_ref = _INDEX_KEY_PREFIX.unpack_from(key.ljust(_INDEX_KEY_PREFIX.size, b"\xff"))
+            is_building = index_ref in self._building
+            # No query reads the entries of other indexes.
+            if index_ref in self._maintained or (is_building and keys.is_index_entry(key)):
+                index = self._get_index_plan(index_ref)
+                if (problem := self._find_entry_problem(index_ref[0], index, key, value)) is not None:
+                    self._add_finding(_format_index_entry(index, key), problem)
+            yield key + b"\x00"
+
+    def _report_index_differences(self, index_ref: IdPair, index: IndexPlan) -> None:
+        """Report each entry of an index that differs."""
+        database = index_ref[0]
+        schema = self._schemas[database]
+        for cluster in schema.clusters:
+            plan = self._get_class_plan(database, cluster)
+            if plan is None or index.id not in {other.id for other in plan.indexes}:
+                continue
+            for record_key, record in self._engine.scan(RECORDS, *keys.get_cluster_range(database, cluster)):
+                self._report_missing_entries({index.id}, plan, record_key, record)
+        for key, value in self._engine.scan(INDEXES, index.prefix, get_prefix_end(index.prefix)):
+            if (problem := self._find_entry_problem(database, index, key, value)) is not None:
+                self._add_finding(_format_index_entry(index, key), problem)
+
+    def _report_missing_entries(self, index_ids: set[int], plan: ClassPlan, record_key: bytes, record: bytes) -> None:
+        if len(record_key) != keys.RECORD.size or record[4:5] != bytes((RecordKind.RECORD_KIND_DOCUMENT,)):
+            return
+        database, cluster, position = keys.RECORD.unpack(record_key)
+        body = record[keys.RECORD_HEADER.size :]
+        try:
+            for index, entries, value in self._compute_expected_entries(database, plan, cluster, position, body):
+                for key in entries if index.id in index_ids else ():
+                    if self._engine.get(INDEXES, key) != value:
+                        text = f"record {keys.format_rid(cluster, position)} has the key, and its entry is missing"
+                        self._add_finding(_format_index_entry(index, key), text)
+        except (DamagedStore, DiskFailed):
+            raise
+        except QuiesceError:
+            # `add_expected_entries` has reported this document, or the checksum of its record cluster has.
+            return
+
+    def _compute_expected_entries(
+        self, database: int, plan: ClassPlan, cluster: int, position: int, body: bytes
+    ) -> Iterator[tuple[IndexPlan, list[bytes], bytes]]:
+        """Yield index, keys and value of the entries that a document must have. Raises InvalidDocument."""
+        assert plan.read_fields is not None  # noqa: S101 - a plan with indexes reads their fields
+        values = plan.read_fields(body)[1]
+        rid, rid_text = ENTRY_RID.pack(cluster, position), keys.format_rid(cluster, position)
+        for index in plan.indexes:
+            # A record need not fit an index that is being built. The build fails when it reaches the record.
+            if (database, index.id) in self._maintained:
+                entries = build_index_entries(index, values, plan.field_positions, rid, rid_text)
+                yield index, entries, rid if index.unique else b""
+
+    def _find_entry_problem(self, database: int, index: IndexPlan, key: bytes, value: bytes) -> str | None:
+        if (entry_hash := hash((key, value))) in self._proven_entries:
+            self._proven_entries.remove(entry_hash)
+            return None
+        encoded_rid = value if index.unique else key[-ENTRY_RID.size :]
+        if len(encoded_rid) != ENTRY_RID.size or (value and not index.unique):
+            return "it names no record"
+        cluster, position = ENTRY_RID.unpack(encoded_rid)
+        rid = keys.format_rid(cluster, position)
+        record = self._engine.get(RECORDS, keys.RECORD.pack(database, cluster, position))
+        if record is None:
+            return f"it names {rid}, which is not there"
+        entries: list[bytes] = []
+        try:
+            plan = self._get_class_plan(database, cluster)
+            # Only this index counts. The record may not fit another one, whose build has not reached it yet.
+            if plan is not None and plan.read_fields and any(other.id == index.id for other in plan.indexes):
+                values = plan.read_fields(record[keys.RECORD_HEADER.size :])[1]
+                entries = build_index_entries(index, values, plan.field_positions, encoded_rid, rid)
+        except QuiesceError as error:
+            return f"it names {rid}: {error}"
+        if len(entries) >= _MANY_KEYS:
+            later_entries = (hash((other, value)) for other in entries if other > key)
+            self._proven_entries.update(islice(later_entries, _MAX_PROVEN_ENTRIES - len(self._proven_entries)))
+        return None if key in entries else f"it names {rid}, which does not have that key"
+
+    def _get_class_plan(self, database: int, cluster: int) -> ClassPlan | None:
+        """Return the index plan for the documents of a record cluster, or None if they are in no index."""
+        cluster_key = database, cluster
+        if cluster_key not in self._plans:
+            schema = self._schemas.get(database)
+            plan = schema.get_cluster_plan(cluster) if schema and cluster in schema.clusters else None
+            self._plans[cluster_key] = plan if plan is not None and plan.indexes else None
+        return self._plans[cluster_key]
+
+    def _get_index_plan(self, index_ref: IdPair) -> IndexPlan:
+        if index_ref not in self._indexes:
+            definition = next(
+                index for index in self._schemas[index_ref[0]].definition.indexes if index.id == index_ref[1]
+            )
+            self._indexes[index_ref] = plan_index(index_ref[0], definition)
+        return self._indexes[index_ref]
+
+
+@dataclass(slots=True)
+class _EntryChecksum:
+    """A checksum of the entries of an index. It does not depend on their order. Equal sums mean equal entries."""
+
+    count: int = 0
+    total: int = 0
+
+    def add(self, key: bytes, value: bytes) -> None:
+        self.count += 1
+        self.total += hash((key, value))
+
+
+def _format_index_entry(index: IndexPlan, key: bytes) -> str:
+    try:
+        return f"index `{index.name}`, key {index.format_entry_key(key)}"
+    except Exception:  # noqa: BLE001 - a key that is damaged may be anything
+        return f"index `{index.name}`, key {key.hex()}"

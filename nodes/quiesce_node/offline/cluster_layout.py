@@ -1,0 +1,117 @@
+"""The directory of a whole cluster on one machine: `cluster.json` and the lock.
+
+`quiesce up` and `quiesce restore` create such a directory, and `quiesce up` runs it.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import msgspec
+
+from quiesce import reasons
+from quiesce.addresses import join_address, parse_address
+from quiesce.client.connections import split_addresses
+from quiesce.errors import FileUnusable, QuiesceError
+from quiesce_core.base.durable_files import make_directories, write_durably
+from quiesce_core.base.file_locks import lock_directory
+from quiesce_node.data_directory import read_identity
+
+CLUSTER_FILE = "cluster.json"
+LOCK_FILE = "up.lock"
+# A restore removes it after it has written the cluster file. Until then, the node directories are incomplete.
+RESTORE_MARKER = "restore.unfinished"
+# Files that may remain if an earlier start died.
+_LEFTOVER_FILES = frozenset((LOCK_FILE, f"{CLUSTER_FILE}.part", "lost+found"))
+
+
+class ClusterLayout(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The contents of `cluster.json`. The id of the cluster is in the directories of the nodes."""
+
+    cluster_name: str
+    members: dict[int, str]
+    coordinator: str
+    repository: str
+    # Other repositories, by name.
+    repositories: dict[str, str] = {}
+
+    @property
+    def addresses(self) -> list[str]:
+        """All addresses on which the processes listen."""
+        return [*self.members.values(), self.coordinator]
+
+
+def build_layout(
+    directory: Path, *, host: str, first_port: int, nodes: int, repository: str, name: str = ""
+) -> ClusterLayout:
+    """Return the layout of a new cluster. The coordinator gets the first port, and the nodes get the ports after it.
+
+    Raises:
+        InvalidConfiguration: `host` is malformed. An IPv6 address needs no brackets.
+    """
+
+    def build_address(port: int) -> str:
+        return parse_address("--host", join_address(host.strip("[]"), port))
+
+    return ClusterLayout(
+        cluster_name=name or f"local-{secrets.token_hex(4)}",
+        members={node_id: build_address(first_port + node_id) for node_id in range(1, nodes + 1)},
+        coordinator=build_address(first_port),
+        repository=repository or str(directory / "repository"),
+    )
+
+
+def read_layout(directory: Path) -> ClusterLayout | None:
+    """Return the layout of the cluster in a directory; None if the directory is missing or empty.
+
+    Raises:
+        DataDirectoryTooOld: an older version wrote it.
+        DirectoryNotEmpty: the directory has other files and no cluster.
+        FileUnusable: its cluster.json cannot be read, or is damaged. Or its restore is not complete.
+    """
+    file = directory / CLUSTER_FILE
+    try:
+        layout = msgspec.json.decode(file.read_bytes(), type=ClusterLayout)
+        split_addresses(layout.addresses)
+    except FileNotFoundError:
+        if (directory / RESTORE_MARKER).exists():
+            detail = "its restore is not complete. If the restore has ended, repeat `quiesce restore`"
+            raise FileUnusable(file=directory, detail=detail) from None
+        if directory.is_dir() and any(entry.name not in _LEFTOVER_FILES for entry in directory.iterdir()):
+            raise reasons.directory_not_empty(path=directory) from None
+        return None
+    except OSError as error:
+        raise FileUnusable(file=file, detail=error.strerror or error) from None
+    except (msgspec.DecodeError, QuiesceError) as error:
+        # An older version wrote other keys. Its first node shows that, and its error has the remedy.
+        read_identity(directory / "node-1")
+        raise FileUnusable(file=file, detail=f"it does not describe a cluster: {error}") from None
+    return layout
+
+
+def write_layout(directory: Path, layout: ClusterLayout) -> None:
+    """Write `cluster.json` atomically: after a crash the directory contains the whole cluster or none."""
+    write_durably(directory / CLUSTER_FILE, msgspec.json.format(msgspec.json.encode(layout), indent=2) + b"\n")
+
+
+@contextmanager
+def lock_cluster_directory(directory: Path) -> Iterator[None]:
+    """Lock a directory for this process. The lock ends with the process, even if the process is killed.
+
+    Raises:
+        DirectoryInUse: another process has the lock.
+        FileUnusable: the directory cannot be created or written.
+    """
+    try:
+        make_directories(directory)
+        descriptor = lock_directory(directory, LOCK_FILE)
+    except OSError as error:
+        raise FileUnusable(file=directory, detail=error.strerror or error) from None
+    try:
+        yield
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,261 @@
+"""The applier: one thread that applies committed entries to the state machine.
+
+`StateMachine` is the interface that the replicated state provides.
+"""
+
+from __future__ import annotations
+
+import queue
+import threading
+from collections.abc import Callable, Container, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+import structlog
+from msgspec import Struct
+
+from quiesce.errors import DamagedStore
+from quiesce.v1.peer_pb2 import Membership, Outcome
+from quiesce_node.raft.timing import OperationTimer
+
+
+class CommittedEntry(Struct, frozen=True):
+    """An entry that is on disk on a majority of the nodes.
+
+    `data` is an encoded LogEntry, empty for Raft's own entries.
+    """
+
+    index: int
+    term: int
+    data: bytes
+    # The entry's only command changes the membership. Such an entry is applied alone.
+    changes_members: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointMetadata:
+    """The log position of a checkpoint, and the membership there. None: no membership is replicated yet."""
+
+    index: int
+    term: int
+    membership: Membership | None
+
+
+class StateMachine(Protocol):
+    """The replicated state. All methods except `create_checkpoint` are called on the applier's thread."""
+
+    @property
+    def applied(self) -> tuple[int, int]:
+        """(index, term) of the last applied entry, (0, 0) for an empty state. At start it is read from disk."""
+        ...
+
+    @property
+    def membership(self) -> Membership | None:
+        """The membership as of the last applied entry, or None if none is replicated yet.
+
+        A returned object never changes. After a change there is a new object.
+        """
+        ...
+
+    def apply(
+        self, entries: Sequence[CommittedEntry], awaited_ids: Container[int] | None, /
+    ) -> list[tuple[int, Outcome]]:
+        """Apply entries in order. Return (proposal_id, outcome) for their commands, in order.
+
+        Only the outcomes of the proposals in `awaited_ids` are needed. None: all are.
+        """
+        ...
+
+    def create_checkpoint(self, directory: Path) -> CheckpointMetadata:
+        """Write the whole state to `directory`, which must not exist, and return its log position. Any thread."""
+        ...
+
+    def install_checkpoint(self, directory: Path) -> None:
+        """Replace the whole state with a checkpoint. The change is durable and atomic, even through a crash.
+
+        Raises:
+            DamagedStore: the checkpoint is not valid. The state is unchanged.
+        """
+        ...
+
+    def sync_applied_entries(self) -> int:
+        """Make the applied entries durable, and return the last index. The log may drop entries up to it."""
+        ...
+
+
+Outcomes = Sequence[tuple[int, Outcome]]
+# Called with (applied index, membership as of that index, outcomes to report afterwards).
+OnMembership = Callable[[int, Membership | None, Outcomes], None]
+_NEVER = 1 << 64
+# Waiting batches are merged up to this size: a store write costs more per batch than per byte.
+MERGED_BYTES = 1 << 20
+_STOP_TIMEOUT_S = 10.0
+_log = structlog.get_logger("raft")
+
+
+class _EntryBatch(NamedTuple):
+    entries: Sequence[CommittedEntry]
+    size: int
+
+
+# A function runs between the batches. None: stop.
+_QueueItem = _EntryBatch | Callable[[], None] | None
+
+
+class Applier:
+    """Applies entries in order, reports their outcomes, and wakes the Raft thread when it asked for that.
+
+    The queue has a bound in bytes. Callers must check `can_accept_entries` before they submit.
+    `awaited_ids` has the proposals whose callers wait. Another thread may change it. None: all outcomes are reported.
+    """
+
+    def __init__(
+        self,
+        state: StateMachine,
+        applied: int,
+        *,
+        max_bytes: int,
+        on_outcomes: Callable[[Outcomes], None],
+        on_membership: OnMembership,
+        wake: Callable[[], None],
+        on_fatal: Callable[[BaseException], None],
+        awaited_ids: Container[int] | None = None,
+    ) -> None:
+        self._state = state
+        self._awaited_ids = awaited_ids
+        # The last applied index. Only the applier's thread writes it.
+        self.applied = applied
+        self.timer = OperationTimer()
+        self._max_bytes = max_bytes
+        self._on_outcomes = on_outcomes
+        self._on_membership = on_membership
+        self._membership = state.membership
+        self._wake = wake
+        self._on_fatal = on_fatal
+        self._queue: queue.SimpleQueue[_QueueItem] = queue.SimpleQueue()
+        # At most one item: one that was taken from the queue but cannot be merged into the current batch.
+        self._deferred: list[_QueueItem] = []
+        self._submitted_bytes = 0
+        self._applied_bytes = 0
+        self._wake_index = _NEVER
+        self._capacity_awaited = False
+        # Set by `start`. Tests that call `process_next_item` directly have no thread.
+        self._thread: threading.Thread | None = None
+
+    def start(self) -> None:
+        """Start the thread."""
+        self._thread = threading.Thread(target=self._run_apply_loop, name="quiesce-applier", daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Apply everything that was submitted, then end the thread. Gives up after a timeout if the store hangs."""
+        self._queue.put(None)
+        if self._thread is not None:
+            self._thread.join(_STOP_TIMEOUT_S)
+
+    def can_accept_entries(self) -> bool:
+        """Return whether more entries may be submitted. If not, `wake` is called as soon as they may."""
+        if self._submitted_bytes - self._applied_bytes < self._max_bytes:
+            return True
+        self._capacity_awaited = True
+        # The applier may have finished the last batch just before the flag was set.
+        return self._submitted_bytes == self._applied_bytes
+
+    def submit(self, entries: Sequence[CommittedEntry], size_bytes: int) -> None:
+        """Queue the next entries of the log. `size_bytes` is their total size in bytes."""
+        self._submitted_bytes += size_bytes
+        self._queue.put(_EntryBatch(entries, size_bytes))
+
+    def install_checkpoint(self, directory: Path, on_done: Callable[[bool], None]) -> None:
+        """Queue a checkpoint that replaces the state. `on_done` learns on the applier's thread whether it was valid."""
+
+        def install_and_report() -> None:
+            try:
+                self._state.install_checkpoint(directory)
+            except DamagedStore as error:
+                # The damage probably comes from the sender's disk, which must not take a second store out of service.
+                _log.error("a received checkpoint is damaged, and was not installed", detail=error.fields["detail"])
+                on_done(False)
+                return
+            self.applied = max(self.applied, self._state.applied[0])
+            self._report_membership(())
+            on_done(True)
+
+        self._queue.put(install_and_report)
+
+    def request_sync(self, on_synced: Callable[[int], None]) -> None:
+        """Make the applied entries durable. `on_synced` is called with their last index on the applier's thread."""
+        self._queue.put(lambda: on_synced(self._state.sync_applied_entries()))
+
+    def wake_when_applied(self, index: int | None) -> None:
+        """Request a wake-up as soon as `index` is applied. None cancels the request."""
+        self._wake_index = _NEVER if index is None else index
+
+    @property
+    def idle(self) -> bool:
+        """Whether the queue is empty, so that `process_next_item` would block."""
+        return not self._deferred and self._queue.empty()
+
+    def process_next_item(self) -> bool:
+        """Process the next item, blocking until there is one. Return False on stop.
+
+        After an exception the state may be half changed, so the process must not continue.
+        """
+        item = self._deferred.pop() if self._deferred else self._queue.get()
+        if isinstance(item, _EntryBatch):
+            self._apply_queued_batches(item)
+        elif item is not None:
+            item()
+        return item is not None
+
+    def _run_apply_loop(self) -> None:
+        try:
+            while self.process_next_item():
+                pass
+        except BaseException as error:  # noqa: BLE001 - an entry may be half applied, so the process must end
+            self._on_fatal(error)
+
+    def _apply_queued_batches(self, batch: _EntryBatch) -> None:
+        """Apply a batch, together with the batches that follow it in the queue."""
+        entries, size = list(batch.entries), batch.size
+        while size < MERGED_BYTES and not self._queue.empty():
+            item = self._queue.get()
+            if not isinstance(item, _EntryBatch):
+                self._deferred.append(item)
+                break
+            entries.extend(item.entries)
+            size += item.size
+        if entries[0].index <= self.applied:
+            # A checkpoint that was installed in the meantime contains these entries already.
+            entries = [entry for entry in entries if entry.index > self.applied]
+        if entries:
+            if entries[0].index != self.applied + 1:
+                raise AssertionError(f"entry {entries[0].index} was to be applied after entry {self.applied}")
+            # A membership change is applied alone, so that the membership is known exactly as of its index.
+            start = 0
+            for position, entry in enumerate(entries):
+                if entry.changes_members:
+                    if start < position:
+                        self._apply_entries(entries[start:position])
+                    self._apply_entries([entry])
+                    start = position + 1
+            if start < len(entries):
+                self._apply_entries(entries[start:])
+        self._applied_bytes += size
+        if self.applied >= self._wake_index or self._capacity_awaited:
+            self._capacity_awaited = False
+            self._wake()
+
+    def _apply_entries(self, entries: Sequence[CommittedEntry]) -> None:
+        with self.timer.measure():
+            outcomes = self._state.apply(entries, self._awaited_ids)
+        self.applied = entries[-1].index
+        if entries[0].changes_members or self._state.membership is not self._membership:
+            self._report_membership(outcomes)
+        elif outcomes:
+            self._on_outcomes(outcomes)
+
+    def _report_membership(self, outcomes: Outcomes) -> None:
+        self._membership = self._state.membership
+        self._on_membership(self.applied, self._membership, outcomes)

@@ -1,0 +1,651 @@
+"""The consensus of a node, as the rest of the daemon uses it. Runs on the event loop.
+
+The path of a proposal: `Consensus.propose` puts it into the inbox of the Raft thread and waits. `RaftNode` (node.py)
+writes it to the log and sends it to the other nodes. When a majority has it, `Applier` (applier.py) applies it and
+reports the outcome to the caller.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import secrets
+import shutil
+import struct
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from operator import itemgetter
+from pathlib import Path
+from typing import TypeVar, cast
+
+import structlog
+
+from quiesce import reasons
+from quiesce.errors import (
+    BatchTooLarge,
+    DeadlineExceeded,
+    NoLeader,
+    NotLeader,
+    OutcomeUnknown,
+    QuiesceError,
+    Unavailable,
+)
+from quiesce.limits import MEBIBYTE, MESSAGE_BYTES
+from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER, NodeRole
+from quiesce.v1.peer_pb2 import Command, LogEntry, Membership, Outcome
+from quiesce_core.server.shares import PRINCIPAL, SOLE_USER, CallerClass, Pool, Principal, Slot
+from quiesce_node.raft.applier import Applier, Outcomes, StateMachine
+from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver
+from quiesce_node.raft.checkpoint_sender import CheckpointSender
+from quiesce_node.raft.log import SECTOR_BYTES
+from quiesce_node.raft.membership import RemovalWatcher, parse_membership_change, read_logged_membership
+from quiesce_node.raft.node import (
+    ConsensusStatus,
+    Proposal,
+    RaftEffects,
+    RaftEvent,
+    RaftNode,
+    RaftThread,
+    WaitingReader,
+)
+from quiesce_node.raft.options import ConsensusOptions
+from quiesce_node.raft.peers import Peers, PeerService
+from quiesce_node.raft.startup import recover_raft_state
+from quiesce_node.raft.timing import OperationTimer
+from quiesce_node.raft.transport import PeerHandlers
+
+_log = structlog.get_logger(__name__)
+Result = TypeVar("Result")
+_PROPOSAL_ID_MODULUS = 1 << 64
+_RETRY_MS = 100
+# An entry that is too large for a message would block every follower forever.
+_MAX_COMMAND_BYTES = MESSAGE_BYTES - 2 * MEBIBYTE
+_READ_CONTEXT = struct.Struct("<QQQ")
+# A barrier is a round of messages, and costs up to 2 ms of processor time. With eight at a time, each serves fewer
+# readers, and throughput is half of that with two.
+_MAX_BARRIERS = 2
+# The first waiting proposal of a principal counts as at most this part of the pool: 4 MiB by default.
+_FIRST_PROPOSAL_DIVISOR = 16
+# Without certificates, all callers are one user. Its writes must not keep out the commands of a backup.
+_SOLE_ADMINISTRATOR = Principal(CallerClass.ADMINISTRATOR, SOLE_USER.name)
+
+
+class Consensus:
+    """Replicates commands to a state machine. All methods except the constructor must run on the event loop.
+
+    `peers` has the addresses and the reports of the other nodes. `state_transfers` sends checkpoints to them.
+
+    Args:
+        members: address of each node id. Used until the state contains a Membership. This node's own
+            address is always used: it is sent to the peers.
+        directory: contains a log, made by `initialise_log`.
+        on_removed: called on the event loop when this node was removed from the cluster and its vote is no longer
+            needed.
+    """
+
+    def __init__(
+        self,
+        *,
+        node_id: int,
+        cluster_id: str,
+        members: Mapping[int, str],
+        directory: Path,
+        state: StateMachine,
+        on_removed: Callable[[], None],
+        options: ConsensusOptions | None = None,
+        cluster_name: str = "",
+    ) -> None:
+        self.node_id = node_id
+        self._directory = directory
+        self._state = state
+        self._options = options or ConsensusOptions()
+        self._priority = self._options.priority
+        self._thread = RaftThread(self._options)
+        # Puts an event into the inbox of the Raft thread. Any thread may call it.
+        self._post = self._thread.inbox.put
+        # A random start: an entry from another node, or from before a restart, must not match a waiting caller.
+        self._proposal_ids = itertools.count(secrets.randbits(64))
+        # The callers that wait for the outcomes of a proposal, by its id.
+        self._outcome_futures: dict[int, asyncio.Future[Sequence[Outcome]]] = {}
+        # One pool limits both the size and the number of the commands, because each has a minimum size.
+        self.proposal_bytes = Pool(
+            "proposal_bytes",
+            self._options.waiting_bytes,
+            lambda _, detail: reasons.node_overloaded(node_id=node_id, detail=detail, retry_ms=_RETRY_MS),
+        )
+        self._min_command_bytes = self._options.waiting_bytes // self._options.waiting_proposals
+        # The slots of callers who have left, each with the value of `_enqueued_commands` at that time.
+        self._abandoned_slots: deque[tuple[int, Slot]] = deque()
+        # The proposals of the current turn of the event loop.
+        self._next_proposals: list[RaftEvent] = []
+        # The number of commands that were put into the inbox, or wait for that.
+        self._enqueued_commands = 0
+        # All readers that wait, those of them whose barrier has not begun, and the number of barriers that have begun.
+        self._readers: set[asyncio.Future[int]] = set()
+        self._next_readers: set[asyncio.Future[int]] = set()
+        self._active_barriers = 0
+        self._leader_change_event = asyncio.Event()
+        # When the link to each peer has last failed, by the clock of the event loop.
+        self._unreachable_at_s: dict[int, float] = {}
+        self.peers = Peers(
+            node_id=node_id,
+            cluster_id=cluster_id,
+            members=members,
+            options=self._options,
+            on_unreachable=self._on_unreachable,
+            on_refused=lambda peer: self._removal_watcher.record_refusal(peer),  # noqa: PLW0108 - it is created below
+            get_first_log_index=lambda: self._node.status.first_index,
+        )
+        self._removal_watcher = RemovalWatcher(
+            get_other_voters=lambda: self.peers.voters - {node_id},
+            probe=self.peers.probe_all,
+            on_removed=on_removed,
+            timeout_s=self._options.removal_timeout_s,
+        )
+        self.state_transfers = CheckpointSender(
+            hello=self.peers.hello,
+            directory=directory / "outgoing",
+            state=state,
+            get_address=self.peers.get_internal_address,
+            get_match_index=lambda node: self._node.get_acknowledged_position(node)[1],
+            options=self._options,
+            on_created=lambda metadata: self._post(lambda: self._node.on_checkpoint_created(metadata)),
+            on_removed=lambda index: self._post(lambda: self._node.on_checkpoint_removed(index)),
+            on_delivered=lambda peer: self._post(lambda: self._node.on_checkpoint_delivered(peer)),
+            on_sent=lambda peer, installed: self._post(lambda: self._node.on_checkpoint_sent(peer, installed)),
+        )
+        self.state_receiver = CheckpointReceiver(
+            node_id=node_id,
+            directory=directory / "incoming",
+            leader=lambda: self._node.status.leader,
+            install=self._install_checkpoint,
+            options=self._options,
+        )
+        self._service = PeerService(
+            node_id=node_id,
+            cluster_id=cluster_id,
+            cluster_name=cluster_name or cluster_id,
+            peers=self.peers,
+            thread=self._thread,
+            checkpoints=self.state_receiver,
+            on_replica_report=lambda peer, report: self._post(lambda: self._node.on_replica_report(peer, report)),
+            options=self._options,
+            get_acknowledged_position=lambda node: self._node.get_acknowledged_position(node),  # noqa: PLW0108 - created by `start`
+        )
+        self._started = self._running = False
+        # Whether the Raft thread is stuck in a write. The monitor of the disk sets it.
+        self.is_disk_hanging = False
+        # Set by `start`.
+        self._loop: asyncio.AbstractEventLoop
+        self._node: RaftNode
+        self._applier: Applier
+
+    # --- start and stop
+
+    async def start(self) -> None:
+        """Recover the log and join the consensus.
+
+        Raises:
+            DamagedLog: the log is damaged, or belongs to another store.
+            DamagedStore: the store is too old, and the log no longer has the entries that it needs next.
+            DiskFailed: a disk operation failed.
+        """
+        self._loop = asyncio.get_running_loop()
+        await asyncio.to_thread(self._recover_node)
+        self._applier.start()
+        self._thread.start(self._node)
+        self._started = True
+        membership = self._state.membership if self._options.has_store else read_logged_membership(self._node.log)
+        if membership is not None:
+            self._update_membership(membership)
+        self.peers.start()
+        self.state_receiver.start()
+        self._running = True
+
+    def _recover_node(self) -> None:
+        core, log, applied = recover_raft_state(
+            self.node_id, self._directory, self._state, self._options, priority=self._priority
+        )
+        self._applier = Applier(
+            self._state,
+            applied,
+            max_bytes=self._options.apply_bytes,
+            on_outcomes=self._on_outcomes,
+            on_membership=self._on_membership_applied,
+            wake=self._thread.wake,
+            on_fatal=self._options.on_fatal,
+            awaited_ids=self._outcome_futures,
+        )
+        incarnation, counter = secrets.randbits(64), itertools.count()
+        self._node = RaftNode(
+            node_id=self.node_id,
+            core=core,
+            log=log,
+            applier=self._applier,
+            effects=RaftEffects(
+                send=partial(self._call_on_loop, self.peers.send),
+                send_checkpoint=partial(self._call_on_loop, self.state_transfers.start_transfer),
+                create_checkpoint=partial(self._call_on_loop, self.state_transfers.start_checkpoint),
+                supersede_checkpoint=partial(self._call_on_loop, self.state_transfers.supersede_checkpoint),
+                discard_checkpoint=partial(self._call_on_loop, self._discard_checkpoint),
+                refuse_proposals=partial(
+                    self._call_on_loop, lambda ids: self._fail_proposals(ids, self.build_not_leader_error())
+                ),
+                fail_proposals=partial(self._call_on_loop, self._fail_proposals),
+                release_readers=partial(self._call_on_loop, self._release_readers),
+                on_leader_changed=partial(self._call_on_loop, self._on_leader_changed),
+                probe_peers=partial(self._call_on_loop, self.peers.probe_all),
+                query_acknowledged_index=partial(self._call_on_loop, self._query_acknowledged_index),
+            ),
+            post=self._post,
+            options=self._options,
+            new_read_context=lambda: _READ_CONTEXT.pack(self.node_id, incarnation, next(counter)),
+        )
+
+    async def stop(self) -> None:
+        """Leave the consensus. Waiting proposals fail with OutcomeUnknown."""
+        if not self._running:
+            return
+        self._running = False
+        await self.state_receiver.stop()
+        await self.state_transfers.stop()
+        await self._removal_watcher.stop()
+        await self.peers.stop()
+        await asyncio.to_thread(self._thread.stop)
+        await asyncio.to_thread(self._applier.stop)
+        self._fail_proposals(self._outcome_futures, OutcomeUnknown(detail="the node was stopped"))
+        for reader in self._readers:
+            if not reader.done():
+                reader.set_exception(NoLeader())
+        self._node.log.close()
+
+    @property
+    def peer_handlers(self) -> PeerHandlers:
+        """The answers to the calls of other nodes. They need a running consensus."""
+        return self._service.handlers
+
+    # --- proposals
+
+    async def propose(self, command: Command, *, timeout_s: float) -> Outcome:
+        """Apply `command` on every node and return its outcome. A Failure is returned, not raised.
+
+        Sets the command's `proposal_id`, and its `time_ms` if that is 0.
+
+        Raises:
+            NotLeader, NoLeader, NodeOverloaded: the command was not applied and never will be.
+            MembershipChanging: it changes the members, and another change is in progress. Nothing has changed.
+            BatchTooLarge: the command does not fit into a message.
+            OutcomeUnknown, DeadlineExceeded: the command may have been applied, or may still be applied.
+        """
+        proposal_id = command.proposal_id = next(self._proposal_ids) % _PROPOSAL_ID_MODULUS
+        if not command.time_ms:
+            command.time_ms = self.peers.get_quorum_time_ms()
+        proposal = Proposal(proposal_id, LogEntry(commands=[command]).SerializeToString())
+        change = self._build_membership_event(proposal, command) if command.HasField("change_membership") else None
+        principal = _SOLE_ADMINISTRATOR if PRINCIPAL.get() == SOLE_USER else PRINCIPAL.get()
+        return (await self._submit_and_await_outcomes(proposal, principal, timeout_s, change))[0]
+
+    async def propose_writes(self, writes: Sequence[bytes], header: Command, *, timeout_s: float) -> Sequence[Outcome]:
+        """Apply independent writes, given as encoded WriteRequests. Return their outcomes in the same order.
+
+        They share a log entry. So an error, as of `propose`, is the same for all. `header` has the other fields
+        of their commands, and gets the `proposal_id`.
+        """
+        proposal_id = header.proposal_id = next(self._proposal_ids) % _PROPOSAL_ID_MODULUS
+        command_prefix = header.SerializeToString()
+        commands = [
+            encode_protobuf_field(
+                LogEntry.COMMANDS_FIELD_NUMBER,
+                command_prefix + encode_protobuf_field(Command.WRITE_FIELD_NUMBER, write),
+            )
+            for write in writes
+        ]
+        proposal = Proposal(proposal_id, b"".join(commands), len(writes))
+        return await self._submit_and_await_outcomes(proposal, PRINCIPAL.get(), timeout_s)
+
+    async def _submit_and_await_outcomes(
+        self,
+        proposal: Proposal,
+        principal: Principal,
+        timeout_s: float,
+        membership_event: Callable[[], None] | None = None,
+    ) -> Sequence[Outcome]:
+        """Pass a proposal to the Raft thread, or the event that changes the members, and wait for the outcomes."""
+        if not self._running or self.is_disk_hanging or self._node.status.role != NODE_ROLE_LEADER:
+            raise self.build_not_leader_error()
+        proposal_id, data, commands = proposal
+        size = len(data)
+        if size > _MAX_COMMAND_BYTES:
+            raise BatchTooLarge(size=size, unit="bytes", limit=_MAX_COMMAND_BYTES)
+        if self._abandoned_slots:
+            self._release_abandoned_slots()
+        amount = max(size, commands * self._min_command_bytes)
+        if not self.proposal_bytes.get_held(principal):
+            # The largest write must also fit beside a user who holds a whole share.
+            amount = min(amount, self.proposal_bytes.capacity // _FIRST_PROPOSAL_DIVISOR)
+        slot = self.proposal_bytes.acquire(principal, amount)
+        self.state_transfers.pacer.record_write(size)
+        if membership_event is None:
+            self._enqueued_commands += commands
+        outcomes: asyncio.Future[Sequence[Outcome]] = self._loop.create_future()
+        self._outcome_futures[proposal_id] = outcomes
+        self._next_proposals.append(membership_event or proposal)
+        if len(self._next_proposals) == 1:
+            # Wait for the end of this turn of the event loop, so that all proposals of this turn share an entry.
+            self._loop.call_soon(self._post_proposals)
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await outcomes
+        except TimeoutError as error:
+            raise DeadlineExceeded(operation="The proposal", seconds=f"{timeout_s:g}") from error
+        finally:
+            del self._outcome_futures[proposal_id]
+            if outcomes.cancelled():
+                self._abandoned_slots.append((self._enqueued_commands, slot))
+            else:
+                slot.release()
+
+    def _release_abandoned_slots(self) -> None:
+        """A proposal counts until the Raft thread has processed it, even if its caller has left: it needs the disk."""
+        while self._abandoned_slots and self._abandoned_slots[0][0] <= self._node.processed_commands:
+            self._abandoned_slots.popleft()[1].release()
+
+    def _post_proposals(self) -> None:
+        for proposal in self._next_proposals:
+            self._post(proposal)
+        self._next_proposals.clear()
+
+    def check_can_propose(self) -> None:
+        """Check that this node would accept a small write of the current caller now.
+
+        Raises:
+            NotLeader, NoLeader, NodeOverloaded: it would not.
+        """
+        if not self._running or self.is_disk_hanging or self._node.status.role != NODE_ROLE_LEADER:
+            raise self.build_not_leader_error()
+        pool = self.proposal_bytes
+        # In a pool that is half empty, each user has a share. This saves the exact check for nearly all writes.
+        if pool.used > pool.capacity // 2:
+            self._release_abandoned_slots()
+            if not pool.has_share(PRINCIPAL.get(), self._min_command_bytes):
+                raise pool.refuse(PRINCIPAL.get())
+
+    def get_write_limit(self) -> float:
+        """Return the bytes per second that clients may write, so that state transfers end. Infinity: no limit."""
+        return self.state_transfers.pacer.get_write_limit()
+
+    def _build_membership_event(self, proposal: Proposal, command: Command) -> Callable[[], None]:
+        """Return the event that proposes a change of the members."""
+        kind, node = parse_membership_change(command.change_membership)
+        return lambda: self._node.change_membership(proposal.proposal_id, kind, node, proposal.data)
+
+    def _on_outcomes(self, outcomes: Outcomes) -> None:
+        """Report outcomes to their callers. Called on the applier's thread. Followers have no callers."""
+        if self._outcome_futures:
+            self._call_on_loop(self._resolve_proposals, outcomes)
+
+    def _resolve_proposals(self, outcomes: Outcomes) -> None:
+        """Pass outcomes to the callers that wait for them."""
+        # The commands of a proposal share an entry, so their outcomes come together.
+        for proposal_id, group in itertools.groupby(outcomes, key=itemgetter(0)):
+            future = self._outcome_futures.get(proposal_id)
+            if future is not None and not future.done():
+                future.set_result([outcome for _, outcome in group])
+
+    def _fail_proposals(self, proposal_ids: Iterable[int], error: QuiesceError) -> None:
+        """Fail some callers. Each gets a new copy of `error`."""
+        for proposal_id in proposal_ids:
+            future = self._outcome_futures.get(proposal_id)
+            if future is not None and not future.done():
+                future.set_exception(error.kind(**error.fields))
+
+    def build_not_leader_error(self) -> QuiesceError:
+        """Return the error that sends a caller to the leader."""
+        leader = self._node.status.leader if self._running else 0
+        if leader in (0, self.node_id) or leader in self.peers.removed:
+            return NoLeader()
+        return NotLeader(node_id=self.node_id, leader_address=self.peers.addresses.get(leader, "unknown"))
+
+    # --- reads
+
+    async def await_read_barrier(self, *, timeout_s: float) -> int:
+        """Return an index that is applied here and that covers every write acknowledged before the call.
+
+        Raises:
+            NoLeader: there was no leader until the timeout.
+            DeadlineExceeded: there is a leader, but no majority confirmed it in time, or this node lags.
+            NodeOverloaded: too many readers are waiting.
+        """
+        if not self._running:
+            raise NoLeader
+        if len(self._readers) >= self._options.waiting_readers:
+            raise reasons.node_overloaded(
+                node_id=self.node_id, detail=f"{len(self._readers)} reads are waiting", retry_ms=_RETRY_MS
+            )
+        reader: asyncio.Future[int] = self._loop.create_future()
+        self._readers.add(reader)
+        self._next_readers.add(reader)
+        if len(self._next_readers) == 1:
+            # Wait for the end of this turn of the event loop, so that all readers of this turn share the barrier.
+            self._loop.call_soon(self._begin_barrier)
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await reader
+        except TimeoutError as error:
+            if not self._node.status.leader:
+                raise NoLeader from error
+            raise DeadlineExceeded(operation="The read barrier", seconds=f"{timeout_s:g}") from error
+        finally:
+            self._readers.discard(reader)
+            self._next_readers.discard(reader)
+
+    def _begin_barrier(self) -> None:
+        """Begin a barrier for the readers that came since the last one began. They never join an earlier one."""
+        if self._next_readers and self._active_barriers < _MAX_BARRIERS:
+            readers, self._next_readers = self._next_readers, set()
+            self._active_barriers += 1
+            self._post(WaitingReader(readers))
+
+    def _release_readers(self, barriers: Sequence[object], index: int) -> None:
+        """Release the readers of some barriers, because `index` is applied."""
+        for readers in cast("Sequence[set[asyncio.Future[int]]]", barriers):
+            self._active_barriers -= 1
+            for reader in readers:
+                if not reader.done():
+                    reader.set_result(index)
+        self._begin_barrier()
+
+    # --- leadership
+
+    async def transfer_leadership(self, target: int, *, timeout_s: float, leaving: bool = False) -> int:
+        """Transfer leadership to node `target`, and return the new leader.
+
+        With `leaving`, do not wait until the successor is elected, and give up as soon as the link to it fails. If all
+        nodes of a cluster stop, no successor is ever elected.
+
+        Raises:
+            NotLeader, NoLeader: this node is not the leader, or it lost leadership and there is no new leader.
+            UnknownNode: `target` is not a voter.
+            DeadlineExceeded: this node is still the leader. Nothing has changed.
+            Unavailable: with `leaving`, the link to the successor has failed.
+        """
+        node, started_at = self._node, self._loop.time()
+        if not self.is_leader:
+            raise self.build_not_leader_error()
+        if target not in node.status.voters:
+            raise reasons.unknown_node(node_id=target, known=", ".join(map(str, node.status.voters)))
+        if target == self.node_id:
+            return target
+        term, requested = node.status.term, False
+
+        def request_transfer() -> None:
+            nonlocal requested
+            node.core.transfer_leader(target)
+            node.update_status()
+            requested = True
+
+        self._post(request_transfer)
+        while True:
+            self._leader_change_event.clear()
+            # Read `requested` first: if it is set, the status already reflects the request.
+            was_requested, status = requested, node.status
+            if status.leader not in (0, self.node_id):
+                return status.leader
+            is_leader = status.role == NODE_ROLE_LEADER
+            if leaving and not is_leader:
+                return target
+            if not is_leader and status.term == term:
+                # No other node has started a term. This node stepped down because it lost contact with the majority.
+                raise NoLeader
+            # raft-rs gives up after an election timeout if the other node lags or is down.
+            aborted = was_requested and is_leader and not status.transferee
+            elapsed_s = self._loop.time() - started_at
+            if leaving and self._unreachable_at_s.get(target, 0.0) > started_at:
+                raise Unavailable(addresses=f"node {target}", seconds=elapsed_s, detail="the link to it has failed")
+            if aborted or elapsed_s >= timeout_s:
+                raise DeadlineExceeded(operation="The transfer of leadership", seconds=f"{elapsed_s:.3g}")
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._options.tick_ms / 1000):
+                    await self._leader_change_event.wait()
+
+    def set_priority(self, priority: int) -> None:
+        """Set the election priority. With equal logs, a node refuses its vote to a candidate of lower priority."""
+        self._priority = priority
+        if self._running:
+            self._post(lambda: self._node.core.set_priority(priority))
+
+    def _on_unreachable(self, peer: int) -> None:
+        self._unreachable_at_s[peer] = self._loop.time()
+        self._post(lambda: self._node.core.report_unreachable(peer))
+
+    def _on_leader_changed(self) -> None:
+        status = self._node.status
+        role = NodeRole.Name(cast("NodeRole.ValueType", status.role)).removeprefix("NODE_ROLE_").lower()
+        _log.info("leader changed", leader=status.leader, term=status.term, role=role)
+        self._leader_change_event.set()
+        if status.role != NODE_ROLE_LEADER:
+            self.state_transfers.cancel_transfers()
+
+    # --- damage in the log
+
+    async def scrub_log(self, *, only_last_segment: bool = False, is_store_damaged: bool = False) -> None:
+        """Read the files of the log from the disk. If one is damaged, rewrite the log from memory."""
+        segments = await self._run_on_raft_thread(self._node.log.list_segments)
+        for segment in segments[-1:] if only_last_segment else segments:
+            if not await asyncio.to_thread(segment.is_intact, self._options.disk):
+                # Damage in the store may have ended the applier. The log must then keep all its entries anyway.
+                durable_index = 0 if is_store_damaged else await self.await_progress()
+                await self._run_on_raft_thread(partial(self._node.repair_log, segment.path, durable_index))
+
+    def take_log_repair(self) -> bool:
+        """Return whether the log was rewritten since the last call, at the start or by `scrub_log`."""
+        was_repaired = self._node.log.was_repaired
+        self._node.log.was_repaired = False
+        return was_repaired
+
+    # --- status
+
+    async def await_progress(self) -> int:
+        """Wait until the Raft thread and the applier have processed what is waiting. Return the durable index."""
+        index: asyncio.Future[int] = self._loop.create_future()
+        self._post(lambda: self._applier.request_sync(partial(self._call_on_loop, _resolve_future, index)))
+        return await index
+
+    def get_status(self) -> ConsensusStatus:
+        """Return the node's status. The numbers are up to one tick old."""
+        if not self._started:
+            return ConsensusStatus()
+        status = self._node.build_status(removed=self.peers.removed)
+        if self.is_disk_hanging and status.role == NODE_ROLE_LEADER:
+            # The Raft thread cannot learn that another node was elected. Its old claim would draw clients back here.
+            return replace(status, role=NODE_ROLE_FOLLOWER, leader_id=0, peers={})
+        return status
+
+    @property
+    def fsync_timer(self) -> OperationTimer:
+        """The durations of the writes to the log."""
+        return self._node.log.timer
+
+    @property
+    def apply_timer(self) -> OperationTimer:
+        """The durations of the apply."""
+        return self._applier.timer
+
+    def probe_disk(self) -> None:
+        """Append a record that changes nothing to the log, so that `fsync_timer` gets a new measurement."""
+        if self._options.accepts_append(SECTOR_BYTES):
+            self._post(lambda: self._node.log.append(self._node.log.state.hard_state, []))
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this node is the leader, as far as it knows."""
+        return self._started and self._node.status.role == NODE_ROLE_LEADER
+
+    # --- between threads
+
+    def _call_on_loop(self, callback: Callable[..., object], *args: object) -> None:
+        """Schedule a call on the event loop, unless the loop is closed. Any thread may call it."""
+        if not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(callback, *args)
+
+    async def _run_on_raft_thread(self, function: Callable[[], Result]) -> Result:
+        result: asyncio.Future[Result] = self._loop.create_future()
+        self._post(lambda: self._call_on_loop(_resolve_future, result, function()))
+        return await result
+
+    def _on_membership_applied(self, index: int, membership: Membership | None, outcomes: Outcomes) -> None:
+        """Pass on the membership that the applier reports.
+
+        The Raft node processes it first, because it writes the commit index to disk. Only then may other parts act on
+        the change.
+        """
+
+        def propagate_membership() -> None:
+            self._node.on_membership_applied(index, membership)
+            if membership is not None:
+                self._call_on_loop(self._update_membership, membership)
+            self._call_on_loop(self._resolve_proposals, outcomes)
+
+        self._post(propagate_membership)
+
+    def _update_membership(self, membership: Membership) -> None:
+        self.peers.update_membership(membership)
+        if self.node_id in membership.removed:
+            self._removal_watcher.start()
+
+    def _query_acknowledged_index(self, leader: int) -> None:
+        self.peers.query_acknowledged_index(
+            leader,
+            lambda term, index: self._post(lambda: self._node.check_log_has_acknowledged_entries(leader, term, index)),
+        )
+
+    async def _install_checkpoint(self, directory: Path, message: bytes, index: int) -> bool:
+        """Install a received checkpoint. Return whether the node took it."""
+        result: asyncio.Future[bool] = self._loop.create_future()
+        on_done = partial(self._call_on_loop, _resolve_future, result)
+        self._post(lambda: self._node.install_checkpoint(directory, message, index, on_done))
+        return await result
+
+    def _discard_checkpoint(self, directory: Path) -> None:
+        """Remove the remaining files of a received checkpoint."""
+        self._loop.run_in_executor(None, partial(shutil.rmtree, directory, ignore_errors=True))
+
+
+def _resolve_future(future: asyncio.Future[Result], result: Result) -> None:
+    """Set the result, unless the caller has stopped waiting."""
+    if not future.done():
+        future.set_result(result)
+
+
+def encode_protobuf_field(field_number: int, data: bytes) -> bytes:
+    """Encode `data` as a field of a protobuf message. `field_number` is below 16."""
+    length = len(data)
+    header = bytearray((field_number << 3 | 2,))
+    while length > 0x7F:
+        header.append(length & 0x7F | 0x80)
+        length >>= 7
+    header.append(length)
+    return bytes(header) + data

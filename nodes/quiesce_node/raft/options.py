@@ -1,0 +1,123 @@
+"""Settings of a node's consensus."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+
+from quiesce.limits import MEBIBYTE
+from quiesce_node.raft.disk import Disk, exit_with_error
+
+SEGMENT_BYTES = 16 * MEBIBYTE
+DEFAULT_CHECKPOINT_RATE = 32 * MEBIBYTE
+HOLD_BYTES = 256 * MEBIBYTE
+
+SaltGenerator = Callable[[], int]
+
+
+def generate_salt() -> int:
+    """Return a random salt for a new segment of the log."""
+    return secrets.randbits(32)
+
+
+@dataclass(frozen=True, slots=True)
+class ConsensusOptions:
+    """Intervals, limits and callbacks. The defaults are those of the daemon."""
+
+    # The unit of time of Raft, and the interval of heartbeats in that unit.
+    tick_ms: int = 50
+    heartbeat_ticks: int = 2
+    # A follower that hears no leader starts an election after one to two times this many ticks.
+    election_ticks: int = 20
+
+    # Maximum number and size of the commands in one log entry. A larger command gets its own entry.
+    entry_commands: int = 1024
+    entry_bytes: int = MEBIBYTE
+    # Maximum number and size of the unacknowledged appends to one follower. A larger entry is sent alone.
+    inflight_messages: int = 128
+    message_bytes: int = MEBIBYTE
+    # Limits of the commands that wait for their outcome, and of the readers that wait for a barrier.
+    waiting_proposals: int = 16_384
+    waiting_bytes: int = 64 * MEBIBYTE
+    waiting_readers: int = 65_536
+    # After losing leadership, a node waits this long for the outcome of its proposals.
+    orphan_grace_s: float = 1.0
+
+    # Maximum size of the committed entries that wait in the applier's queue.
+    apply_bytes: int = 16 * MEBIBYTE
+    # Maximum size of the log, on disk and in memory. Above it a follower accepts no appends and a leader no proposals.
+    # Messages that were received earlier may add twice `peer_inbox_bytes`, or `waiting_bytes`.
+    memory_bytes: int = 384 * MEBIBYTE
+    # Maximum size of the queued messages from all peers, and to one peer.
+    peer_inbox_bytes: int = 64 * MEBIBYTE
+    peer_outbox_bytes: int = 64 * MEBIBYTE
+
+    # The size of one file of the log.
+    segment_bytes: int = SEGMENT_BYTES
+    # Above `compact_bytes` the log is compacted. At least `keep_bytes` remain for slow followers.
+    compact_bytes: int = 64 * MEBIBYTE
+    keep_bytes: int = 16 * MEBIBYTE
+    # Up to this size, the log keeps all entries that another node still needs, even if that node is down.
+    hold_bytes: int = HOLD_BYTES
+    # Whether the disk is nearly full. The log is then not kept for nodes that are down.
+    is_space_low: Callable[[], bool] = lambda: False
+
+    # Bytes per second for all checkpoint transfers together. 0: no limit.
+    checkpoint_rate: int = DEFAULT_CHECKPOINT_RATE
+    # Number of concurrent checkpoint transfers. Other followers wait.
+    max_state_transfers: int = 2
+    # Returns the free space that an incoming checkpoint must leave, in bytes.
+    get_reserve_bytes: Callable[[], int] = lambda: 0
+    # A checkpoint is deleted if no follower has used it for this long.
+    checkpoint_keep_s: float = 600.0
+    # A checkpoint is sent in messages of this size.
+    checkpoint_chunk_bytes: int = MEBIBYTE // 4
+    # Timeouts for sending one chunk, and for the installation on the follower.
+    checkpoint_stall_s: float = 30.0
+    checkpoint_install_s: float = 600.0
+
+    # A removed node waits at most this long until a majority of the others knows of its removal.
+    removal_timeout_s: float = 30.0
+
+    # A node that may have lost the end of its log delays its vote for at most this long.
+    vote_delay_s: float = 30.0
+    # False during a repair: the node stores entries and votes, but applies nothing and never campaigns.
+    has_store: bool = True
+    # Raises an error if this node must not accept a checkpoint from the node with this id.
+    check_store_sender: Callable[[int], None] = lambda _: None
+
+    # The highest command level that this node supports. It reports this to the other nodes.
+    level: int = 0
+    # Initial election priority. With equal logs, a node refuses its vote to a candidate of lower priority.
+    priority: int = 0
+    disk: Disk = field(default_factory=Disk)
+    new_salt: SaltGenerator = generate_salt
+    # Whether the disk has free space for an append message of this size in bytes. If not, the message is dropped.
+    accepts_append: Callable[[int], bool] = lambda _: True
+    # Unix time in seconds.
+    clock: Callable[[], float] = time.time
+    monotonic: Callable[[], float] = time.monotonic
+    # Called on any thread after an error that makes it unsafe to continue.
+    on_fatal: Callable[[BaseException], None] = exit_with_error
+
+    def resize_log(self, hold_bytes: int) -> ConsensusOptions:
+        """Return these options with another `hold_bytes`. A shorter log shrinks in all its parts."""
+        factor = min(1.0, hold_bytes / self.hold_bytes)
+        return replace(
+            self,
+            segment_bytes=int(self.segment_bytes * factor),
+            compact_bytes=int(self.compact_bytes * factor),
+            keep_bytes=int(self.keep_bytes * factor),
+            hold_bytes=hold_bytes,
+            memory_bytes=self.memory_bytes + max(0, hold_bytes - self.hold_bytes),
+        )
+
+    @property
+    def checkpoint_hold_bytes(self) -> int:
+        """Up to this log size, entries are kept for checkpoint transfers.
+
+        The rest is reserved for catching up afterwards.
+        """
+        return self.hold_bytes // 4 * 3

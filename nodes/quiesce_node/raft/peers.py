@@ -1,0 +1,579 @@
+"""The other nodes: the links to them, their clocks, and the answers to their calls. Used on the event loop.
+
+Links are opened and closed as the membership changes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import structlog
+
+from quiesce import reasons
+from quiesce.addresses import to_client_address, to_internal_address
+from quiesce.errors import InvalidRequest, QuiesceError, WrongCluster, is_error
+from quiesce.limits import MEBIBYTE
+from quiesce.v1.peer_pb2 import (
+    GetAcknowledgedRequest,
+    GetAcknowledgedResponse,
+    MeetRequest,
+    MeetResponse,
+    Membership,
+    PeerHello,
+    RaftBatch,
+    ReceivedState,
+    ReplicaReport,
+    StateChunk,
+    StateInstalled,
+    StateOffer,
+)
+from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver
+from quiesce_node.raft.node import PeerMessages, RaftThread
+from quiesce_node.raft.options import ConsensusOptions
+from quiesce_node.raft.transport import IncomingCall, PeerHandlers, call_peer, open_peer_call
+
+_log = structlog.get_logger(__name__)
+# The link to a removed node stays open for this long, because the queue may still contain the entry that removes it.
+REMOVED_LINK_GRACE_S = 10.0
+# Maximum number of links to nodes that are not known as members. The oldest is closed first.
+_MAX_NON_MEMBERS = 8
+# Timeout for asking a leader what this node has acknowledged, and pause before the next question.
+_QUERY_TIMEOUT_S, _QUERY_PAUSE_S = 5.0, 1.0
+_BACKPRESSURE_POLL_S = 0.005
+
+
+class DiskState(NamedTuple):
+    """What a node reports about its disk with its messages. The fields are those of `RaftBatch`."""
+
+    disk_full: bool = False
+    refuses_writes: bool = False
+    dropped_databases: int = 0
+    reserve_exhausted: bool = False
+    change_log_limit: int = 0
+    fsync_ms: int = 0
+    disk_slow: bool = False
+
+
+class Peers:
+    """The other nodes and the links to them.
+
+    `members` maps node ids to addresses and includes this node. The addresses of the others are used until
+    `update_membership` gets a membership. This node reports its own address to the peers at all times.
+    """
+
+    def __init__(
+        self,
+        *,
+        node_id: int,
+        cluster_id: str,
+        members: Mapping[int, str],
+        options: ConsensusOptions,
+        on_unreachable: Callable[[int], None],
+        on_refused: Callable[[int], None],
+        get_first_log_index: Callable[[], int] = lambda: 0,
+    ) -> None:
+        self._node_id = node_id
+        self._members = dict(members)
+        self._get_first_log_index = get_first_log_index
+        # How this node introduces itself to the others.
+        self.hello = PeerHello(
+            cluster_id=cluster_id,
+            from_node_id=node_id,
+            from_address=self._members.get(node_id, ""),
+            level=options.level,
+        )
+        # How the connected nodes have introduced themselves.
+        self.callers: dict[int, PeerHello] = {}
+        self._options = options
+        self._on_unreachable = on_unreachable
+        self._on_refused = on_refused
+        # What this node reports about its disk.
+        self.disk_state = DiskState()
+        # What the voters have reported about their disks.
+        self._disk_states: dict[int, DiskState] = {}
+        # What this node reports about its store, and the last report of each other node.
+        self.replica_report = ReplicaReport()
+        self.replica_reports: dict[int, ReplicaReport] = {}
+        self._clocks = PeerClocks(options.monotonic)
+        self._links: dict[int, PeerLink] = {}
+        self._non_members: list[int] = []
+        self._running = False
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._query_task: asyncio.Task[None] | None = None
+        # Ids of removed members. They are never used again.
+        self.removed: frozenset[int] = frozenset()
+        # The members that have a vote. Until a membership is known: all.
+        self.voters: frozenset[int] = frozenset(members)
+
+    @property
+    def members(self) -> Mapping[int, str]:
+        """The address of each member with its internal port, including this node."""
+        return self._members
+
+    @property
+    def addresses(self) -> Mapping[int, str]:
+        """The address of each member for clients, including this node."""
+        return {node: to_client_address(address) for node, address in self._members.items()}
+
+    def start(self) -> None:
+        """Open the links."""
+        self._running = True
+        self._open_missing_links()
+
+    async def stop(self) -> None:
+        """Close all links."""
+        self._running = False
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await asyncio.gather(*(link.stop() for link in self._links.values()))
+        self._links.clear()
+
+    def send(self, messages: Iterable[tuple[int, bytes]]) -> None:
+        """Send Raft messages: (node, message). Messages to unknown nodes are dropped."""
+        for node, message in messages:
+            if (link := self._links.get(node)) is not None:
+                link.enqueue(message)
+
+    def get_internal_address(self, node: int) -> str:
+        """Return where the link to a node leads. Raises ConnectionError if there is none."""
+        if (link := self._links.get(node)) is None:
+            raise ConnectionError(f"node {node} is no member")
+        return to_internal_address(link.address)
+
+    def update_membership(self, membership: Membership) -> None:
+        """Use a membership that was applied."""
+        previous_members, previously_removed = self._members, self.removed
+        self._members = {node.node_id: node.address for node in membership.nodes}
+        self.removed = frozenset(membership.removed)
+        self.voters = frozenset(node.node_id for node in membership.nodes if not node.learner)
+        if self._members != previous_members:
+            _log.info("members changed", members=self._members, removed=sorted(self.removed))
+        self._non_members = [node for node in self._non_members if node not in self._members]
+        for node, link in [*self._links.items()]:
+            if node in self.removed - previously_removed:
+                self._spawn_task(self._close_link_after_grace(node))
+            elif self._members.get(node) not in (None, previous_members.get(node), link.address):
+                self._close_link(node)
+        self._open_missing_links()
+
+    def report_disk_state(self, disk_state: DiskState) -> None:
+        """Send this state with all further messages to the peers."""
+        self.disk_state = disk_state
+        for link in self._links.values():
+            link.disk_state = disk_state
+
+    def report_replica(self, report: ReplicaReport) -> None:
+        """Send a report to all peers, unless it equals the last one."""
+        if report != self.replica_report:
+            self.replica_report = report
+            for link in self._links.values():
+                link.send_replica_report(report)
+
+    def get_voter_disk_states(self) -> dict[int, DiskState]:
+        """Return what the other voters have reported about their disks. A removed node no longer counts."""
+        return {node: state for node, state in self._disk_states.items() if node in self.voters}
+
+    def get_supported_levels(self) -> Mapping[int, int]:
+        """Return the highest level that each connected node supports, and this one."""
+        return {hello.from_node_id: hello.level for hello in (*self.callers.values(), self.hello)}
+
+    def get_quorum_time_ms(self) -> int:
+        """Return the latest time that the clocks of a majority of the voters have reached, or 0 if it is unknown."""
+        return self._clocks.get_quorum_time_ms(self.voters, self._node_id, int(self._options.clock() * 1000))
+
+    def record_contact(self, node: int, address: str, clock_ms: int = 0, disk_state: DiskState | None = None) -> None:
+        """Process the sender data of a message. The sender was not removed, and can be reached at `address`.
+
+        If the sender is not a known member, a link to it is opened. If it is, `address` is tried when the known address
+        fails: the membership here may be outdated.
+        """
+        if node in self.voters:
+            self._clocks.record_peer_time(node, clock_ms)
+            self._disk_states[node] = disk_state or DiskState()
+        if not address or node == self._node_id:
+            return
+        link = self._links.get(node)
+        if link is None:
+            self._non_members.append(node)
+            if len(self._non_members) > _MAX_NON_MEMBERS:
+                self._close_link(self._non_members.pop(0))
+            self._open_link(node, address)
+        elif address not in (link.address, link.alternative_address):
+            link.alternative_address = address
+
+    def probe_all(self) -> None:
+        """Send something to every member, to learn whether it refuses this node."""
+        for link in self._links.values():
+            link.send_probe()
+
+    def query_acknowledged_index(self, leader: int, on_response: Callable[[int, int], None]) -> None:
+        """Ask a leader what this node has acknowledged. `on_response` gets (term, index).
+
+        The leader is called at its address in the membership. If it does not answer, nothing happens: it will repeat
+        its claim, and this node asks again. Only one question is open at a time.
+        """
+        if self._query_task is None and self._running:
+            self._query_task = self._spawn_task(self._fetch_acknowledged_index(leader, on_response))
+            self._query_task.add_done_callback(lambda _: setattr(self, "_query_task", None))
+
+    async def _fetch_acknowledged_index(self, leader: int, on_response: Callable[[int, int], None]) -> None:
+        address = self._members.get(leader)
+        if address is None:
+            _log.warning(
+                "a node that is not a member claims to be the leader, and reports missing entries in this log",
+                node=leader,
+            )
+        else:
+            try:
+                response = await call_peer(
+                    leader,
+                    to_internal_address(address),
+                    PeerHello.METHOD_GET_ACKNOWLEDGED,
+                    self.hello,
+                    GetAcknowledgedRequest(),
+                    GetAcknowledgedResponse,
+                    timeout_s=_QUERY_TIMEOUT_S,
+                )
+                _log.warning(
+                    "the leader was asked which entries this node acknowledged",
+                    leader=leader,
+                    term=response.term,
+                    index=response.index,
+                )
+                on_response(response.term, response.index)
+            except QuiesceError as error:
+                _log.warning(
+                    "the leader reports missing entries in this log, but does not confirm them",
+                    leader=leader,
+                    error=str(error),
+                )
+        await asyncio.sleep(_QUERY_PAUSE_S)
+
+    def _open_missing_links(self) -> None:
+        if self._running:
+            for node, address in self._members.items():
+                if node != self._node_id and node not in self._links:
+                    self._open_link(node, address)
+
+    def _open_link(self, node: int, address: str) -> None:
+        link = PeerLink(
+            hello=self.hello,
+            peer_id=node,
+            address=address,
+            max_bytes=self._options.peer_outbox_bytes,
+            clock=self._options.clock,
+            disk_state=self.disk_state,
+            on_unreachable=self._on_unreachable,
+            on_refused=self._on_refused,
+            get_first_log_index=self._get_first_log_index,
+        )
+        self._links[node] = link
+        link.send_replica_report(self.replica_report)
+        link.start()
+
+    def _close_link(self, node: int) -> None:
+        if (link := self._links.pop(node, None)) is not None:
+            self._spawn_task(link.stop())
+
+    async def _close_link_after_grace(self, node: int) -> None:
+        await asyncio.sleep(REMOVED_LINK_GRACE_S)
+        if (link := self._links.pop(node, None)) is not None:
+            await link.stop()
+
+    def _spawn_task(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+
+class PeerClocks:
+    """The clocks of the peers, as reported in their messages.
+
+    A delayed message makes its sender's clock look late, never early.
+
+    Args:
+        monotonic: returns seconds.
+    """
+
+    def __init__(self, monotonic: Callable[[], float]) -> None:
+        self._monotonic = monotonic
+        # How many milliseconds each peer's clock is ahead of the local monotonic clock.
+        self._offsets_ms: dict[int, int] = {}
+
+    def record_peer_time(self, node_id: int, clock_ms: int) -> None:
+        """Record the time at which a peer sent a message. 0: the peer did not report it."""
+        if clock_ms:
+            self._offsets_ms[node_id] = clock_ms - int(self._monotonic() * 1000)
+
+    def get_quorum_time_ms(self, voters: Collection[int], own_id: int, own_ms: int) -> int:
+        """Return the latest time that the clocks of a majority of `voters` have reached, or 0 if too few are known."""
+        now_ms = int(self._monotonic() * 1000)
+        times_ms = []
+        for node in voters:
+            if node == own_id:
+                times_ms.append(own_ms)
+            elif node in self._offsets_ms:
+                times_ms.append(now_ms + self._offsets_ms[node])
+        majority = len(voters) // 2 + 1
+        return max(0, sorted(times_ms, reverse=True)[majority - 1]) if len(times_ms) >= majority else 0
+
+
+class PeerService:
+    """Answers the calls of the other nodes: passes messages and checkpoints to the Raft node."""
+
+    def __init__(
+        self,
+        *,
+        node_id: int,
+        cluster_id: str,
+        cluster_name: str,
+        peers: Peers,
+        thread: RaftThread,
+        checkpoints: CheckpointReceiver,
+        options: ConsensusOptions,
+        get_acknowledged_position: Callable[[int], tuple[int, int]],
+        on_replica_report: Callable[[int, ReplicaReport], None],
+    ) -> None:
+        self._on_replica_report = on_replica_report
+        self._node_id = node_id
+        self._cluster_id = cluster_id
+        self._cluster_name = cluster_name
+        self._peers = peers
+        self._thread = thread
+        self.checkpoints = checkpoints
+        self._options = options
+        self._get_acknowledged_position = get_acknowledged_position
+        # Total size of the messages that were put into the inbox of the Raft thread.
+        self._received_bytes = 0
+        self.handlers: PeerHandlers = {
+            PeerHello.METHOD_SEND_MESSAGES: self._receive_messages,
+            PeerHello.METHOD_OFFER_STATE: self._receive_offer,
+            PeerHello.METHOD_TRANSFER_STATE: self._receive_checkpoint,
+            PeerHello.METHOD_MEET: self._handle_bootstrap_request,
+            PeerHello.METHOD_GET_ACKNOWLEDGED: self._handle_acknowledged_query,
+        }
+
+    async def _receive_messages(self, call: IncomingCall) -> None:
+        """Receive Raft messages in order, until the sender closes the connection (EOFError).
+
+        To slow down a sender, this method stops reading.
+        """
+        caller, max_bytes = call.caller, self._options.peer_inbox_bytes
+        sender, address = caller.from_node_id, caller.from_address
+        self._check_caller(caller)
+        self._peers.callers[sender] = caller
+        try:
+            while True:
+                batch = await call.read_request(RaftBatch)
+                # The sender may have been removed since its last message.
+                self._check_caller(caller)
+                disk_state = DiskState(
+                    batch.disk_full,
+                    batch.refuses_writes,
+                    batch.dropped_databases,
+                    batch.reserve_exhausted,
+                    batch.change_log_limit,
+                    batch.fsync_ms,
+                    batch.disk_slow,
+                )
+                self._peers.record_contact(sender, address, batch.clock_ms, disk_state)
+                if batch.HasField("replica"):
+                    self._peers.replica_reports[sender] = batch.replica
+                    self._on_replica_report(sender, batch.replica)
+                messages = list(batch.messages)
+                size = sum(map(len, messages))
+                self._received_bytes += size
+                self._thread.inbox.put(PeerMessages(sender, messages, size, batch.first_log_index))
+                # Poll, because the limit is rarely reached: a notification from the Raft thread would cost more.
+                while self._received_bytes - self._thread.peer_bytes_dequeued > max_bytes:  # noqa: ASYNC110
+                    await asyncio.sleep(_BACKPRESSURE_POLL_S)
+        finally:
+            # The node may have a new connection already.
+            if self._peers.callers.get(sender) is caller:
+                del self._peers.callers[sender]
+
+    async def _receive_offer(self, call: IncomingCall) -> ReceivedState:
+        """Return which parts of a checkpoint this node has already."""
+        self._check_caller(call.caller)
+        return await self.checkpoints.accept_offer(call.caller.from_node_id, await call.read_request(StateOffer))
+
+    async def _receive_checkpoint(self, call: IncomingCall) -> StateInstalled:
+        """Receive a checkpoint, and answer after it is installed."""
+        self._check_caller(call.caller)
+        await self.checkpoints.receive(call.caller.from_node_id, call.read_requests(StateChunk))
+        return StateInstalled()
+
+    async def _handle_bootstrap_request(self, call: IncomingCall) -> MeetResponse:
+        """Answer a starting node that this node has met all initial members, and takes part in the cluster.
+
+        This node may already rely on a vote or an acknowledgement of the caller.
+        """
+        await call.read_request(MeetRequest)
+        if call.caller.cluster_id not in (self._cluster_name, self._cluster_id):
+            raise WrongCluster(actual=self._cluster_name, expected=call.caller.cluster_id)
+        return MeetResponse(has_met_all=True, cluster_id=self._cluster_id)
+
+    async def _handle_acknowledged_query(self, call: IncomingCall) -> GetAcknowledgedResponse:
+        """Return which entries the calling node has acknowledged to this leader."""
+        self._check_caller(call.caller)
+        await call.read_request(GetAcknowledgedRequest)
+        term, index = self._get_acknowledged_position(call.caller.from_node_id)
+        return GetAcknowledgedResponse(term=term, index=index)
+
+    def _check_caller(self, caller: PeerHello) -> None:
+        sender = caller.from_node_id
+        if caller.cluster_id != self._cluster_id:
+            raise WrongCluster(actual=self._cluster_id, expected=caller.cluster_id)
+        if sender in (0, self._node_id):
+            raise InvalidRequest(detail=f"node {sender} is not a peer of node {self._node_id}")
+        # Unknown senders are accepted: this node may not have applied their addition yet.
+        if sender in self._peers.removed:
+            raise reasons.node_removed(node_id=sender, cluster_id=caller.cluster_id)
+
+
+_BATCH_BYTES = MEBIBYTE
+WRITE_TIMEOUT_S = 10.0
+_MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.1, 1.0
+# After this time without a connection, the log says so.
+_WARN_AFTER_S = 10.0
+
+
+class PeerLink:
+    """The link to one peer. Used only on the event loop.
+
+    Raft repeats lost messages. So no message is kept for an unreachable peer; `on_unreachable` is called instead.
+    `on_refused` is called if the peer answers that this node was removed from the cluster.
+
+    Args:
+        hello: how this node introduces itself.
+        address: the address of the peer, as in the membership.
+    """
+
+    def __init__(
+        self,
+        *,
+        hello: PeerHello,
+        peer_id: int,
+        address: str,
+        max_bytes: int,
+        clock: Callable[[], float],
+        disk_state: DiskState,
+        on_unreachable: Callable[[int], None],
+        on_refused: Callable[[int], None],
+        get_first_log_index: Callable[[], int] = lambda: 0,
+    ) -> None:
+        self._hello = hello
+        self._get_first_log_index = get_first_log_index
+        self.peer_id = peer_id
+        self.address = address
+        # The address that the peer reports. After each failure the link switches between the two addresses.
+        self.alternative_address = address
+        self._max_bytes = max_bytes
+        self._clock = clock
+        # What this node reports about its disk.
+        self.disk_state = disk_state
+        self._on_unreachable = on_unreachable
+        self._on_refused = on_refused
+        self._probe_pending = False
+        self._replica_report = ReplicaReport()
+        self._is_report_pending = False
+        self._queue: deque[bytes] = deque()
+        self._queued_bytes = 0
+        self._queue_full = False
+        # Set if there is something to send, or if the connection has ended.
+        self._wakeup = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Start sending."""
+        self._task = asyncio.create_task(self._run_send_loop(), name=f"raft-to-{self.peer_id}")
+
+    async def stop(self) -> None:
+        """Stop sending, and close the connection."""
+        if self._task is not None:
+            self._task.cancel()
+            with suppress(asyncio.CancelledError):
+                await self._task
+
+    def enqueue(self, message: bytes) -> None:
+        """Queue a message, or drop it if the queue is full."""
+        if self._queued_bytes + len(message) > self._max_bytes and self._queue:
+            if not self._queue_full:
+                self._queue_full = True
+                self._on_unreachable(self.peer_id)
+            return
+        self._queue_full = False
+        self._queued_bytes += len(message)
+        self._queue.append(message)
+        self._wakeup.set()
+
+    def send_probe(self) -> None:
+        """Send a batch even if it is empty: the peer may answer that this node was removed."""
+        self._probe_pending = True
+        self._wakeup.set()
+
+    def send_replica_report(self, report: ReplicaReport) -> None:
+        """Send a report now, and again on each new connection. An empty report is not sent."""
+        self._replica_report = report
+        if report.health:
+            self._is_report_pending = True
+            self.send_probe()
+
+    async def _run_send_loop(self) -> None:
+        clock = asyncio.get_running_loop().time
+        backoff_s, last_healthy_at, warned = _MIN_BACKOFF_S, clock(), False
+        while True:
+            connected_at = None
+            try:
+                address = to_internal_address(self.address)
+                async with open_peer_call(self.peer_id, address, PeerHello.METHOD_SEND_MESSAGES, self._hello) as call:
+                    connected_at = clock()
+                    self.send_replica_report(self._replica_report)
+                    call.ended.add_done_callback(lambda _: self._wakeup.set())
+                    while True:
+                        while not self._queue and not self._probe_pending and not call.ended.done():
+                            self._wakeup.clear()
+                            await self._wakeup.wait()
+                        await call.send(self._dequeue_batch(), timeout_s=WRITE_TIMEOUT_S)
+                        backoff_s = _MIN_BACKOFF_S
+            except Exception as error:  # noqa: BLE001 - without this task, the peer would be cut off for ever
+                if not isinstance(error, QuiesceError):
+                    _log.exception("sending to a node failed unexpectedly", peer=self.peer_id)
+                _log.debug("peer lost", peer=self.peer_id, address=self.address, error=str(error))
+                if is_error(error, reasons.node_removed) and error.fields["node_id"] == str(self._hello.from_node_id):
+                    self._on_refused(self.peer_id)
+                if connected_at is not None and clock() - connected_at > _MAX_BACKOFF_S:
+                    last_healthy_at, warned = clock(), False
+                elif clock() - last_healthy_at > _WARN_AFTER_S and not warned:
+                    warned = True
+                    _log.warning("a node cannot be reached at its internal port", peer=self.peer_id, error=str(error))
+            self._queue.clear()
+            self._queued_bytes = 0
+            self._on_unreachable(self.peer_id)
+            await asyncio.sleep(backoff_s)
+            backoff_s = min(2 * backoff_s, _MAX_BACKOFF_S)
+            self.address, self.alternative_address = self.alternative_address, self.address
+
+    def _dequeue_batch(self) -> RaftBatch:
+        self._probe_pending = False
+        messages: list[bytes] = []
+        size = 0
+        while self._queue and (not messages or size + len(self._queue[0]) <= _BATCH_BYTES):
+            messages.append(self._queue.popleft())
+            size += len(messages[-1])
+        self._queued_bytes -= size
+        report = self._replica_report if self._is_report_pending else None
+        self._is_report_pending = False
+        return RaftBatch(
+            replica=report,
+            messages=messages,
+            clock_ms=int(self._clock() * 1000),
+            first_log_index=self._get_first_log_index(),
+            **self.disk_state._asdict(),
+        )

@@ -1,0 +1,230 @@
+"""Reads the records of one segment of the Raft log. Pure. The format is in docs/formats/raft-log.md.
+
+`parse_segment` distinguishes a write that a crash cut short from damage. `salvage_segment` finds the records that
+damage has left intact.
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import NamedTuple
+
+from quiesce_node.raft.log import (
+    RECORD_HEADER_BYTES,
+    RECORD_MAGIC,
+    SECTOR_BYTES,
+    SEGMENT_HEADER_BYTES,
+    RecordHeader,
+    SegmentHeader,
+    decode_record_header,
+    has_header_bit_flip,
+)
+
+_CRC_BYTES = 4
+_CRC_MASK = 0xFFFFFFFF
+
+
+class LogRecord(NamedTuple):
+    """A record that was read."""
+
+    offset: int
+    type: int
+    payload: bytes
+
+
+class ParsedSegment(NamedTuple):
+    """The valid content of a segment. If the tail is torn, `length` is less than the file size."""
+
+    header: SegmentHeader
+    records: list[LogRecord]
+    length: int
+
+
+class SegmentCorruption(Exception):
+    """The log is damaged at byte `offset`. The caller, which knows the file, converts this to DamagedLog."""
+
+    def __init__(self, offset: int, detail: str) -> None:
+        super().__init__(detail)
+        self.offset = offset
+        self.detail = detail
+
+
+def parse_segment(data: bytes, *, is_last: bool) -> ParsedSegment:
+    """Return the records of a segment file.
+
+    Every record is synced before the next one is written. So a crash can tear only the last record of the last segment:
+    the file ends early, or sectors that never reached the disk read as zeros. Anything else is damage.
+
+    Raises:
+        SegmentCorruption: a byte is wrong and a crash cannot explain it.
+    """
+    try:
+        header = SegmentHeader.decode(data)
+    except ValueError as error:
+        raise SegmentCorruption(0, str(error)) from error
+    segment = _read_consecutive_records(data, header, SEGMENT_HEADER_BYTES)
+    _check_rest(data, segment, is_last=is_last)
+    return segment
+
+
+def salvage_segment(data: bytes, number: int, *, is_last: bool) -> list[ParsedSegment]:
+    """Return each run of consecutive intact records in a damaged segment. Its header has the run's first sequence.
+
+    Raises:
+        SegmentCorruption: the end of the last segment is damaged, so the latest term and vote are unknown.
+    """
+    try:
+        header = SegmentHeader.decode(data)
+        runs = _find_runs(data, number, header.salt) if header.number == number else []
+    except ValueError:
+        # A derived salt could come from user data that looks like a record. Such data cannot span two real records, so
+        # only the first run is trusted, and in the last segment it must reach the end of the file.
+        runs = _find_runs(data, number, _derive_salt(data))[:1] if is_last else []
+        if runs and runs[0].length < len(data):
+            runs = []
+    if is_last:
+        if not runs:
+            raise SegmentCorruption(0, "the segment has no intact end")
+        _check_rest(data, runs[-1], is_last=True)
+    return runs
+
+
+def _find_runs(data: bytes, number: int, salt: int) -> list[ParsedSegment]:
+    runs = []
+    next_sequence = 0
+    offset = data.find(RECORD_MAGIC)
+    while offset >= 0:
+        record_header = decode_record_header(data, offset, salt)
+        search_from = offset + 1
+        # A misdirected write may repeat older records.
+        if record_header is not None and record_header.sequence >= next_sequence:
+            run = _read_consecutive_records(data, SegmentHeader(number, record_header.sequence, salt), offset)
+            if run.records:
+                runs.append(run)
+                next_sequence = record_header.sequence + len(run.records)
+                search_from = run.length
+        offset = data.find(RECORD_MAGIC, search_from)
+    return runs
+
+
+def _derive_salt(data: bytes) -> int:
+    """Return the salt with which the first intact record of a segment is valid, or 0."""
+    offset = data.find(RECORD_MAGIC)
+    while offset >= 0:
+        crc_offset = offset + RECORD_HEADER_BYTES - _CRC_BYTES
+        # The salt is the start value of the header's CRC, and a CRC can be computed backwards.
+        register = int.from_bytes(data[crc_offset : crc_offset + _CRC_BYTES], "little") ^ _CRC_MASK
+        for byte in reversed(data[offset:crc_offset]):
+            register = _step_crc_back(register) ^ byte
+        salt = register ^ _CRC_MASK
+        if (header := decode_record_header(data, offset, salt)) and _read_payload(data, offset, header, salt):
+            return salt
+        offset = data.find(RECORD_MAGIC, offset + 1)
+    return 0
+
+
+def _read_consecutive_records(data: bytes, header: SegmentHeader, offset: int) -> ParsedSegment:
+    """Read records from `offset` on, up to the first one that is invalid or out of sequence."""
+    records: list[LogRecord] = []
+    while (record_header := decode_record_header(data, offset, header.salt)) is not None:
+        payload = _read_payload(data, offset, record_header, header.salt)
+        if payload is None or record_header.sequence != header.first_sequence + len(records):
+            break
+        records.append(LogRecord(offset, record_header.type, payload))
+        offset += RECORD_HEADER_BYTES + len(payload)
+    return ParsedSegment(header, records, offset)
+
+
+def _read_payload(data: bytes, offset: int, header: RecordHeader, salt: int) -> bytes | None:
+    begin = offset + RECORD_HEADER_BYTES
+    payload = data[begin : begin + header.length]
+    return payload if len(payload) == header.length and zlib.crc32(payload, salt) == header.payload_crc else None
+
+
+def _check_rest(data: bytes, segment: ParsedSegment, *, is_last: bool) -> None:
+    """Raise SegmentCorruption if anything but a torn write follows the records that were read."""
+    offset = segment.length
+    if offset == len(data):
+        return
+    sequence = segment.header.first_sequence + len(segment.records)
+    record_header = decode_record_header(data, offset, segment.header.salt)
+    if record_header is not None and record_header.sequence != sequence:
+        raise SegmentCorruption(offset, f"record {sequence} was expected and {record_header.sequence} found")
+    if not is_last:
+        raise SegmentCorruption(offset, "the record is not valid, and others were written after it")
+    _check_torn_write(data, offset, segment.header.salt, record_header)
+
+
+def _check_torn_write(data: bytes, offset: int, salt: int, header: RecordHeader | None) -> None:
+    """Raise SegmentCorruption unless the bytes at `offset` can be the remains of a write that a crash cut short."""
+    if header is None and len(data) - offset < RECORD_HEADER_BYTES:
+        return
+    end = None if header is None else offset + RECORD_HEADER_BYTES + header.length
+    if end is not None and end > len(data):
+        return
+    if end is not None and end < len(data):
+        raise SegmentCorruption(offset, "the record's checksum is wrong, and more follows it")
+    # Check for a flipped bit first: a damaged record may contain zeros, and the check for zero sectors would accept it.
+    payload = data[offset + RECORD_HEADER_BYTES :]
+    if (
+        has_header_bit_flip(data, offset, salt)
+        if header is None
+        else has_single_bit_flip(payload, header.payload_crc, salt)
+    ):
+        raise SegmentCorruption(offset, "one bit of the record is wrong")
+    next_offset = data.find(RECORD_MAGIC, offset + 1)
+    while next_offset >= 0:
+        if decode_record_header(data, next_offset, salt) is not None:
+            raise SegmentCorruption(offset, f"the record is not valid, and another follows it at byte {next_offset}")
+        next_offset = data.find(RECORD_MAGIC, next_offset + 1)
+    if not _has_zero_sector(data, offset):
+        raise SegmentCorruption(offset, "the record's checksum is wrong")
+
+
+def _has_zero_sector(data: bytes, offset: int) -> bool:
+    while offset < len(data):
+        end = min((offset // SECTOR_BYTES + 1) * SECTOR_BYTES, len(data))
+        if not any(data[offset:end]):
+            return True
+        offset = end
+    return False
+
+
+# Longer payloads are not checked, because they may match by chance. At this size the probability is 1 in 2,000.
+MAX_BIT_FLIP_CHECK_BYTES = 256 << 10
+
+
+def has_single_bit_flip(data: bytes, crc: int, salt: int) -> bool:
+    """Return whether the CRC would be right if a single bit of `data`, or of the CRC, were flipped."""
+    difference = zlib.crc32(data, salt) ^ crc
+    if difference.bit_count() == 1:
+        return True
+    if len(data) > MAX_BIT_FLIP_CHECK_BYTES:
+        return False
+    # A CRC is linear: the difference is the CRC of the flipped bit alone, carried through all later bytes. So step back
+    # byte by byte until the difference is a value that a single bit produces.
+    for _ in range(len(data)):
+        if difference in _SINGLE_BIT_CRCS:
+            return True
+        difference = _step_crc_back(difference)
+    return False
+
+
+def _step_crc_back(register: int) -> int:
+    """Return the register of a CRC-32 as it was before a zero byte."""
+    index, value = _BY_HIGH_BYTE[register >> 24]
+    return (register ^ value) << 8 & _CRC_MASK | index
+
+
+def _build_crc_table() -> tuple[int, ...]:
+    table = []
+    for value in range(256):
+        for _ in range(8):
+            value = value >> 1 ^ (0xEDB88320 if value & 1 else 0)  # noqa: PLW2901
+        table.append(value)
+    return tuple(table)
+
+
+_CRC_TABLE = _build_crc_table()
+_BY_HIGH_BYTE = {value >> 24: (index, value) for index, value in enumerate(_CRC_TABLE)}
+_SINGLE_BIT_CRCS = frozenset(_CRC_TABLE[1 << bit] for bit in range(8))

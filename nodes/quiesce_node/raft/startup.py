@@ -1,0 +1,450 @@
+"""Starts a Raft node from its disk: reads the log, aligns it with the store, and creates the Raft core.
+
+A torn tail is cut off. Damaged entries are dropped if they are committed, and intact records follow them. Any other
+damage stops the node. See docs/decisions/0190-a-node-repairs-its-store.md.
+"""
+
+from __future__ import annotations
+
+import errno
+import gc
+import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import structlog
+from msgspec.structs import replace
+
+from quiesce import reasons
+from quiesce.errors import DamagedStore, DiskFailed, QuiesceError
+from quiesce_core._native import RaftCore
+from quiesce_node.raft.applier import StateMachine
+from quiesce_node.raft.disk import Disk
+from quiesce_node.raft.log import (
+    APPEND_RECORD,
+    INITIAL_INDEX,
+    STATE_RECORD,
+    DurableLog,
+    HardState,
+    LogPosition,
+    LogState,
+    SegmentFile,
+    StoredEntry,
+    decode_append,
+    invalidate_entries_from,
+    mark_tail_lost,
+)
+from quiesce_node.raft.membership import (
+    RaftConfiguration,
+    read_logged_membership,
+    record_membership,
+    to_raft_configuration,
+)
+from quiesce_node.raft.options import SEGMENT_BYTES, ConsensusOptions, SaltGenerator, generate_salt
+from quiesce_node.raft.segment_parser import LogRecord, ParsedSegment, SegmentCorruption, parse_segment, salvage_segment
+
+_log = structlog.get_logger(__name__)
+
+
+def recover_raft_state(
+    node_id: int, directory: Path, state: StateMachine, options: ConsensusOptions, *, priority: int
+) -> tuple[RaftCore, DurableLog, int]:
+    """Recover the log in `directory`, and create a core that continues from its end. Blocking.
+
+    The third value is the index of the last entry that the store has applied. Without a store, it is the log's base.
+
+    Raises:
+        DamagedLog: the log is damaged, or belongs to another store.
+        DamagedStore: the store is too old, and the log no longer has the entries that it needs next.
+        DiskFailed: a disk operation failed.
+    """
+    # Keep `incoming`: the leader can resume an interrupted transfer from it.
+    options.disk.remove_tree(directory / "outgoing")
+    with _disable_gc():
+        recovered = recover_log(
+            directory,
+            applied=LogPosition(*state.applied),
+            disk=options.disk,
+            segment_bytes=options.segment_bytes,
+            new_salt=options.new_salt,
+        )
+    log = recovered.log
+    if recovered.cut_bytes:
+        _log.warning(
+            "the incomplete end of the Raft log was cut off. Unless the machine has lost power, check its disk",
+            file=str(log.active_path),
+            bytes=recovered.cut_bytes,
+        )
+    try:
+        if state.applied[0] > recovered.last_position.index > 0:
+            # Either a crash has interrupted a state transfer, or the log was shortened between two records.
+            mark_tail_lost(directory, options.disk)
+        applied = log.state.base.index
+        if options.has_store:
+            applied = align_log_with_store(recovered, state.applied, str(directory.parent))
+        configured = _find_configuration(recovered, state, has_store=options.has_store)
+    except QuiesceError:
+        log.close()
+        raise
+    log_state = log.state
+    last_position = recovered.last_position
+    core = RaftCore(
+        node_id=node_id,
+        applied=applied,
+        hard_state=(log_state.hard_state.term, log_state.hard_state.vote, log_state.hard_state.commit),
+        voters=configured.voters,
+        learners=configured.learners,
+        base=(log_state.base.index, log_state.base.term),
+        entries=[entry.data for entry in recovered.entries],
+        election_tick=options.election_ticks,
+        heartbeat_tick=options.heartbeat_ticks,
+        max_size_per_msg=options.message_bytes,
+        max_inflight_msgs=options.inflight_messages,
+        priority=priority,
+    )
+    if recovered.damage is not None and options.has_store:
+        _log.error("the Raft log is damaged in entries that are no longer needed", **recovered.damage.fields)
+        rewrite_log(core, log, state.sync_applied_entries(), options)
+    if state.membership is not None:
+        record_membership(log, state.membership, log.state.hard_state)
+    _log.info(
+        "log recovered",
+        applied=applied,
+        first=log_state.base.index + 1,
+        last=last_position.index,
+        term=last_position.term,
+    )
+    return core, log, applied
+
+
+def _find_configuration(recovered: RecoveredLog, state: StateMachine, *, has_store: bool) -> RaftConfiguration:
+    """Return the voters and learners. Raises DamagedLog if neither the store nor the log has them any more."""
+    membership = state.membership if has_store else read_logged_membership(recovered.log)
+    if membership is not None:
+        return to_raft_configuration(membership)
+    # These date from the start of the cluster, or from the last installed checkpoint.
+    log_state = recovered.log.state
+    if recovered.damage is not None and not log_state.voters:
+        raise recovered.damage
+    return RaftConfiguration(list(log_state.voters), list(log_state.learners))
+
+
+def rewrite_log(core: RaftCore, log: DurableLog, durable_index: int, options: ConsensusOptions) -> None:
+    """Replace the files of a damaged log with the entries in memory. The core must have nothing left to write.
+
+    Of the entries up to `durable_index`, which the store has durably applied, only `keep_bytes` are kept.
+
+    Raises:
+        DiskFailed: a disk operation failed.
+    """
+    status = core.status()
+    tail = core.encode_tail(min(durable_index, status.applied), options.keep_bytes)
+    entries = [StoredEntry(*entry) for entry in tail]
+    base_index = status.last_index - len(entries)
+    base = LogPosition(base_index, core.term_at(base_index) or 0)
+    directory = log.active_path.parent
+    options.disk.make_directory(directory)
+    options.disk.sync_directory(directory.parent)
+    log.reset(replace(log.state, base=base, hard_state=HardState(status.term, status.vote, status.commit)), entries)
+    core.compact(base_index)
+    log.was_repaired = True
+    _log.warning("the Raft log was rewritten", first=base_index + 1, last=status.last_index)
+
+
+@contextmanager
+def _disable_gc() -> Iterator[None]:
+    """Disable the garbage collector: it would scan a million new entries repeatedly, and none of them is garbage."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
+
+
+@dataclass(slots=True)
+class RecoveredLog:
+    """A log that was read from disk. It is open for appending. `entries` are those after its base."""
+
+    log: DurableLog
+    entries: list[StoredEntry]
+    # The damage that was skipped. It is still in the files.
+    damage: QuiesceError | None = None
+    # The size of the torn tail that was cut off.
+    cut_bytes: int = 0
+
+    @property
+    def last_position(self) -> LogPosition:
+        """The log position of the last entry."""
+        return LogPosition(self.entries[-1].index, self.entries[-1].term) if self.entries else self.log.state.base
+
+    def get_term_at(self, index: int) -> int | None:
+        """Return the term of an entry, or None if the entry is not in the log."""
+        base = self.log.state.base
+        if index == base.index:
+            return base.term
+        offset = index - base.index - 1
+        return self.entries[offset].term if 0 <= offset < len(self.entries) else None
+
+
+def recover_log(
+    directory: Path,
+    *,
+    applied: LogPosition | None = None,
+    disk: Disk | None = None,
+    segment_bytes: int = SEGMENT_BYTES,
+    new_salt: SaltGenerator = generate_salt,
+) -> RecoveredLog:
+    """Read the log in `directory`, and cut off a torn tail.
+
+    With `applied`, the position of the store, damage is skipped if only committed entries are lost. The log then begins
+    after the damage. Without it, all damage is an error.
+
+    Raises:
+        DamagedLog: the log has damage that cannot be skipped. No segment was changed.
+        DiskFailed: a disk operation failed.
+    """
+    disk = disk or Disk()
+    for unfinished in disk.list(directory, ".new"):
+        disk.remove(unfinished)
+    paths = disk.list(directory, ".log")
+    if not paths:
+        raise build_damaged_log_error(directory, 0, "there is no log")
+    replay = _LogReplay(applied)
+    files: list[SegmentFile] = []
+    for path in paths:
+        data = disk.read(path) if path is paths[-1] else _read_old_segment(path, disk)
+        length = replay.replay_file(path, data, is_last=path is paths[-1])
+        if replay.replaced_from is not None:
+            invalidate_entries_from(replay.replaced_from, files)
+        crc = zlib.crc32(memoryview(data)[:length])
+        files.append(SegmentFile(replay.segment_number, path, length, replay.segment_last_index, crc))
+    state = replay.validate_final_state(path, length)
+    if length < len(data):
+        mark_tail_lost(directory, disk)
+        disk.truncate(path, length)
+    log = DurableLog(
+        directory,
+        state=state,
+        segments=files,
+        next_sequence=replay.sequence,
+        salt=replay.salt,
+        disk=disk,
+        segment_bytes=segment_bytes,
+        new_salt=new_salt,
+    )
+    # If the previous process was killed, its last record or the name of its last segment may be only in the page cache.
+    log.sync()
+    if replay.damage is None:
+        log.remove_compacted_segments()
+    return RecoveredLog(log, replay.entries, replay.damage, cut_bytes=len(data) - length)
+
+
+def _read_old_segment(path: Path, disk: Disk) -> bytes:
+    """Return the content of a segment. One with a bad sector counts as empty, which the replay treats as damage."""
+    try:
+        return disk.read(path)
+    except DiskFailed as error:
+        if isinstance(error.__cause__, OSError) and error.__cause__.errno == errno.EIO:
+            return b""
+        raise
+
+
+def align_log_with_store(recovered: RecoveredLog, applied: tuple[int, int], store_path: str) -> int:
+    """Align the log with the last entry that the store has applied. Return the index of that entry.
+
+    A received checkpoint is installed in the store before it is recorded in the log. So if the store is ahead of the
+    log, the node crashed in between. Then the log restarts after the position of the store.
+
+    Raises:
+        DamagedLog: the store has applied a different entry than the log has committed.
+        DamagedStore: the log no longer has the next entries that the store needs.
+    """
+    state = recovered.log.state
+    index, term = applied
+    if index < state.base.index:
+        # An empty store is the state at INITIAL_INDEX.
+        if index == 0 and state.base.index <= INITIAL_INDEX:
+            return state.base.index
+        detail = f"it has the state at index {index}, but the log starts after index {state.base.index}"
+        raise DamagedStore(path=store_path, detail=detail)
+    hard_state = state.hard_state
+    if recovered.get_term_at(index) == term:
+        if index > hard_state.commit:
+            recovered.log.state = replace(state, hard_state=hard_state._replace(commit=index))
+        return index
+    if index <= hard_state.commit:
+        detail = f"entry {index} has term {recovered.get_term_at(index)}, but the store applied it with term {term}"
+        raise build_damaged_log_error(recovered.log.active_path, 0, detail)
+    new_hard_state = hard_state if hard_state.term >= term else HardState(term, 0, 0)
+    recovered.log.reset(replace(state, hard_state=new_hard_state._replace(commit=index), base=LogPosition(index, term)))
+    recovered.entries.clear()
+    return index
+
+
+def build_damaged_log_error(path: Path, offset: int, detail: str) -> QuiesceError:
+    """Return an error that names the damaged place."""
+    return reasons.damaged_log(file=path, byte=offset, detail=detail)
+
+
+_EMPTY_HARD_STATE = HardState(0, 0, 0)
+_EMPTY_STATE = LogState(_EMPTY_HARD_STATE, LogPosition(0, 0), ())
+
+
+@dataclass(slots=True)
+class _LogReplay:
+    """The result of the records that were read so far."""
+
+    # The position of the store. None: no damage may be skipped.
+    applied: LogPosition | None
+    # The last damage that was skipped, and whether the last entries of the log may be in it.
+    damage: QuiesceError | None = None
+    is_end_unknown: bool = False
+    state: LogState = _EMPTY_STATE
+    # The hard state of the last record. It is not kept in `state`: a log has a million records, and replacing `state`
+    # for each of them would take most of the time.
+    hard_state: HardState = _EMPTY_HARD_STATE
+    entries: list[StoredEntry] = field(default_factory=list)
+    segment_number: int = 0
+    sequence: int = 0
+    salt: int = 0
+    segment_last_index: int = 0
+    # The lowest index of an entry in the last segment. Entries of older segments from this index on were replaced.
+    replaced_from: int | None = None
+
+    def replay_file(self, path: Path, data: bytes, *, is_last: bool) -> int:
+        """Replay a segment, and return its length without a torn tail. Raises DamagedLog."""
+        self.segment_last_index = 0
+        self.replaced_from = None
+        try:
+            segment = parse_segment(data, is_last=is_last)
+            _check_segment_start(path, segment)
+        except SegmentCorruption as corruption:
+            damage = build_damaged_log_error(path, corruption.offset, corruption.detail)
+            return self._replay_damaged_file(path, data, damage, is_last=is_last)
+        header = segment.header
+        if self.segment_number and (header.number, header.first_sequence) != (self.segment_number + 1, self.sequence):
+            detail = f"segment {self.segment_number + 1} from record {self.sequence} on was expected"
+            self._skip_damage(self.damage or build_damaged_log_error(path, 0, detail))
+        self._replay_records(path, segment)
+        return segment.length
+
+    def _replay_damaged_file(self, path: Path, data: bytes, damage: QuiesceError, *, is_last: bool) -> int:
+        if not path.stem.isdigit():
+            raise damage
+        try:
+            runs = salvage_segment(data, int(path.stem), is_last=is_last)
+        except SegmentCorruption as corruption:
+            raise damage from corruption
+        for run in runs:
+            self._skip_damage(damage)
+            self._replay_records(path, run)
+        if is_last:
+            return runs[-1].length
+        self._skip_damage(damage)
+        return len(data)
+
+    def _skip_damage(self, damage: QuiesceError) -> None:
+        """Forget all entries so far, because the damaged records may have replaced them."""
+        if self.applied is None:
+            raise damage
+        self.damage = damage
+        self.is_end_unknown = True
+        self.state = replace(self.state, last_index=0)
+        self.entries.clear()
+
+    def _replay_records(self, path: Path, segment: ParsedSegment) -> None:
+        self.segment_number = segment.header.number
+        self.salt = segment.header.salt
+        self.sequence = segment.header.first_sequence
+        for record in segment.records:
+            try:
+                self._replay_record(record)
+            except (ValueError, QuiesceError) as error:
+                raise build_damaged_log_error(path, record.offset, str(error)) from error
+            self.sequence += 1
+
+    def _replay_record(self, record: LogRecord) -> None:
+        if record.type == STATE_RECORD:
+            self.state = LogState.decode(record.payload)
+            if self.state.discard:
+                self.entries.clear()
+                self.is_end_unknown = False
+                self.segment_last_index, self.replaced_from = 0, 1
+                self.state = replace(self.state, discard=False)
+            self.hard_state = self.state.hard_state
+            self._drop_entries_through(self.state.base.index)
+        elif record.type == APPEND_RECORD:
+            self.hard_state, entries = decode_append(record.payload)
+            self._append_entries(entries)
+        else:
+            raise ValueError(f"a record of type {record.type} is not known")
+
+    def _append_entries(self, entries: list[StoredEntry]) -> None:
+        if not entries:
+            return
+        first_index, last_index = entries[0].index, entries[-1].index
+        for expected_index, entry in enumerate(entries, first_index):
+            if entry.index != expected_index:
+                raise ValueError(f"entry {entry.index} does not follow entry {expected_index - 1}")
+        self.segment_last_index = last_index
+        self.is_end_unknown = False
+        self.replaced_from = min(first_index, self.replaced_from or first_index)
+        if self.entries:
+            log_end_index = self.entries[-1].index
+            if first_index > log_end_index + 1:
+                raise ValueError(f"entry {first_index} does not follow entry {log_end_index}")
+            if first_index <= log_end_index:
+                # If older segments were removed, the remaining entries may start at any index before the base that a
+                # later record sets. They may also be replaced from any such index. `validate_final_state` checks that
+                # no entry after the base is missing.
+                del self.entries[max(0, first_index - self.entries[0].index) :]
+        self.entries += entries
+
+    def _drop_entries_through(self, base_index: int) -> None:
+        if self.entries and self.entries[0].index <= base_index:
+            del self.entries[: base_index - self.entries[0].index + 1]
+
+    def validate_final_state(self, path: Path, offset: int) -> LogState:
+        state = replace(self.state, hard_state=self.hard_state, last_index=0)
+        if self.damage is not None and self.is_end_unknown:
+            # No entry follows the damage. It is harmless only if the store has applied the whole log.
+            applied = self.applied
+            if applied is None or not 0 < applied.index == self.state.last_index or applied.term > self.hard_state.term:
+                raise self.damage
+            return replace(state, base=applied, hard_state=self.hard_state._replace(commit=applied.index))
+        self._drop_entries_through(state.base.index)
+        if self.entries and self.entries[0].index != state.base.index + 1:
+            detail = f"entries {state.base.index + 1} to {self.entries[0].index - 1} are missing"
+            self.damage = self.damage or build_damaged_log_error(path, offset, detail)
+            if (base := self._find_base_after_damage()) is None:
+                raise self.damage
+            hard_state = self.hard_state._replace(commit=max(self.hard_state.commit, base.index))
+            state = replace(state, base=base, hard_state=hard_state)
+            self._drop_entries_through(base.index)
+        last_index = self.entries[-1].index if self.entries else state.base.index
+        if not state.base.index <= state.hard_state.commit <= last_index:
+            raise build_damaged_log_error(
+                path, offset, f"index {state.hard_state.commit} is committed and the log ends at {last_index}"
+            )
+        return state
+
+    def _find_base_after_damage(self) -> LogPosition | None:
+        """Return a committed position that the intact entries follow, or None if uncommitted entries may be lost."""
+        if self.applied is None:
+            return None
+        first = self.entries[0]
+        commit = self.hard_state.commit
+        # After an interrupted state transfer, the log may contradict the store. Each of these facts excludes that.
+        continues_store = commit >= self.applied.index or first.term == self.applied.term
+        if first.index == self.applied.index + 1 and continues_store:
+            return self.applied
+        return LogPosition(first.index, first.term) if first.index <= max(commit, self.applied.index) else None
+
+
+def _check_segment_start(path: Path, segment: ParsedSegment) -> None:
+    if int(path.stem) != segment.header.number:
+        raise SegmentCorruption(0, f"the file holds segment {segment.header.number}")
+    if not segment.records or segment.records[0].type != STATE_RECORD:
+        raise SegmentCorruption(segment.length, "the segment does not start with the state of the log")

@@ -1,0 +1,197 @@
+"""A node that has set its store aside. It refuses all clients, takes part in Raft, and waits for a new store."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Container, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import NoReturn
+
+import structlog
+
+from quiesce import reasons
+from quiesce.errors import DamagedStore, QuiesceError
+from quiesce.text import format_size
+from quiesce.v1.peer_pb2 import ReplicaReport
+from quiesce_core.daemon.process import report_ready_to_systemd
+from quiesce_core.server.server import RpcServer
+from quiesce_node.data_directory import DataDirectory, NodeIdentity, write_identity
+from quiesce_node.disk.watermark import Watermark
+from quiesce_node.raft import CommittedEntry, Consensus, ConsensusOptions
+from quiesce_node.raft.transport import PeerServer
+from quiesce_node.repair.comparison import ReplicaReports
+from quiesce_node.repair.history import RepairHistory, StoreDamage
+from quiesce_node.serving.calls import start_rejecting_server
+from quiesce_node.store.store import StoreFileSystem, replace_damaged_store
+
+_POLL_INTERVAL_S = 0.1
+_STOP_GRACE_S = 0.5
+_log = structlog.get_logger("repair")
+
+
+class MissingStore:
+    """The state machine of a node without a store. It can only install a checkpoint.
+
+    Args:
+        on_installed: is called with the log index of the new store, when that store is durable.
+    """
+
+    applied = (0, 0)
+    membership = None
+
+    def __init__(self, data: DataDirectory, files: StoreFileSystem, on_installed: Callable[[int], None]) -> None:
+        self._data = data
+        self._files = files
+        self._on_installed = on_installed
+
+    def install_checkpoint(self, directory: Path) -> None:
+        """Make a checkpoint the store of this node. Raises DamagedStore, NodeBelowLevel or DiskFailed."""
+        # They are copies of the damaged store. A backup that still has its lease must not read them.
+        self._files.remove_tree(self._data.checkpoints)
+        self._on_installed(replace_damaged_store(self._data.store, directory, self._data.damaged_store, self._files))
+
+    def sync_applied_entries(self) -> int:
+        """Return 0, so that the log keeps all entries."""
+        return 0
+
+    def apply(self, _entries: Sequence[CommittedEntry], _awaited_ids: Container[int] | None, /) -> NoReturn:
+        """Fail, because the Raft node delivers no entries without a store."""
+        raise AssertionError("entries were delivered to a node without a store")
+
+    def create_checkpoint(self, directory: Path) -> NoReturn:
+        """Fail, because a node without a store never leads."""
+        raise AssertionError(f"a node without a store was asked for the checkpoint {directory}")
+
+
+class RepairingNode:
+    """Runs in place of the node until it has a new store.
+
+    Args:
+        address: the address that this node reports to its peers.
+        options: the same options as for the node with a store.
+    """
+
+    def __init__(
+        self,
+        identity: NodeIdentity,
+        data: DataDirectory,
+        damage: StoreDamage,
+        history: RepairHistory,
+        *,
+        address: str,
+        options: ConsensusOptions,
+        watermark: Watermark,
+    ) -> None:
+        self._identity = identity
+        self._data = data
+        self._damage = damage
+        self._history = history
+        self._watermark = watermark
+        self._disk = options.disk
+        self._removed = asyncio.Event()
+        self._is_installed = False
+        # The members of a verified majority. They stay confirmed if another member restarts during a long transfer.
+        self._sources: set[int] = set()
+        self._step = "it is starting"
+        self._consensus = Consensus(
+            node_id=identity.node_id,
+            cluster_id=identity.cluster_id,
+            cluster_name=identity.lineage.name,
+            members={**identity.members, identity.node_id: address},
+            directory=data.raft,
+            state=MissingStore(data, StoreFileSystem(compactions_paused=True), self._finish_repair),
+            on_removed=self._removed.set,
+            options=replace(options, has_store=False, check_store_sender=self._check_store_sender),
+        )
+
+    async def run(self, server: RpcServer, peer_server: PeerServer, stop: asyncio.Event) -> None:
+        """Run until the new store is installed, or `stop` is set.
+
+        Raises:
+            DamagedStore: the node must not repair itself. The error gives the reason.
+            DamagedLog: its term, its vote, its membership or the end of its log is lost too.
+            NodeRemoved: the node was removed from its cluster.
+            DiskFailed: a disk operation failed.
+        """
+        await self._consensus.start()
+        try:
+            if refusal := self._history.explain_refusal(self._identity.node_id, self._consensus.peers.voters):
+                detail = f"{self._damage.detail}. The node does not repair it, because {refusal}"
+                raise DamagedStore(path=self._data.store, detail=detail)
+            peer_server.set_handlers(self._consensus.peer_handlers)
+            await start_rejecting_server(server, self._build_refusal)
+            try:
+                with report_ready_to_systemd(self._consensus.await_progress):
+                    await self._wait_for_store(stop)
+            finally:
+                await server.stop(_STOP_GRACE_S)
+                await peer_server.stop()
+        finally:
+            await self._consensus.stop()
+
+    async def _wait_for_store(self, stop: asyncio.Event) -> None:
+        min_index = self._consensus.get_status().commit_index + 1
+        while not (self._is_installed or stop.is_set()):
+            if self._removed.is_set():
+                write_identity(self._data.path, replace(self._identity, removed=True))
+                raise reasons.node_removed(node_id=self._identity.node_id, cluster_id=self._identity.cluster_id)
+            await asyncio.to_thread(self._watermark.measure_free_space)
+            self._request_store(min_index)
+            await asyncio.sleep(_POLL_INTERVAL_S)
+        # The leader should get the answer to its transfer before the port closes.
+        await self._consensus.state_receiver.wait_for_installation()
+
+    def _request_store(self, min_index: int) -> None:
+        """Tell the other nodes from which of them this node accepts a store now."""
+        replicas = self._collect_reports()
+        self._sources.update(replicas.find_repair_sources(min_index))
+        self._sources -= {node for node in self._sources if replicas.is_in_doubt(node)}
+        obstacle = self._find_obstacle(replicas)
+        self._consensus.peers.report_replica(
+            ReplicaReport(
+                health=ReplicaReport.HEALTH_REPAIRING,
+                min_index=min_index,
+                repair_sources=() if obstacle else sorted(self._sources),
+            )
+        )
+        step = f"it waits, because {obstacle}" if obstacle else "it receives a new store from the leader"
+        if step != self._step:
+            self._step = step
+            _log.warning("repairing the store", step=step)
+
+    def _collect_reports(self) -> ReplicaReports:
+        peers = self._consensus.peers
+        # This node applies no changes of the membership, so the leader may know newer voters.
+        leader_report = peers.replica_reports.get(self._consensus.get_status().leader_id, ReplicaReport())
+        return ReplicaReports(peers.replica_reports, leader_report.voters or peers.voters)
+
+    def _find_obstacle(self, replicas: ReplicaReports) -> str:
+        if not self._sources:
+            return replicas.explain_missing_sources()
+        if self._consensus.get_status().leader_id not in self._sources:
+            return "no node with a verified store is the leader"
+        if (needed_bytes := self._consensus.state_receiver.needed_free_bytes) > self._watermark.free:
+            return f"its disk needs {format_size(needed_bytes)} of free space for a second store"
+        peers = self._consensus.peers
+        for node, report in replicas.reports.items():
+            # If two nodes ask at the same moment, the lower id goes first.
+            goes_first = node < self._identity.node_id or not peers.replica_report.repair_sources
+            if report.repair_sources and node in peers.callers and goes_first:
+                return f"node {node} is repaired first"
+        return ""
+
+    def _check_store_sender(self, sender: int) -> None:
+        if sender not in self._consensus.peers.replica_report.repair_sources or self._is_installed:
+            raise self._build_refusal()
+
+    def _finish_repair(self, store_index: int) -> None:
+        """Record the repair, and allow the store to be opened. Runs on the applier's thread."""
+        self._history.add(self._damage.cause, store_index=store_index)
+        self._disk.remove(self._data.damage_marker)
+        self._disk.sync_directory(self._data.path)
+        _log.warning("the store is repaired", index=store_index, old_store=str(self._data.damaged_store))
+        self._is_installed = True
+
+    def _build_refusal(self) -> QuiesceError:
+        return reasons.node_repairing(node_id=self._identity.node_id, cause=self._damage.cause, step=self._step)

@@ -1,0 +1,348 @@
+"""A node that was started empty and waits for a snapshot.
+
+It serves PrepareRestore, Restore and GetStatus. All other calls get a typed error. After the restore it starts as a
+member of the new cluster. If the restore fails or the node dies, the node waits again, and still has its downloads.
+"""
+
+# ruff: noqa: N802
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import AsyncIterator, Callable, Collection
+from functools import partial
+from typing import Any
+
+import structlog
+
+from quiesce import __version__, reasons
+from quiesce.addresses import format_members, parse_node_address, to_client_address
+from quiesce.errors import DamagedObject, InvalidConfiguration, InvalidRequest, QuiesceError, RepositoryMissing
+from quiesce.records.changes import ChangePosition
+from quiesce.text import clock_ms
+from quiesce.v1 import node_pb2, node_pb2_grpc
+from quiesce_core.base.paths import parse_repository_address, resolve_shared_repository, strip_profile
+from quiesce_core.server.access import Authorizer
+from quiesce_core.server.calls import Context
+from quiesce_core.server.daemon_client import DaemonClient
+from quiesce_core.server.server import RpcServer
+from quiesce_core.snapshot.manifest import LATEST
+from quiesce_node.config import NodeConfig
+from quiesce_node.data_directory import DataDirectory, NodeIdentity, require_identity
+from quiesce_node.levels import LEVEL
+from quiesce_node.membership.addresses import resolve_initial_members
+from quiesce_node.membership.members import build_member_message
+from quiesce_node.membership.replacement import wait_for_successor
+from quiesce_node.serving.calls import start_rejecting_server
+
+_REPORT_INTERVAL_S = 0.2
+# Loads a snapshot into the data directory. It calls `progress`, which raises an error to stop the load.
+LoadSnapshot = Callable[[NodeIdentity, node_pb2.RestoreNodeRequest, Callable[[node_pb2.RestoreProgress], None]], object]
+# Time for the last message of the stream to reach the caller.
+_GRACE_S = 2.0
+_STATUS_TIMEOUT_S = 2.0
+_log = structlog.get_logger("restore")
+
+
+async def needs_restore(config: NodeConfig, data: DataDirectory) -> bool:
+    """Return whether a node without data must wait for a restore, instead of founding an empty cluster.
+
+    Raises:
+        DirectoryLost: the cluster still runs, so only this node has lost its data.
+        The errors of `open_repository`: it is not known whether the cluster has snapshots.
+    """
+    if not config.repository:
+        return config.await_restore
+    if not config.await_restore:
+        if not await asyncio.to_thread(_has_cluster_snapshots, config.repository, config.cluster_name):
+            return False
+        _log.warning(
+            "the repository has snapshots of this cluster, so no empty cluster starts. If all nodes have lost their "
+            "data, run `quiesce restore --at end`. For an empty cluster, choose another cluster_name or repository",
+            cluster_name=config.cluster_name,
+            repository=config.repository,
+        )
+    await _check_no_member_runs(config, data.read_prepared_cluster_ids())
+    return True
+
+
+def _has_cluster_snapshots(address: str, cluster_name: str) -> bool:
+    """Return whether a repository has a snapshot that is, or may be, of a cluster with this name."""
+    from quiesce_core.repository import open_repository
+    from quiesce_core.repository.storage.protection import needs_encryption
+
+    try:
+        repository = open_repository(address)
+    except RepositoryMissing:
+        if needs_encryption(parse_repository_address(address)):
+            raise
+        # The first backup creates a plain repository.
+        return False
+    damages: list[DamagedObject] = []
+    manifests = repository.iter_manifests_newest_first(damages.append)
+    return any(manifest.cluster_name == cluster_name for manifest in manifests) or bool(damages)
+
+
+async def _check_no_member_runs(config: NodeConfig, prepared_cluster_ids: Collection[str]) -> None:
+    """Raise DirectoryLost if another configured member takes part in a cluster with the configured name.
+
+    A cluster for which this node was prepared does not count: the node has only not finished its restore.
+    """
+    addresses = [to_client_address(address) for node_id, address in config.members.items() if node_id != config.node_id]
+    if not addresses:
+        return
+    async with DaemonClient(addresses) as client:
+        requests = (client.admin.status(address, timeout=_STATUS_TIMEOUT_S) for address in addresses)
+        statuses = await asyncio.gather(*requests, return_exceptions=True)
+    for status in statuses:
+        if isinstance(status, BaseException) or not status.cluster_id or status.cluster_id in prepared_cluster_ids:
+            continue
+        if status.cluster_name == config.cluster_name:
+            raise reasons.directory_lost(
+                node_id=config.node_id, cluster_id=config.cluster_name, witness=status.node_id, path=config.data
+            )
+
+
+async def serve_until_restored(
+    config: NodeConfig, data: DataDirectory, server: RpcServer, stop: asyncio.Event
+) -> NodeIdentity | None:
+    """Serve until a snapshot is restored. Return the node's new identity, or None if the daemon is stopped first.
+
+    Raises:
+        NodeRemoved: the cluster runs after all, and an operator has replaced this node.
+    """
+    service = RestoringService(config, _build_snapshot_loader(config, data), server.authorizer)
+    node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
+    await start_rejecting_server(server, lambda: reasons.awaiting_restore(node_id=config.node_id))
+    _log.info("waiting for a snapshot to be restored", address=server.address)
+    stopped = asyncio.ensure_future(stop.wait())
+    replaced = asyncio.ensure_future(wait_for_successor(config, may_restore=False))
+    stop_conditions: list[asyncio.Future[Any]] = [stopped, replaced, service.restored]
+    await asyncio.wait(stop_conditions, return_when=asyncio.FIRST_COMPLETED)
+    successor = replaced.result() if replaced.done() else None
+    stopped.cancel()
+    replaced.cancel()
+    await asyncio.wait([replaced])
+    await server.stop(_GRACE_S)
+    if successor is not None:
+        raise reasons.node_removed(node_id=config.node_id, cluster_id=successor.cluster_id)
+    if not service.restored.done():
+        return None
+    # The stored identity also has what comes from the snapshot: the ancestors, and perhaps the name.
+    identity = require_identity(data.path)
+    _log.info("restored", cluster_id=identity.cluster_id, members=format_members(identity.members))
+    return identity
+
+
+def _build_snapshot_loader(config: NodeConfig, data: DataDirectory) -> LoadSnapshot:
+    from quiesce_core.base.store_timeouts import RetryLimit
+    from quiesce_core.repository import open_repository
+    from quiesce_core.repository.storage.protection import Protection
+    from quiesce_node.offline.download_cache import DownloadCache
+    from quiesce_node.offline.restore import restore_node
+
+    def load_snapshot(
+        identity: NodeIdentity,
+        request: node_pb2.RestoreNodeRequest,
+        on_progress: Callable[[node_pb2.RestoreProgress], None],
+    ) -> object:
+        # With other members in its configuration, the node could not start after the restore.
+        resolve_initial_members(identity, config.members)
+        restored_by = node_pb2.RestoreNodeRequest()
+        restored_by.CopyFrom(request)
+        restored_by.ClearField("repository")
+        restored_by.ClearField("protection")
+        expected = Protection.from_message(request.protection)
+        repository = open_repository(request.repository, expected=expected, retry_limit=RetryLimit.JOB)
+        with contextlib.closing(DownloadCache(data.downloads)) as downloads:
+            return restore_node(
+                data.path,
+                repository,
+                request.snapshot_id,
+                identity.node_id,
+                identity.cluster_id,
+                identity.members,
+                on_progress,
+                exclusions=request.exclusions,
+                cluster_name=config.cluster_name,
+                with_users=request.with_users,
+                until=ChangePosition.from_until(request),
+                workers=config.restore_workers,
+                standby=request.standby if request.HasField("standby") else None,
+                downloads=None if request.is_drill else downloads,
+                restored_by=restored_by,
+            )
+
+    return load_snapshot
+
+
+class RestoringService(node_pb2_grpc.NodeServicer):
+    """Loads one snapshot at a time. `restored` is set when a snapshot is completely on the disk.
+
+    Args:
+        load: loads a snapshot; runs in a thread.
+        authorizer: of the node's server; None: it has no certificates.
+    """
+
+    def __init__(self, config: NodeConfig, load: LoadSnapshot, authorizer: Authorizer | None) -> None:
+        self.restored: asyncio.Future[NodeIdentity] = asyncio.get_running_loop().create_future()
+        self._config = config
+        self._node_id = config.node_id
+        self._load = load
+        self._authorizer = authorizer
+        self._started_ms = clock_ms()
+        self._data = DataDirectory(config.data)
+        self._attempt: _Attempt | None = None
+
+    async def GetStatus(self, _request: node_pb2.GetStatusRequest, _context: Context) -> node_pb2.NodeStatus:
+        """Return a status that says that the node waits for a snapshot. `quiesce restore` reads its members."""
+        state = node_pb2.SERVING_STATE_AWAITING_RESTORE
+        change = node_pb2.StateChange(state=state, at_ms=self._started_ms, reason="started to be restored")
+        return node_pb2.NodeStatus(
+            node_id=self._node_id,
+            cluster_name=self._config.cluster_name,
+            address=to_client_address(self._config.advertise),
+            role=node_pb2.NODE_ROLE_FOLLOWER,
+            serving=state,
+            version=__version__,
+            state_changes=[change],
+            supported_level=LEVEL,
+            staging=self._config.staging,
+            prepared_cluster_ids=self._data.read_prepared_cluster_ids(),
+            authority_fingerprints=self._authorizer.list_authority_fingerprints() if self._authorizer else (),
+            members=[build_member_message(node_id, address) for node_id, address in self._config.members.items()],
+        )
+
+    async def PrepareRestore(
+        self, request: node_pb2.PrepareRestoreRequest, _context: Context
+    ) -> node_pb2.PrepareRestoreResponse:
+        """Record that this node will be a member of a new cluster. See `DataDirectory.prepare_restore`."""
+        if not request.cluster_id:
+            raise InvalidRequest(detail="the cluster id is missing")
+        self._refuse_second_restore()
+        # Not in a thread, so that no load can begin meanwhile. The node has no other work that this would delay.
+        self._data.prepare_restore(request.cluster_id)
+        return node_pb2.PrepareRestoreResponse()
+
+    async def Restore(
+        self, request: node_pb2.RestoreNodeRequest, _context: Context
+    ) -> AsyncIterator[node_pb2.RestoreProgress]:
+        """Load a snapshot. After the last message, `done`, the node starts as a member of the new cluster."""
+        from quiesce_core.repository.storage.link import get_link
+
+        identity = parse_restore_identity(self._node_id, request)
+        link = get_link(strip_profile(request.repository))
+        if self._config.staging and request.with_users:
+            raise InvalidRequest(detail=f"node {self._node_id} has the setting `staging`, so it loads no users")
+        self._refuse_second_restore()
+        attempt = _Attempt(partial(self._load, identity, request), self._attempt)
+        attempt.task.add_done_callback(lambda load_task: self._on_load_finished(load_task, identity))
+        self._attempt = attempt
+        try:
+            while not attempt.task.done():
+                report = attempt.build_report(self._node_id)
+                if (wait := link.find_wait()) is not None:
+                    report.repository_wait.CopyFrom(wait.to_message())
+                yield report
+                await asyncio.wait([attempt.task], timeout=_REPORT_INTERVAL_S)
+            attempt.task.result()
+            yield attempt.build_report(self._node_id)
+        finally:
+            attempt.cancel()
+
+    def _refuse_second_restore(self) -> None:
+        if self._attempt is not None and self._attempt.may_succeed():
+            raise reasons.restore_running(node_id=self._node_id)
+
+    def _on_load_finished(self, load_task: asyncio.Future[None], identity: NodeIdentity) -> None:
+        error = None if load_task.cancelled() else load_task.exception()
+        if error is not None:
+            kind = error.name if isinstance(error, QuiesceError) else type(error).__name__
+            _log.warning("restore failed; run `quiesce restore` again to continue", error=str(error), kind=kind)
+        elif not load_task.cancelled() and not self.restored.done():
+            self.restored.set_result(identity)
+
+    async def _refuse_call(self, _request: Any, _context: Context) -> Any:
+        raise reasons.awaiting_restore(node_id=self._node_id)
+
+    refuse: Any = _refuse_call
+    ListMembers = TransferLeadership = AcquireLease = RenewLease = ReleaseLease = refuse
+    Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = RecordVerification = ReleaseSpace = refuse
+    GetClientLatency = GetRequestRate = CheckRepository = WatchDrain = refuse
+    AddNode = PromoteNode = RemoveNode = ReplaceNode = ChangeNodeAddress = HoldLevel = refuse
+
+
+class RestoreCancelled(Exception):
+    """The caller of Restore has gone. Raised in the loading thread."""
+
+
+class _Attempt:
+    """One load, in a thread. It begins when the thread of the `previous` attempt has ended.
+
+    That thread notices its cancellation only when its next download arrives, which may take minutes on a slow link.
+    """
+
+    def __init__(
+        self, load: Callable[[Callable[[node_pb2.RestoreProgress], None]], object], previous: _Attempt | None
+    ) -> None:
+        self._latest = node_pb2.RestoreProgress()
+        self._cancelled = threading.Event()
+        self._previous = previous
+        self.task = asyncio.ensure_future(self._run(load))
+
+    def cancel(self) -> None:
+        """Stop the load at its next report of progress."""
+        self._cancelled.set()
+
+    def may_succeed(self) -> bool:
+        """Return whether the load has succeeded, or still can. After its last report, it cannot be cancelled."""
+        if self.task.done():
+            return not self.task.cancelled() and self.task.exception() is None
+        return not self._cancelled.is_set() or self._latest.done
+
+    def build_report(self, node_id: int) -> node_pb2.RestoreProgress:
+        """Return the present progress. It is `done` only when the node is complete on the disk."""
+        report = node_pb2.RestoreProgress()
+        report.CopyFrom(self._latest)
+        report.node_id = node_id
+        report.done = self.task.done()
+        return report
+
+    async def _run(self, load: Callable[[Callable[[node_pb2.RestoreProgress], None]], object]) -> None:
+        if self._previous is not None:
+            await asyncio.wait([self._previous.task])
+            self._previous = None
+        self._record_progress(self._latest)
+        await asyncio.to_thread(load, self._record_progress)
+
+    def _record_progress(self, progress: node_pb2.RestoreProgress) -> None:
+        # `may_succeed` relies on this order.
+        self._latest = progress
+        if self._cancelled.is_set():
+            raise RestoreCancelled
+
+
+def parse_restore_identity(node_id: int, request: node_pb2.RestoreNodeRequest) -> NodeIdentity:
+    """Return the identity that this node will have.
+
+    Raises:
+        InvalidRequest: a part is missing or malformed, or this node is not among the members.
+        UnsupportedAddress: the address of the repository is a relative path.
+    """
+    if not request.repository or not request.snapshot_id or not request.cluster_id:
+        raise InvalidRequest(detail="the repository, the snapshot id or the cluster id is missing")
+    resolve_shared_repository(request.repository)
+    if request.snapshot_id == LATEST:
+        # Each node would resolve `latest` itself, and two nodes could find different snapshots.
+        raise InvalidRequest(detail="`latest` is not the id of a snapshot; the coordinator looks it up")
+    try:
+        members = {member.node_id: parse_node_address("members", member.address) for member in request.members}
+    except InvalidConfiguration as error:
+        raise InvalidRequest(detail=error.fields["detail"]) from error
+    if node_id not in members:
+        member_ids = ", ".join(map(str, sorted(members))) or "empty"
+        raise InvalidRequest(detail=f"node {node_id} is not among the members, {member_ids}")
+    if len(members) != len(request.members) or len(set(members.values())) != len(members) or 0 in members:
+        raise InvalidRequest(detail="two members have the same id or address, or one has no id")
+    return NodeIdentity(node_id, request.cluster_id, members)

@@ -1,0 +1,250 @@
+"""Follows the lease that may drain this node, and carries out what the serving gate decides.
+
+It also advances log time while a lease exists, and keeps leadership away from a drained node. A node that has
+diverged is drained without a lease. A node whose apply is stalled serves nothing until it has caught up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from typing import Literal
+
+import structlog
+
+from quiesce.errors import QuiesceError
+from quiesce.limits import APPLY_STALL_S
+from quiesce.v1 import node_pb2, peer_pb2
+from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_node.raft import Consensus
+from quiesce_node.serving.calls import ClientCalls
+from quiesce_node.serving.gate import (
+    ApplyStallDetector,
+    CaughtUp,
+    FellBehind,
+    LeaseEnded,
+    LeaseGranted,
+    ServingEffect,
+    ServingEvent,
+    ServingTick,
+    Stopping,
+)
+from quiesce_node.serving.leadership import NodeLeadership
+from quiesce_node.serving.proposals import Proposer
+from quiesce_node.state import ReplicatedState
+from quiesce_node.state.leases import get_drained_node_id
+
+_POLL_INTERVAL_S = 0.1
+# While the node does not serve, clients or a restore may wait for it.
+_CATCH_UP_PAUSE_S = 0.02
+_ADVANCE_S = 1.0
+_MIN_ADVANCE_S = 0.02
+_LEADERSHIP_TRANSFER_INTERVAL_S = 0.5
+_CONSENSUS_TIMEOUT_S = 2.0
+# Stands for the epoch of a lease while this node is drained because it has diverged.
+_DIVERGED_EPOCH = -1
+_DIVERGED_REASON = "it has diverged from the other replicas: see `quiesce status`"
+_log = structlog.get_logger("serving")
+
+
+class ServingControl:
+    """Follows the lease in the applied state. `run` must run as long as the node.
+
+    Args:
+        set_health: called with whether clients may use this node.
+        on_soft_drain: called when a backup has drained this node.
+    """
+
+    def __init__(
+        self,
+        *,
+        calls: ClientCalls,
+        consensus: Consensus,
+        state: ReplicatedState,
+        proposals: Proposer,
+        leadership: NodeLeadership,
+        set_health: Callable[[bool], Awaitable[None]],
+        on_soft_drain: Callable[[], None] = lambda: None,
+    ) -> None:
+        self.lease: node_pb2.ReplicaLease | None = None
+        self._node_id = consensus.node_id
+        self._gate = calls.gate
+        self._cancel_reads = calls.cancel_reads
+        self._consensus = consensus
+        self._state = state
+        self._proposals = proposals
+        self._leadership = leadership
+        self._set_health = set_health
+        self._on_soft_drain = on_soft_drain
+        self._wake = asyncio.Event()
+        # Pulsed when another node is drained than before, and when this node stops.
+        self._drain_changed = asyncio.Event()
+        self._tasks: asyncio.TaskGroup
+        self._catch_up_task: asyncio.Task[None] | None = None
+        self._epoch: int | None = None
+        self._stall_detector = ApplyStallDetector()
+        self._obstacles: dict[str, str] = {}
+
+    async def run(self) -> None:
+        """Follow the lease, advance log time and hand over leadership when necessary.
+
+        Ends only by cancellation or a bug.
+        """
+        loop = asyncio.get_running_loop()
+
+        def wake_watcher(_: node_pb2.ReplicaLease | None) -> None:
+            loop.call_soon_threadsafe(self._wake.set)
+
+        self._state.on_lease_changed = wake_watcher
+        async with asyncio.TaskGroup() as tasks:
+            self._tasks = tasks
+            self.refresh_lease()
+            self._execute_effects([ServingEffect.CATCH_UP])
+            tasks.create_task(self._watch_lease())
+            tasks.create_task(self._advance_log_time_periodically())
+            tasks.create_task(self._step_down_while_drained())
+
+    async def wait_for_drain_change(self, drained_node_id: int, timeout_s: float) -> None:
+        """Wait until the drained node is not `drained_node_id` (0: none), this node stops, or `timeout_s` is over."""
+        self.refresh_lease()
+        if get_drained_node_id(self.lease) == drained_node_id and not self._gate.stopping:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await self._drain_changed.wait()
+
+    def _wake_drain_watchers(self) -> None:
+        self._drain_changed.set()
+        self._drain_changed.clear()
+
+    def suspend_until_caught_up(self, reason: str) -> None:
+        """Serve no reads until this node has caught up again."""
+        self._step_gate(FellBehind(reason))
+
+    def set_obstacle(self, component: Literal["disk", "store"], obstacle: str) -> None:
+        """Serve no reads because of `obstacle`, even after catching up. An empty string removes the obstacle."""
+        self._obstacles[component] = obstacle
+        if obstacle:
+            self.suspend_until_caught_up(obstacle)
+
+    def stop_serving(self) -> None:
+        """Refuse new reads for good, because the daemon is stopping."""
+        self._step_gate(Stopping())
+        self._wake_drain_watchers()
+        self._wake.set()
+
+    async def _watch_lease(self) -> None:
+        reported_serving: bool | None = None
+        while True:
+            self.refresh_lease()
+            self._suspend_if_stalled()
+            self._step_gate(ServingTick())
+            if self._gate.is_open is not reported_serving:
+                reported_serving = self._gate.is_open
+                await self._set_health(reported_serving)
+            try:
+                async with asyncio.timeout(_POLL_INTERVAL_S):
+                    await self._wake.wait()
+            except TimeoutError:
+                continue
+            self._wake.clear()
+
+    def _suspend_if_stalled(self) -> None:
+        status, now_s = self._consensus.get_status(), asyncio.get_running_loop().time()
+        applied_index, commit_index = status.applied_index, status.commit_index
+        if self._stall_detector.is_stalled(applied_index=applied_index, commit_index=commit_index, now_s=now_s):
+            self.suspend_until_caught_up(
+                f"it has applied nothing after log index {applied_index} for {APPLY_STALL_S} s"
+            )
+
+    def refresh_lease(self) -> None:
+        """Read the lease from the applied state."""
+        applied = self._state.store.state
+        if get_drained_node_id(applied.lease) != get_drained_node_id(self.lease):
+            self._wake_drain_watchers()
+        self.lease = applied.lease
+        self._proposals.clock.observe(applied.log_time_ms)
+        own_lease = self.lease if get_drained_node_id(self.lease) == self._node_id else None
+        epoch = own_lease.epoch if own_lease is not None else None
+        if self._node_id in applied.diverged.named_at:
+            epoch = _DIVERGED_EPOCH
+        if epoch == self._epoch:
+            return
+        self._epoch = epoch
+        self._leadership.update_election_priority()
+        if epoch == _DIVERGED_EPOCH:
+            _log.error("this node serves no reads", reason=_DIVERGED_REASON)
+            self._step_gate(LeaseGranted(_DIVERGED_EPOCH, _DIVERGED_REASON))
+        elif own_lease is None:
+            hit_failpoint("node.lease.ended")
+            _log.info("back in service")
+            self._step_gate(LeaseEnded())
+        else:
+            hit_failpoint("node.lease.taken")
+            _log.info(
+                "drained", epoch=own_lease.epoch, owner=own_lease.owner, reason=own_lease.reason, soft=own_lease.soft
+            )
+            self._step_gate(LeaseGranted(own_lease.epoch, f"{own_lease.reason}, for {own_lease.owner}", own_lease.soft))
+            if own_lease.soft:
+                self._on_soft_drain()
+
+    def _step_gate(self, event: ServingEvent) -> None:
+        old_state = self._gate.state
+        effects = self._gate.step(event)
+        if self._gate.state is not old_state:
+            hit_failpoint(f"node.serving.{self._gate.state.name.lower()}")
+            _log.info("serving state", state=self._gate.state.name.lower(), reason=self._gate.reason)
+        self._execute_effects(effects)
+
+    def _execute_effects(self, effects: list[ServingEffect]) -> None:
+        for effect in effects:
+            match effect:
+                case ServingEffect.START_SERVING | ServingEffect.STOP_SERVING:
+                    self._wake.set()
+                case ServingEffect.CANCEL_READS:
+                    _log.info("cancelling reads that are still running", running=self._gate.running_reads)
+                    self._cancel_reads()
+                case ServingEffect.CATCH_UP:
+                    if self._catch_up_task is not None:
+                        self._catch_up_task.cancel()
+                    self._catch_up_task = self._tasks.create_task(self._catch_up(self._gate.catch_up_attempt))
+
+    async def _catch_up(self, attempt: int) -> None:
+        while True:
+            if any(self._obstacles.values()):
+                await asyncio.sleep(_POLL_INTERVAL_S)
+                continue
+            try:
+                await self._consensus.await_read_barrier(timeout_s=_CONSENSUS_TIMEOUT_S)
+            except QuiesceError as error:
+                _log.debug("not caught up yet", error=str(error))
+                await asyncio.sleep(_CATCH_UP_PAUSE_S)
+            else:
+                # The entries that the node has caught up with may contain a lease.
+                self.refresh_lease()
+                self._step_gate(CaughtUp(attempt))
+                return
+
+    async def _advance_log_time_periodically(self) -> None:
+        """Advance log time while a lease exists, because the lease must end even if there are no writes."""
+        while True:
+            if self.lease is not None and self._consensus.is_leader:
+                try:
+                    await self._proposals.propose(timeout_s=_CONSENSUS_TIMEOUT_S, advance_clock=peer_pb2.AdvanceClock())
+                except QuiesceError as error:
+                    _log.info("log time was not advanced", error=str(error))
+            await asyncio.sleep(self._compute_next_advance_delay_s())
+
+    def _compute_next_advance_delay_s(self) -> float:
+        """Return the seconds until the next advance. A lease must end on time, not at the next regular advance."""
+        if self.lease is None:
+            return _ADVANCE_S
+        remaining_s = (self.lease.expires_ms - self._proposals.clock.now_ms()) / 1000
+        return min(_ADVANCE_S, max(_MIN_ADVANCE_S, remaining_s))
+
+    async def _step_down_while_drained(self) -> None:
+        """If this node is drained and leads, hand over leadership as soon as another node can take it."""
+        while True:
+            if self._epoch is not None:
+                await self._leadership.step_down(_CONSENSUS_TIMEOUT_S)
+            await asyncio.sleep(_LEADERSHIP_TRANSFER_INTERVAL_S)

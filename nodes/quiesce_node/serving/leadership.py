@@ -1,0 +1,136 @@
+"""Decides which node should lead. Every leadership transfer begins here.
+
+A leader with a handicap steps down only for a node with a smaller handicap. Because all nodes use the same order,
+leadership cannot pass back and forth between two of them.
+"""
+
+from __future__ import annotations
+
+import enum
+
+import structlog
+
+from quiesce.errors import ClusterDegraded, InvalidRequest, QuiesceError
+from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
+from quiesce_node.raft import Consensus, PeerProgress
+from quiesce_node.state import ReplicatedState
+from quiesce_node.state.leases import get_drained_node_id
+
+# raft-rs: a voter rejects a candidate with a lower priority, unless the candidate's log is longer.
+_PRIORITY, _LOW_PRIORITY = 0, -1
+# Smaller latencies and smaller differences are not worth a change of leader.
+_MIN_SLOW_MS = 25
+_SLOW_FACTOR = 5
+_log = structlog.get_logger("leadership")
+
+
+class Handicap(enum.IntEnum):
+    """Why a node should not lead, from the weakest reason to the strongest."""
+
+    NONE = 0
+    DISK_SLOW = 1
+    DISK_FULL = 2
+    DRAINED = 3
+    DIVERGED = 4
+
+
+def is_much_slower(fsync_ms: float, other_fsync_ms: float) -> bool:
+    """Return whether a disk is so much slower than another one that the other node should do its work."""
+    return fsync_ms >= max(_MIN_SLOW_MS, _SLOW_FACTOR * other_fsync_ms)
+
+
+class NodeLeadership:
+    """The members as a leader sees them, and the choice of its successor."""
+
+    def __init__(self, consensus: Consensus, state: ReplicatedState) -> None:
+        self._consensus = consensus
+        self._state = state
+
+    def get_member_progress(self) -> dict[int, PeerProgress]:
+        """Return the voters and learners as this leader sees them, including itself; empty if it is not the leader."""
+        status = self._consensus.get_status()
+        if status.role != NODE_ROLE_LEADER:
+            return {}
+        return {**status.peers, self._consensus.node_id: PeerProgress(status.last_index, active=True)}
+
+    def get_voter_progress(self) -> dict[int, PeerProgress]:
+        """Return `get_member_progress` without the learners."""
+        return {node_id: peer for node_id, peer in self.get_member_progress().items() if not peer.learner}
+
+    def get_voters_as_leader(self) -> dict[int, PeerProgress]:
+        """Return the voters as this leader sees them.
+
+        Raises:
+            NotLeader, NoLeader: this node is not the leader.
+        """
+        if voters := self.get_voter_progress():
+            return voters
+        raise self._consensus.build_not_leader_error()
+
+    def update_election_priority(self) -> None:
+        """Let this node win an election only if it has no handicap, or if no other node can. Call it after a change."""
+        self._consensus.set_priority(_LOW_PRIORITY if self._get_handicap(self._consensus.node_id) else _PRIORITY)
+
+    async def hand_over(self, timeout_s: float, *, below: Handicap = Handicap.DIVERGED, leaving: bool = False) -> int:
+        """Transfer leadership to a voter that answers and whose handicap is less than `below`. Return the new leader.
+
+        The smallest handicap wins, then the longest log.
+
+        Raises:
+            ClusterDegraded: no other node can become the leader.
+            The errors of `Consensus.transfer_leadership`, which also explains `leaving`.
+        """
+        candidates = [
+            (handicap, -voter.match, node_id)
+            for node_id, voter in self.get_voters_as_leader().items()
+            if voter.active and node_id != self._consensus.node_id and (handicap := self._get_handicap(node_id)) < below
+        ]
+        if not candidates:
+            raise ClusterDegraded(detail="no other node is available as the leader")
+        return await self._consensus.transfer_leadership(min(candidates)[2], timeout_s=timeout_s, leaving=leaving)
+
+    async def hand_over_to(self, target_id: int, timeout_s: float) -> int:
+        """Transfer leadership to the node that an operator has named; 0: to any that serves. Return the new leader.
+
+        Raises:
+            InvalidRequest: the node is drained or has diverged.
+            The errors of `hand_over`.
+        """
+        if not target_id:
+            return await self.hand_over(timeout_s, below=Handicap.DRAINED)
+        if (handicap := self._get_handicap(target_id)) >= Handicap.DRAINED:
+            reason = "is drained" if handicap is Handicap.DRAINED else "has diverged"
+            raise InvalidRequest(detail=f"node {target_id} {reason} and cannot be the leader")
+        return await self._consensus.transfer_leadership(target_id, timeout_s=timeout_s)
+
+    async def step_down(self, timeout_s: float, *, leaving: bool = False) -> None:
+        """Hand over leadership if this node leads and another has a smaller handicap. A failure is only logged.
+
+        A node that is `leaving` accepts every successor that has not diverged.
+        """
+        if not self._consensus.is_leader:
+            return
+        below = Handicap.DIVERGED if leaving else self._get_handicap(self._consensus.node_id)
+        try:
+            await self.hand_over(timeout_s, below=below, leaving=leaving)
+        except ClusterDegraded:
+            return
+        except QuiesceError as error:
+            _log.warning("leadership transfer failed", error=str(error))
+
+    def _get_handicap(self, node_id: int) -> Handicap:
+        applied, peers = self._state.store.state, self._consensus.peers
+        progress = self._consensus.get_status().peers.get(node_id)
+        if node_id in applied.diverged.named_at or (progress is not None and progress.repairing):
+            return Handicap.DIVERGED
+        if node_id == get_drained_node_id(applied.lease):
+            return Handicap.DRAINED
+        disk = peers.disk_state if node_id == self._consensus.node_id else peers.get_voter_disk_states().get(node_id)
+        if disk is None:
+            return Handicap.NONE
+        if disk.disk_full:
+            return Handicap.DISK_FULL
+        # A follower compares itself only with its leader. If both are slow, the follower does not know that it is.
+        own_disk = peers.disk_state
+        is_equally_slow = own_disk.disk_slow and not is_much_slower(own_disk.fsync_ms, disk.fsync_ms)
+        return Handicap.DISK_SLOW if disk.disk_slow or is_equally_slow else Handicap.NONE

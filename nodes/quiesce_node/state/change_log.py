@@ -1,0 +1,329 @@
+"""Records what each command has changed, and applies the commands that turn the change log on and trim it.
+
+A change goes into the same batch as its effect. So all replicas have the same changes, also after a crash. There are
+two hooks: `record_write` for writes, and `record_command` for all other commands. Both look at the effect, not at the
+request. So a new kind of operation or command on a database is recorded without new code here.
+
+Both hooks raise ChangeTooLarge for a change that no change file could hold, because it would stop the archive for ever.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from msgspec.structs import replace
+
+from quiesce import reasons
+from quiesce.errors import InvalidRequest
+from quiesce.limits import CHANGE_BYTES, CHANGE_KEYS_BYTES
+from quiesce.records.changes import ChangePosition, derive_statement_id
+from quiesce.v1.change_pb2 import AccountChange, Change, LogEvent
+from quiesce.v1.database_pb2 import Database
+from quiesce.v1.peer_pb2 import Command, TrimChanges
+from quiesce_core._native import encode_change
+from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
+from quiesce_core.schema.compiled_schema import CompiledSchema
+from quiesce_core.schema.system import SYSTEM
+from quiesce_core.schema.write_budget import WriteBudget
+from quiesce_node.state.change_details import encode_updated_fields, list_schema_edits, moves_records_between_classes
+from quiesce_node.state.pending import Changes
+from quiesce_node.state.working import WorkingState, WriteSet
+from quiesce_node.store import keys
+from quiesce_node.store.change_log import CHANGE_KEY, KEYS_END, ChangeKey, ChangeLogState, get_key_after
+from quiesce_node.store.engine import CHANGES, META, RECORDS
+
+_MAX_TIME_MS = (1 << 63) - 1
+# The most that a `KeyOwnerChange` adds to the length of a stored key.
+_KEY_OWNER_BYTES = 24
+
+
+# --- the commands of the change log
+
+
+def apply_change_log_command(working: WorkingState, command: Command, position: ChangePosition) -> None:
+    """Apply `set_change_log`, `record_archived` or `trim_changes`.
+
+    Raises:
+        ChangeLogOff, InvalidRequest: the archived position is refused.
+    """
+    if command.HasField("record_archived"):
+        _record_archived(working, ChangePosition.from_message(command.record_archived), position)
+    elif command.HasField("trim_changes"):
+        _trim_changes(working, command.trim_changes)
+    elif not command.set_change_log.enabled:
+        delete_change_log(working)
+    elif working.state.change_log is None:
+        _create_change_log(working, command, position, command.set_change_log.limit_bytes)
+
+
+def begin_at_promotion(working: WorkingState, command: Command, position: ChangePosition) -> None:
+    """Turn the change log on, so that the history continues that of the old primary without a gap.
+
+    The event shows to readers of the archive that no write of this cluster is missing before it. The leader sets the
+    size limit when it next looks for changes to trim.
+    """
+    _create_change_log(working, command, position.previous(), limit_bytes=0)
+    append_event(working, position, LogEvent(promoted=True))
+
+
+def _create_change_log(working: WorkingState, command: Command, after: ChangePosition, limit_bytes: int) -> None:
+    working.store.engine.create_change_family()
+    time_ms = _get_calendar_ms(command)
+    working.set_change_log(
+        ChangeLogState(after, after, after, limit_bytes=limit_bytes, time_ms=time_ms, clock_ms=time_ms)
+    )
+
+
+def delete_change_log(working: WorkingState) -> None:
+    """Turn the change log off. All earlier changes must be in the store, and the caller must flush afterwards."""
+    if working.state.change_log is not None:
+        working.pending.deleted_ranges.append((CHANGES, b"", KEYS_END))
+        working.set_change_log(None)
+
+
+def _record_archived(working: WorkingState, archived: ChangePosition, position: ChangePosition) -> None:
+    state = working.state.change_log
+    if state is None:
+        raise reasons.change_log_off()
+    if archived >= position:
+        raise InvalidRequest(detail=f"position {archived} cannot be archived, because the log ends at {position}")
+    working.set_change_log(replace(state, archived=max(state.archived, archived)))
+
+
+def _trim_changes(working: WorkingState, request: TrimChanges) -> None:
+    """Delete the oldest changes, and record the limit. All earlier changes must be in the store."""
+    state = working.state.change_log
+    if state is None:
+        return
+    through = min(ChangePosition.from_message(request.through), state.last)
+    if through > state.complete_after:
+        end_key = get_key_after(through)
+        oldest = next(working.store.engine.scan(CHANGES, end_key, KEYS_END), None)
+        # The event of a clock jump at this command is not in the store yet.
+        stored_end_offset = (working.store.state.change_log or state).end_offset
+        begin_offset = stored_end_offset if oldest is None else ChangeKey.unpack(oldest[0]).offset
+        working.pending.deleted_ranges.append((CHANGES, b"", end_key))
+        state = replace(state, complete_after=through, begin_offset=begin_offset)
+    working.set_change_log(replace(state, limit_bytes=request.limit_bytes))
+
+
+def _get_calendar_ms(command: Command) -> int:
+    """Return when a command was proposed, in Unix milliseconds on the clocks of a majority."""
+    return min(max(command.time_ms - command.clock_lead_ms, 0), _MAX_TIME_MS)
+
+
+def advance_time(working: WorkingState, command: Command, log_index: int, number: int) -> None:
+    """Advance the time of the change log to that of a command, and record an event if the clocks may have jumped.
+
+    The nodes record jumps, and not the archiver, because no archiver may be running at that time.
+    """
+    state = working.state.change_log
+    # Most commands have the time of the one before. Without a lead, an earlier time only means that a command waited.
+    if state is None or (command.time_ms <= state.clock_ms and not command.clock_lead_ms):
+        return
+    before_ms, now_ms = state.clock_ms, _get_calendar_ms(command)
+    working.set_change_log(replace(state, time_ms=max(state.time_ms, now_ms), clock_ms=now_ms))
+    turns_off = command.HasField("set_change_log") and not command.set_change_log.enabled
+    if before_ms and abs(now_ms - before_ms) > CLOCK_TOLERANCE_MS and not turns_off:
+        event = LogEvent(clock_before_ms=before_ms, clock_after_ms=now_ms, clock_jumped=command.clock_jumped)
+        append_event(working, ChangePosition(log_index, number), event)
+
+
+def append_event(working: WorkingState, position: ChangePosition, event: LogEvent) -> None:
+    """Add a fact about the log. The change log must be on."""
+    state = working.state.change_log
+    if state is None:
+        raise AssertionError
+    change = Change(position=position.to_message(), time_ms=state.time_ms, hidden=True, event=event)
+    _append_change(working, state, position, change.SerializeToString(deterministic=True))
+
+
+# --- writes
+
+
+def record_write(
+    working: WorkingState,
+    command: Command,
+    position: ChangePosition,
+    schema: CompiledSchema,
+    write_set: WriteSet,
+    budget: WriteBudget,
+) -> None:
+    """Add the change of a write. The change log must be on, and the write set must be committed next."""
+    if not write_set.records or schema.name == SYSTEM:
+        return
+    state = working.state.change_log
+    if state is None:
+        raise AssertionError
+    log_index, number = position
+    statement_id = command.write.statement_id or derive_statement_id(log_index, number, state.time_ms)
+    value = encode_change(
+        (log_index, number, state.time_ms, schema.id, schema.name, command.user, statement_id),
+        write_set.records,
+        write_set.previous,
+        write_set.link_changes,
+        schema.cluster_labels,
+        write_set.get_counter,
+        # `WriteSet.finish` has updated the checksum of each record cluster that the write touches.
+        write_set.meta,
+    )
+    # Joined messages are one message.
+    if command.write.undoes:
+        value += Change(undoes=command.write.undoes).SerializeToString(deterministic=True)
+    if schema.dictionary_prefixes:
+        _add_key_owners(owners := Change(), schema, write_set.indexes)
+        value += owners.SerializeToString(deterministic=True)
+    if command.write.statement_continues:
+        value += Change(statement_continues=True).SerializeToString()
+    if write_set.previous:
+        value += encode_updated_fields(schema, write_set, budget)
+    _check_change_size(len(value))
+    _append_change(working, state, position, value)
+
+
+def _check_change_size(size_bytes: int) -> None:
+    if size_bytes > CHANGE_BYTES:
+        raise reasons.change_too_large(size=size_bytes, unit="bytes", limit=CHANGE_BYTES)
+
+
+def check_dictionary_keys(entry_keys: Iterable[bytes]) -> None:
+    """Raise ChangeTooLarge if one change cannot list these keys. A small request may change gigabytes of them."""
+    if (size_bytes := sum(len(key) + _KEY_OWNER_BYTES for key in entry_keys)) > CHANGE_KEYS_BYTES:
+        raise reasons.change_too_large(size=size_bytes, unit="bytes of DICTIONARY keys", limit=CHANGE_KEYS_BYTES)
+
+
+def _add_key_owners(change: Change, schema: CompiledSchema, entries: Changes) -> None:
+    """Add the changed entries of DICTIONARY indexes. Unlike other entries, they do not follow from the records."""
+    prefix_size = keys.INDEX.size
+    entry_keys = [
+        key for key in entries if key[:prefix_size] in schema.dictionary_prefixes and keys.is_index_entry(key)
+    ]
+    check_dictionary_keys(entry_keys)
+    for key in sorted(entry_keys):
+        owner = change.key_owners.add(index_id=keys.INDEX.unpack_from(key)[1], key=key[prefix_size:])
+        if (rid := entries[key]) is not None:
+            owner.cluster, owner.position = keys.ENTRY_RID.unpack(rid)
+
+
+def _append_change(working: WorkingState, state: ChangeLogState, position: ChangePosition, value: bytes) -> None:
+    key = CHANGE_KEY.pack(*position, state.end_offset, state.time_ms)
+    working.pending.put(CHANGES, key, value)
+    working.set_change_log(replace(state, last=position, end_offset=state.end_offset + len(key) + len(value)))
+
+
+# --- other commands
+
+
+def record_command(
+    working: WorkingState,
+    command: Command,
+    position: ChangePosition,
+    databases_before: Mapping[str, CompiledSchema],
+    index_entries: Changes,
+) -> None:
+    """Add the changes of a command that is no write. The change log must be on, and the command not flushed yet.
+
+    Args:
+        working: the state after the command.
+        command: the command.
+        position: its position.
+        databases_before: the databases before the command.
+        index_entries: the index entries that the command has changed.
+    """
+    if command.HasField("change_account"):
+        name = command.change_account.account.user.name
+        account = working.state.accounts.get(name)
+        secret = b"" if account is None else account.SerializeToString(deterministic=True)
+        change = Change(hidden=True, account=AccountChange(name=name, deleted=account is None, secret=secret))
+        _append_command_change(working, command, position, change)
+    if command.HasField("checkpoint"):
+        append_event(working, position, LogEvent(checkpoint_log_time_ms=working.state.log_time_ms))
+    if databases_before is working.state.databases and not index_entries:
+        return
+    before = {schema.id: schema for schema in databases_before.values()}
+    after = {schema.id: schema for schema in working.state.databases.values()}
+    changes = []
+    for database_id, schema in sorted((before | after).items()):
+        change = Change(database_id=database_id, database=schema.name, hidden=True)
+        if before.get(database_id) is not after.get(database_id):
+            _describe_definition_change(working, change, before.get(database_id), after.get(database_id))
+        if index_entries and schema.dictionary_prefixes:
+            _add_key_owners(change, schema, index_entries)
+        if schema.name != SYSTEM and (change.HasField("schema") or change.key_owners):
+            changes.append(change)
+    _check_change_size(sum(change.ByteSize() for change in changes))
+    # A database loses a name before another one gets it.
+    for change in sorted(changes, key=lambda change: change.schema.published):
+        _append_command_change(working, command, position, change)
+
+
+def _append_command_change(working: WorkingState, command: Command, position: ChangePosition, change: Change) -> None:
+    state = working.state.change_log
+    if state is None:
+        raise AssertionError
+    change.position.index, change.position.number = position
+    change.time_ms = state.time_ms
+    change.user = command.user
+    change.statement_id = derive_statement_id(*position, state.time_ms)
+    _append_change(working, state, position, change.SerializeToString(deterministic=True))
+
+
+def _describe_definition_change(
+    working: WorkingState, change: Change, old: CompiledSchema | None, new: CompiledSchema | None
+) -> None:
+    """Set `schema` and `hidden` of a change. None stands for a database that does not exist."""
+    was_visible, described = old is not None and not old.importing, change.schema
+    described.rescan = old is None or new is None
+    if new is None:
+        described.dropped, change.hidden = True, not was_visible
+        return
+    described.definition.CopyFrom(_build_full_definition(working, new))
+    if old is None:
+        described.created, change.hidden = True, new.importing
+        return
+    # A comparison of definitions would miss a record cluster that is dropped and created again.
+    dropped_clusters = {
+        keys.CLUSTER.unpack(begin)[1]
+        for family, begin, _ in working.pending.deleted_ranges
+        if family == RECORDS and len(begin) == keys.CLUSTER.size
+    }
+    described.dropped_clusters.extend(sorted(dropped_clusters))
+    kept_clusters = new.clusters.keys() - dropped_clusters
+    described.published_clusters.extend(
+        cluster.id
+        for cluster in old.definition.clusters
+        if cluster.importing and cluster.id in kept_clusters and not new.clusters[cluster.id].importing
+    )
+    described.published = old.importing and not new.importing
+    described.former_name = "" if old.name == new.name else old.name
+    lost_ids = dropped_clusters & {cluster.id for cluster in old.definition.clusters if not cluster.importing}
+    described.dropped_from_classes.extend(sorted({old.owners[lost].name for lost in lost_ids & old.owners.keys()}))
+    change.hidden = new.importing or not (lost_ids or _get_visible_part(old) != _get_visible_part(new))
+    if described.published or described.former_name:
+        described.rescan = True
+    elif not change.hidden:
+        described.rescan = bool(lost_ids or described.published_clusters) or moves_records_between_classes(old, new)
+        described.edits.extend(list_schema_edits(old, new))
+
+
+def _get_visible_part(schema: CompiledSchema) -> Database:
+    """Return a definition without what the first steps of a merge change."""
+    message = Database()
+    message.CopyFrom(schema.definition)
+    del message.clusters[:]
+    message.clusters.extend(cluster for cluster in schema.definition.clusters if not cluster.importing)
+    message.changed_at = 0
+    return message
+
+
+def _build_full_definition(working: WorkingState, schema: CompiledSchema) -> Database:
+    """Return a definition with its counters and its allocation, as `SnapshotReader.list_databases` does."""
+    message, pending = working.get_definition_with_counters(schema), working.pending
+    stored_rows = working.store.engine.scan(META, *keys.get_counters_range(schema.id))
+    counted_clusters = {keys.parse_counters_key(key)[1] for key, _ in stored_rows}
+    counted_clusters.update(cluster for database_id, cluster in pending.counters if database_id == schema.id)
+    for cluster in counted_clusters - schema.clusters.keys():
+        if next_position := pending.get_counter(schema.id, cluster)[0]:
+            message.allocation.dropped_clusters[cluster] = next_position
+    message.allocation.next_cluster, message.allocation.next_index = working.get_next_ids(schema.id)
+    return message

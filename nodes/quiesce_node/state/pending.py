@@ -1,0 +1,118 @@
+"""The changes of commands that have succeeded, and are not in the store yet. `working.py` explains the layers."""
+
+from __future__ import annotations
+
+from quiesce_core._native import checksum_changes
+from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, add_to_checksum
+from quiesce_node.store import keys
+from quiesce_node.store.engine import FAMILIES, META, RECORDS, Batch, Engine
+
+# The new value of each key. None: the key is deleted.
+Changes = dict[bytes, bytes | None]
+# Stands for the value of a key that is not among the changes.
+UNCHANGED = object()
+
+
+class PendingChanges:
+    """The changes since the last write to the store."""
+
+    def __init__(self, engine: Engine) -> None:
+        self.engine = engine
+        self.families: dict[str, Changes] = {name: {} for name in FAMILIES}
+        # Total size of the changed index keys in bytes. A small log entry may change many of them.
+        self.index_bytes = 0
+        # Total size of the records that replace stored ones. One small edge rewrites two vertices of any size.
+        self.rewritten_bytes = 0
+        self.deleted_ranges: list[tuple[str, bytes, bytes]] = []
+        # A batch that was filled elsewhere, for changes that are too large to be kept here.
+        self.prefilled_batch: Batch | None = None
+        # (next position, number of records) by (database, record cluster), as of the last command.
+        self.counters: dict[tuple[int, int], tuple[int, int]] = {}
+        # (family, key, earlier value) of each change since `begin_command`, oldest first. None while no such command
+        # runs.
+        self._undo: list[tuple[str, bytes, object]] | None = None
+
+    def begin_command(self) -> None:
+        """Start to record what `roll_back` needs."""
+        self._undo = []
+
+    def commit_command(self) -> None:
+        """Keep the changes since `begin_command`."""
+        self._undo = None
+
+    def roll_back(self) -> None:
+        """Undo all changes since `begin_command`, or since the last batch if that is newer."""
+        for family, key, previous_value in reversed(self._undo or ()):
+            if previous_value is UNCHANGED:
+                self.families[family].pop(key, None)
+            else:
+                self.families[family][key] = previous_value  # type: ignore[assignment]
+        self._undo = None
+        # Ranges and the filled batch belong to the current command. Counters are read again from the remaining changes.
+        self.deleted_ranges.clear()
+        self.prefilled_batch = None
+        self.counters.clear()
+
+    @property
+    def needs_flush(self) -> bool:
+        """Whether the current command has changes that later commands could neither read nor keep in `roll_back`."""
+        return bool(self.deleted_ranges) or self.prefilled_batch is not None
+
+    def drain_to_batch(self) -> Batch:
+        """Return all changes as one batch, and clear them."""
+        self.index_bytes = 0
+        self.rewritten_bytes = 0
+        batch, self.prefilled_batch = self.prefilled_batch or self.engine.create_batch(), None
+        if self._undo is not None:
+            self._undo.clear()
+        for family, begin, end in self.deleted_ranges:
+            self.engine.delete_range(batch, family, begin, end)
+        self.deleted_ranges.clear()
+        self.engine.add_changes(batch, self.families)
+        for changes in self.families.values():
+            changes.clear()
+        return batch
+
+    def put(self, family: str, key: bytes, value: bytes | None) -> None:
+        """Change one key without a draft."""
+        changes = self.families[family]
+        if self._undo is not None:
+            self._undo.append((family, key, changes.get(key, UNCHANGED)))
+        changes[key] = value
+
+    def get(self, family: str, key: bytes) -> bytes | None:
+        """Return the value of a key after the last command."""
+        value = self.families[family].get(key, UNCHANGED)
+        return self.engine.get(family, key) if value is UNCHANGED else value  # type: ignore[return-value]
+
+    def get_record(self, key: bytes) -> bytes | None:
+        """Return the value of a record after the last command."""
+        return self.get(RECORDS, key)
+
+    def get_counter(self, database_id: int, cluster: int) -> tuple[int, int]:
+        """Return (next position, number of records) of a record cluster."""
+        counter = self.counters.get((database_id, cluster))
+        if counter is None:
+            value = self.get(META, keys.counters_key(database_id, cluster))
+            next_position, count = (0, 0) if value is None else keys.unpack_value(keys.COUNTERS_VALUE, value)
+            counter = next_position, count
+            self.counters[database_id, cluster] = counter
+        return counter
+
+    def set_counter(self, database_id: int, cluster: int, counter: tuple[int, int]) -> None:
+        """Set (next position, number of records) of a record cluster."""
+        self.counters[database_id, cluster] = counter
+        self.put(META, keys.counters_key(database_id, cluster), keys.COUNTERS_VALUE.pack(*counter))
+
+    def get_highest_version(self, database_id: int, cluster: int) -> int:
+        """Return the highest version that a write has seen in a record cluster. A new record has version 1."""
+        value = self.get(META, keys.highest_version_key(database_id, cluster))
+        return 1 if value is None else keys.unpack_value(keys.VERSION_VALUE, value)[0]
+
+    def compute_updated_checksums(self, records: Changes, previous: Changes) -> Changes:
+        """Return the meta keys and values of the rolling checksums after `records` have replaced `previous`."""
+        checksums: Changes = {}
+        for cluster, change in checksum_changes(records, previous, b""):
+            key = keys.CHECKSUM_PREFIX + cluster
+            checksums[key] = add_to_checksum(self.get(META, key) or EMPTY_CHECKSUM, change)
+        return checksums

@@ -1,0 +1,104 @@
+"""The role of a cluster: which commands a standby and a demoted cluster refuse, and how the role changes.
+
+The state machine checks the role, and not the leader's handlers. So no write follows a demotion in the log, even if it
+was proposed before. A cluster becomes a standby only by a restore. See docs/decisions/0180.
+"""
+
+from __future__ import annotations
+
+from quiesce import reasons
+from quiesce.errors import InvalidRequest
+from quiesce.records.changes import ChangePosition
+from quiesce.v1.change_pb2 import (
+    CLUSTER_ROLE_DEMOTED,
+    CLUSTER_ROLE_PRIMARY,
+    CLUSTER_ROLE_STANDBY,
+    LogEvent,
+    Replication,
+)
+from quiesce.v1.peer_pb2 import Command
+from quiesce_core.base.cluster_role import build_read_only_error
+from quiesce_core.schema.system import SYSTEM
+from quiesce_node.state import change_log, used_ids
+from quiesce_node.state.working import WorkingState
+from quiesce_node.store import keys
+from quiesce_node.store.engine import META
+
+_DATA_COMMANDS = frozenset(
+    {
+        "write", "create_database", "alter_schema", "drop_database", "publish_database", "set_key_owners",
+        "publish_recovered",
+    }
+)  # fmt: skip
+
+
+def check_role_allows(replication: Replication, command: Command) -> None:
+    """Raise ReadOnlyCluster if the role of the cluster forbids a command."""
+    if replication.role == CLUSTER_ROLE_PRIMARY:
+        return
+    # The coordinators keep their state there.
+    if SYSTEM in (command.write.database, command.create_database.name, command.alter_schema.database):
+        return
+    changes_data = command.WhichOneof("command") in _DATA_COMMANDS
+    if replication.role == CLUSTER_ROLE_STANDBY:
+        # The change log would lack the changes from the archive.
+        if changes_data or command.set_change_log.enabled:
+            raise build_read_only_error(replication)
+    elif changes_data or command.HasField("build_index"):
+        raise build_read_only_error(replication)
+
+
+def change_role(working: WorkingState, command: Command, position: ChangePosition) -> None:
+    """Demote or promote the cluster, or cancel its demotion. A repeated request changes nothing.
+
+    Raises:
+        RoleChangeRefused: the cluster has another role than the request needs.
+    """
+    request = command.change_role
+    replication = Replication()
+    replication.CopyFrom(working.state.replication)
+    if request.HasField("demote"):
+        _demote(working, replication, request.demote.successor_id, position)
+    elif request.HasField("promote"):
+        takes_over = replication.role == CLUSTER_ROLE_STANDBY and not replication.source.staging
+        _promote(working, replication, forced=request.promote.forced)
+        if takes_over:
+            change_log.begin_at_promotion(working, command, position)
+    elif request.HasField("cancel_demotion"):
+        _cancel_demotion(replication, request.cancel_demotion)
+    else:
+        raise InvalidRequest(detail="the change of the role is empty")
+    working.set_replication(replication)
+
+
+def _demote(working: WorkingState, replication: Replication, successor_id: str, position: ChangePosition) -> None:
+    if replication.role == CLUSTER_ROLE_STANDBY:
+        raise reasons.role_change_refused(detail="this cluster is a standby. Demote its primary")
+    replication.successor_id = replication.successor_id or successor_id
+    if replication.role == CLUSTER_ROLE_PRIMARY:
+        replication.role = CLUSTER_ROLE_DEMOTED
+        replication.demoted_at.CopyFrom(position.to_message())
+        if working.state.change_log is not None:
+            # The event proves the token to the standby. It also makes the archiver write its next file at once.
+            change_log.append_event(working, position, LogEvent(demoted=True))
+
+
+def _cancel_demotion(replication: Replication, expected: Replication) -> None:
+    if replication.role == CLUSTER_ROLE_STANDBY:
+        raise reasons.role_change_refused(detail="this cluster is a standby. Cancel the demotion on its primary")
+    if replication.role == CLUSTER_ROLE_DEMOTED and replication != expected:
+        raise reasons.role_change_refused(detail="the demotion has changed meanwhile. Check `quiesce status`")
+    replication.role, replication.successor_id = CLUSTER_ROLE_PRIMARY, ""
+    replication.ClearField("demoted_at")
+
+
+def _promote(working: WorkingState, replication: Replication, *, forced: bool) -> None:
+    if replication.role == CLUSTER_ROLE_DEMOTED:
+        raise reasons.role_change_refused(detail="this cluster is demoted. Promote its standby")
+    if replication.role == CLUSTER_ROLE_STANDBY:
+        replication.role = CLUSTER_ROLE_PRIMARY
+        working.pending.deleted_ranges.append((META, *keys.get_change_parts_range()))
+        for schema in working.state.databases.values():
+            if forced and schema.name != SYSTEM:
+                used_ids.skip_lost_versions(working, schema)
+                used_ids.skip_lost_ids(working, schema)

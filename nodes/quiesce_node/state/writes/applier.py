@@ -1,0 +1,512 @@
+"""Applies one write request: a batch of creates, updates, deletes and puts, or a part of an import. All or none.
+
+Index keys are compared before and after the whole request. So records may swap unique keys. If a delete frees a key,
+another record can get it in the same request, in any order.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections import Counter
+from collections.abc import Mapping, Sequence
+
+from quiesce import reasons
+from quiesce.errors import DuplicateKey, InvalidDocument, InvalidRequest, StaleVersion, UnknownClass
+from quiesce.indexing import build_index_entries, plan_index
+from quiesce.limits import RECORD_BYTES
+from quiesce.records.temporary_ids import replace_temporary_ids
+from quiesce.records.types import MAX_CHOSEN_POSITION, MAX_POSITION, RID
+from quiesce.unicode import to_lower_case
+from quiesce.v1.record_pb2 import (
+    Create,
+    Delete,
+    Expect,
+    Fill,
+    Operation,
+    Put,
+    RecordKind,
+    Update,
+    WriteRequest,
+    WriteResponse,
+)
+from quiesce_core._native import UneditableBody, created_records, doubtful_bodies, stored_records
+from quiesce_core.schema.bodies import validate_and_read_class, validate_strictly_and_read_class
+from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema
+from quiesce_core.schema.write_budget import WriteBudget
+from quiesce_node.state.working import WriteSet
+from quiesce_node.state.writes.draft import WriteDraft
+from quiesce_node.state.writes.graph import GraphWriter
+from quiesce_node.store import keys
+from quiesce_node.store.engine import INDEXES
+from quiesce_node.store.index_entries import parse_lookup_key
+from quiesce_node.store.keys import ENTRY_RID, PAGE_SHIFT, RECORD, RECORD_HEADER, format_rid, split_record
+
+_DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
+_BLOB = RecordKind.RECORD_KIND_BLOB
+
+
+def apply_write_request(
+    write_set: WriteSet,
+    schema: CompiledSchema,
+    request: WriteRequest,
+    encoded: bytes,
+    log_index: int,
+    response: WriteResponse,
+    *,
+    budget: WriteBudget,
+) -> None:
+    """Apply a request to a draft, and fill the response. Then commit the draft. After an error, discard both.
+
+    `encoded` has the operations of the request. All work is paid from `budget`.
+
+    Raises:
+        QuiesceError: one of UnknownClass, UnknownRecordCluster, UnknownRecord, UnknownIndex, IndexNotMaintained,
+            StaleVersion, PositionTaken, DuplicateKey, InvalidDocument, InvalidRequest, ConstraintViolated,
+            DatabaseImporting, DatabaseNotImporting, DatabaseReplaced, BatchTooLarge, RecordTooLarge, EngineCluster,
+            InvalidEdge, UnknownVertexKey, EdgeFieldChanged, VertexHasEdges.
+    """
+    if request.database_id not in (0, schema.id):
+        raise reasons.database_replaced(database=schema.name)
+    budget.pay_for_request(len(request.operations), len(encoded))
+    response.index = log_index
+    draft = WriteDraft(write_set, schema, log_index, budget)
+    graph = GraphWriter(draft)
+    try:
+        if not _try_native_creates(draft, graph, request, encoded, response):
+            applier = _WriteApplier(draft, graph, response)
+            applier.assign_final_ids(request)
+            for operation in request.operations:
+                applier.apply(operation)
+        graph.finish()
+    except UneditableBody as error:
+        detail = f"{error}. Only an `unsafe` operation can write or delete it"
+        raise InvalidDocument(where="a vertex or an edge", detail=detail) from None
+    draft.finish()
+
+
+def _try_native_creates(
+    draft: WriteDraft, graph: GraphWriter, request: WriteRequest, encoded: bytes, response: WriteResponse
+) -> bool:
+    """Apply a request that only creates documents of one class without indexes and constraints.
+
+    Return False if the request, or one of its documents, needs a `_WriteApplier`. Then nothing has changed. The result
+    is the same as that of the applier, but only vertices and edges need Python code for each record.
+    """
+    write_set = draft.write_set
+    schema = draft.schema
+    operations, database_id = request.operations, schema.id
+    class_name = operations[0].create.class_name if operations else ""
+    plan = schema.plans.get(class_name)
+    if plan is None or plan.read_fields is not None or plan.default_cluster is None or schema.importing:
+        return False
+    cluster = plan.default_cluster
+    position, count = write_set.get_counter(database_id, cluster)
+    next_position = position + len(operations)
+    if cluster in schema.engine_clusters or next_position > MAX_POSITION:
+        return False
+    is_edge_class = bool(plan.vertex_fields)
+    created = created_records(encoded, class_name, keys.CLUSTER.pack(database_id, cluster), position, is_edge_class)
+    if created is None:
+        return False
+    records, encoded_response, end_keys = created
+    draft.budget.pay_for_class(plan.prices)
+    if plan.is_in_graph:
+        graph.prepare_plain_creates(plan, records, end_keys, encoded)
+    write_set.records.update(records)
+    response.MergeFromString(encoded_response)
+    write_set.counters[database_id, cluster] = (next_position, count + next_position - position)
+    for page in range(position >> PAGE_SHIFT, (next_position - 1 >> PAGE_SHIFT) + 1):
+        write_set.pages[RECORD.pack(database_id, cluster, page)] = draft.stamp
+    return True
+
+
+class _WriteApplier:
+    def __init__(self, draft: WriteDraft, graph: GraphWriter, response: WriteResponse) -> None:
+        self.draft = draft
+        self.graph = graph
+        self.response = response
+        self.write_set = draft.write_set
+        self.schema = draft.schema
+        self.budget = draft.budget
+        # The ids of the new records by their temporary ids.
+        self.final_ids: dict[str, RID] = {}
+
+    def assign_final_ids(self, request: WriteRequest) -> None:
+        """Compute the id of each new record that has a temporary id. An operation may link to a later one."""
+        if not any(operation.create.temporary_id for operation in request.operations):
+            return
+        created_counts: Counter[int] = Counter()
+        for create in (operation.create for operation in request.operations if operation.HasField("create")):
+            by_class = create.WhichOneof("place") == "class_name"
+            cluster = self.draft.get_class_plan(create.class_name).default_cluster if by_class else create.cluster
+            if cluster is None:
+                raise InvalidRequest(detail=f"class `{create.class_name}` is abstract and holds no records")
+            if create.temporary_id in self.final_ids:
+                raise InvalidRequest(detail=f"two new records have the temporary id {create.temporary_id}")
+            if create.temporary_id:
+                next_position, _ = self.write_set.get_counter(self.schema.id, cluster)
+                self.final_ids[create.temporary_id] = RID(cluster, next_position + created_counts[cluster])
+            created_counts[cluster] += 1
+
+    def _resolve_links(self, body: bytes, kind: int) -> bytes:
+        """Return the body of a document with final ids in place of temporary ones. A blob stays as it is."""
+        if not self.final_ids or kind != _DOCUMENT:
+            return body
+        self.budget.pay_for_temporary_links(body)
+        body = replace_temporary_ids(body, self.final_ids)
+        if len(body) > RECORD_BYTES:
+            raise reasons.record_too_large(size=len(body), limit=RECORD_BYTES)
+        return body
+
+    def apply(self, operation: Operation) -> None:
+        """Apply one operation."""
+        kind = operation.WhichOneof("operation")
+        if kind == "create":
+            self.create_record(operation.create)
+        elif kind == "update":
+            self.update_record(operation.update)
+        elif kind == "delete":
+            self.delete_record(operation.delete)
+        elif kind == "expect":
+            self.check_precondition(operation.expect)
+        elif kind == "fill":
+            self.bulk_load_records(operation.fill)
+        elif kind == "unlink":
+            self.graph.unlink(operation.unlink, self.response.written.add())
+        elif kind == "put" and operation.put.HasField("merge"):
+            self.merge_vertex(operation.put)
+        elif kind == "put":
+            self.put_record(operation.put)
+        else:
+            raise InvalidRequest(detail="an operation is empty")
+
+    def create_record(self, create: Create) -> None:
+        body = self._resolve_links(create.body, create.kind)
+        cluster, plan = self._select_record_cluster(create)
+        position, count = self.write_set.get_counter(self.schema.id, cluster)
+        if create.HasField("position") and create.position != position:
+            raise reasons.position_taken(cluster=cluster, expected=create.position, actual=position)
+        if position > MAX_POSITION:
+            raise InvalidRequest(detail=f"position {position} is over the limit of {MAX_POSITION}")
+        needs_edge_class = create.is_edge or create.HasField("out_key") or create.HasField("in_key")
+        if needs_edge_class and (plan is None or not plan.vertex_fields):
+            raise reasons.not_an_edge_class(class_name=plan.name if plan else "none")
+        if plan is not None and plan.is_in_graph:
+            body = self.graph.prepare_create(plan, ENTRY_RID.pack(cluster, position), create, body)
+        self._insert_record(plan, cluster, position, 1, create.kind, body, stored_before=False)
+        self.write_set.counters[self.schema.id, cluster] = (position + 1, count + 1)
+
+    def put_record(self, put: Put) -> None:
+        """Put a record back under its old id. If it is absent, its version rises above all that it ever had."""
+        schema, write_set, cluster, position = self.schema, self.write_set, put.cluster, put.position
+        if put.expected_version:
+            update = Update(
+                cluster=cluster, position=position, body=put.body, expected_version=put.expected_version, unsafe=True
+            )
+            self.update_record(update, stored_before=True, min_version=put.min_version)
+            return
+        _, plan = self._select_record_cluster(Create(cluster=cluster, kind=put.kind, body=put.body))
+        rid = format_rid(cluster, position)
+        next_position, count = write_set.get_counter(schema.id, cluster)
+        if position >= next_position:
+            raise InvalidRequest(detail=f"record {rid} cannot be put back, because no record has had this id")
+        if (value := write_set.get_record(RECORD.pack(schema.id, cluster, position))) is not None:
+            raise StaleVersion(rid=rid, actual=split_record(value)[0], expected=0)
+        highest_version = write_set.pending.get_highest_version(schema.id, cluster)
+        version = self.draft.choose_next_version(cluster, position, highest_version, put.min_version)
+        self._insert_record(plan, cluster, position, version, put.kind, put.body, stored_before=True)
+        write_set.counters[schema.id, cluster] = (next_position, count + 1)
+        self.draft.note_version(cluster, version)
+
+    def merge_vertex(self, put: Put) -> None:
+        """Change some links of a vertex, and optionally its other fields, whatever edges it has gained or lost."""
+        cluster, position = put.cluster, put.position
+        rid = format_rid(cluster, position)
+        _, version, kind, old_body = self.draft.read_existing_record(cluster, position, None)
+        plan = self.draft.get_cluster_plan(cluster)
+        if plan is None or not plan.is_vertex or kind != _DOCUMENT or put.expected_version:
+            raise InvalidRequest(detail=f"the merge into {rid} needs a vertex, and cannot expect a version")
+        if put.body:
+            validate_strictly_and_read_class(put.merge.expected_body, rid)
+            if not self.graph.has_same_fields(put.merge.expected_body, old_body):
+                raise StaleVersion(rid=rid, actual=version, expected=0)
+            update = Update(cluster=cluster, position=position, body=put.body)
+            self.update_record(update, stored_before=True, min_version=put.min_version)
+        else:
+            self.response.written.add(cluster=cluster, position=position, version=version, kind=kind)
+        self.graph.merge_links(put.merge, self.response.written[-1])
+
+    def _insert_record(
+        self,
+        plan: ClassPlan | None,
+        cluster: int,
+        position: int,
+        version: int,
+        kind: RecordKind.ValueType,
+        body: bytes,
+        *,
+        stored_before: bool,
+    ) -> None:
+        """Check and store a record whose position is free. The caller counts it."""
+        self.response.written.add(cluster=cluster, position=position, version=version, kind=kind)
+        if plan is not None and plan.read_fields is not None and kind == _DOCUMENT:
+            location = f"a new record in class `{plan.name}`"
+            values = self.budget.read_values(plan.read_fields, body)
+            constraints = plan.constraints
+            if plan.link_types:
+                constraints = self.graph.defer_link_constraints(plan, ENTRY_RID.pack(cluster, position))
+            self.draft.check_constraints(plan, constraints, values)
+            if plan.indexes:
+                self.draft.update_index_entries(
+                    plan, cluster, position, None, values, location, stored_before=stored_before
+                )
+        key = RECORD.pack(self.schema.id, cluster, position)
+        self.write_set.records[key] = RECORD_HEADER.pack(version, kind) + body
+        self.draft.mark_page_changed(cluster, position)
+
+    def bulk_load_records(self, bulk_load: Fill) -> None:
+        """Store records of an import with their positions and versions. Some of them may be in the store already."""
+        schema, write_set, cluster = self.schema, self.write_set, bulk_load.cluster
+        self.budget.pay_for_fill(len(bulk_load.bodies))
+        plan = self.draft.get_cluster_plan(cluster)
+        if not schema.is_cluster_importing(cluster):
+            raise reasons.database_not_importing(database=schema.name)
+        schema.check_cluster_exportable(cluster)
+        positions, bodies, records = parse_bulk_load(schema.id, bulk_load)
+        next_position, count = write_set.get_counter(schema.id, cluster)
+        existing_keys = self._find_existing_keys(records) if positions[0] < next_position else ()
+        new_records = list(zip(positions, bodies, strict=True))
+        if existing_keys:
+            new_records = [record for key, record in zip(records, new_records, strict=True) if key not in existing_keys]
+        if plan is not None and bulk_load.kind == _DOCUMENT:
+            self._index_new_records(plan, cluster, new_records)
+        write_set.records.update(records)
+        write_set.counters[schema.id, cluster] = (max(next_position, positions[-1] + 1), count + len(new_records))
+        for page in dict.fromkeys(position >> PAGE_SHIFT for position, _ in new_records):
+            self.draft.mark_page_changed(cluster, page << PAGE_SHIFT)
+        self.response.written.add(
+            cluster=cluster, position=positions[-1], version=bulk_load.versions[-1], kind=bulk_load.kind
+        )
+
+    def _index_new_records(self, plan: ClassPlan, cluster: int, records: Sequence[tuple[int, bytes]]) -> None:
+        """Index the records of a database that is being imported. It has no constraints yet."""
+        read, location = plan.read_fields, f"a new record in class `{plan.name}`"
+        if read is None:
+            return
+        rows = [(ENTRY_RID.pack(cluster, position), self.budget.read_values(read, body)) for position, body in records]
+        for _, values in rows:
+            # A record may have got further indexes after it was written. A recovery must still bring it back.
+            self.budget.pay_for_keys(plan.prices, values, location, stored_before=True)
+        for index in plan.indexes:
+            self.draft.indexes.add_entries(
+                index,
+                (
+                    (rid, build_index_entries(index, values, plan.field_positions, rid, location))
+                    for rid, values in rows
+                ),
+            )
+
+    def _find_existing_keys(self, records: Mapping[bytes, bytes]) -> set[bytes]:
+        """Return the keys of the records that are in the store already.
+
+        Raises:
+            InvalidRequest: the store has a different record at the same position.
+        """
+        existing_keys = set()
+        for key, value in records.items():
+            stored_value = self.write_set.get_record(key)
+            if stored_value is None:
+                continue
+            self.budget.pay_for_stored_record(len(stored_value))
+            if stored_value != value:
+                _, cluster, position = RECORD.unpack(key)
+                raise InvalidRequest(detail=f"record {format_rid(cluster, position)} already exists")
+            existing_keys.add(key)
+        return existing_keys
+
+    def _read_expected_record(self, change: Update | Delete) -> tuple[bytes, int, int, bytes]:
+        """Return key, version, kind and body of the record to change, if it is as the operation expects."""
+        expected_version = change.expected_version if change.HasField("expected_version") else None
+        if not change.expected_body or change.unsafe:
+            return self.draft.read_existing_record(change.cluster, change.position, expected_version)
+        key, version, kind, body = self.draft.read_existing_record(change.cluster, change.position, None)
+        rid = format_rid(change.cluster, change.position)
+        plan = self.draft.get_cluster_plan(change.cluster)
+        if plan is None or not plan.is_vertex or kind != _DOCUMENT:
+            raise InvalidRequest(detail=f"`expected_body` needs a vertex, which {rid} is not")
+        if version != expected_version:
+            # The comparison counts as an operation, because the budget does not limit a write with only one.
+            self.budget.pay_for_request(1, 0)
+            validate_strictly_and_read_class(change.expected_body, rid)
+            if not self.graph.has_same_fields(change.expected_body, body):
+                raise StaleVersion(rid=rid, actual=version, expected=change.expected_version)
+        return key, version, kind, body
+
+    def update_record(self, update: Update, *, stored_before: bool = False, min_version: int = 0) -> None:
+        cluster, position = update.cluster, update.position
+        key, version, kind, old_body = self._read_expected_record(update)
+        body = self._resolve_links(update.body, kind)
+        if kind == _DOCUMENT:
+            location = format_rid(cluster, position)
+            class_name = validate_strictly_and_read_class(body, location)
+            plan = self.draft.get_cluster_plan(cluster)
+            if not _is_same_class(class_name, plan):
+                self.budget.pay_for_document(old_body)
+                if class_name != validate_and_read_class(old_body, location):
+                    raise self._build_class_mismatch_error(class_name, plan, cluster, location)
+            if plan is not None and plan.is_in_graph and not update.unsafe:
+                body = self.graph.prepare_update(plan, ENTRY_RID.pack(cluster, position), body, old_body)
+            if plan is not None and plan.read_fields is not None:
+                values = self.budget.read_values(plan.read_fields, body)
+                old_values = self.budget.read_values(plan.read_fields, old_body)
+                self.draft.check_constraints(plan, plan.constraints, values, old_values)
+                if plan.indexes:
+                    self.draft.update_index_entries(
+                        plan, cluster, position, old_values, values, location, stored_before=stored_before
+                    )
+        new_version = self.draft.choose_next_version(cluster, position, version, min_version)
+        self.write_set.records[key] = RECORD_HEADER.pack(new_version, kind) + body
+        self.draft.mark_page_changed(cluster, position)
+        self.draft.note_version(cluster, new_version)
+        self.response.written.add(cluster=cluster, position=position, version=new_version, kind=kind)
+
+    def delete_record(self, delete: Delete) -> None:
+        cluster, position = delete.cluster, delete.position
+        key, version, kind, old_body = self._read_expected_record(delete)
+        plan = self.draft.get_cluster_plan(cluster)
+        if kind == _DOCUMENT and plan is not None and plan.indexes and plan.read_fields is not None:
+            values = self.budget.read_values(plan.read_fields, old_body)
+            self.draft.update_index_entries(plan, cluster, position, values, None, format_rid(cluster, position))
+        if kind == _DOCUMENT and plan is not None and plan.is_in_graph and not delete.unsafe:
+            self.graph.prepare_delete(plan, ENTRY_RID.pack(cluster, position), old_body)
+        self.write_set.records[key] = None
+        next_position, count = self.write_set.get_counter(self.schema.id, cluster)
+        self.write_set.counters[self.schema.id, cluster] = (next_position, count - 1)
+        self.draft.mark_page_changed(cluster, position)
+        self.draft.note_version(cluster, version)
+        self.response.written.add(cluster=cluster, position=position, version=version, kind=kind)
+        if delete.with_edges and kind == _DOCUMENT and plan is not None and plan.is_vertex and not delete.unsafe:
+            for edge_cluster, edge_position in self.graph.find_edges(ENTRY_RID.pack(cluster, position), old_body):
+                self.delete_record(Delete(cluster=edge_cluster, position=edge_position))
+                # The response has one record for each operation of the request.
+                del self.response.written[-1]
+
+    def check_precondition(self, expect: Expect) -> None:
+        """Check the conditions of a batch on the state before it. Earlier operations of the batch do not count."""
+        pending = self.write_set.pending
+        if expect.WhichOneof("what") == "record":
+            expected = expect.record
+            version = expected.version if expected.HasField("version") else None
+            _, actual_version, kind, _ = self.draft.read_existing_record(
+                expected.cluster, expected.position, version, pending.get_record
+            )
+            self.response.written.add(
+                cluster=expected.cluster, position=expected.position, version=actual_version, kind=kind
+            )
+            return
+        if expect.WhichOneof("what") != "free_key":
+            raise InvalidRequest(detail="an expectation is empty")
+        if self.schema.importing:
+            raise reasons.database_importing(database=self.schema.name)
+        plan = plan_index(self.schema.id, self.schema.get_queryable_index(expect.free_key.index_name))
+        if not plan.unique:
+            raise InvalidRequest(detail=f"index `{plan.name}` is not unique, so a request cannot expect a free key")
+        self.budget.pay_for_free_key(plan, expect.free_key.key)
+        key = parse_lookup_key(plan, expect.free_key.key)
+        holder = pending.get(INDEXES, key)
+        if holder is not None:
+            rid = format_rid(*ENTRY_RID.unpack(holder))
+            raise DuplicateKey(key=plan.format_entry_key(key), index=plan.name, rid=rid, other="another record")
+        self.response.written.add()
+
+    def _select_record_cluster(self, create: Create) -> tuple[int, ClassPlan | None]:
+        """Return the record cluster for a new record, and the plan of its class. Check that it accepts the record."""
+        schema = self.schema
+        if schema.importing:
+            raise reasons.database_importing(database=schema.name)
+        if create.HasField("cluster") and schema.is_cluster_importing(create.cluster):
+            raise reasons.unknown_record_cluster(cluster=create.cluster, database=schema.name)
+        cluster, plan = self._find_record_cluster(create)
+        if cluster in schema.engine_clusters:
+            schema.check_cluster_exportable(cluster)
+        return cluster, plan
+
+    def _find_record_cluster(self, create: Create) -> tuple[int, ClassPlan | None]:
+        by_class = create.WhichOneof("place") == "class_name"
+        if create.kind == _BLOB:
+            if by_class:
+                raise InvalidRequest(detail="a blob has no class; select a record cluster for it")
+            plan = self.draft.get_cluster_plan(create.cluster)
+            if plan is not None:
+                raise InvalidRequest(detail=f"record cluster {create.cluster} is for documents of class `{plan.name}`")
+            return create.cluster, plan
+        if create.kind != _DOCUMENT:
+            raise InvalidRequest(detail="a record is either a document or a blob")
+        if by_class:
+            requested_class = create.class_name
+            class_name = validate_strictly_and_read_class(create.body, f"a new record in class `{requested_class}`")
+            plan = self.draft.get_class_plan(requested_class)
+            if class_name != plan.name and not _is_same_class(class_name, plan):
+                raise InvalidDocument(
+                    where=f"a new record in class `{requested_class}`", detail=f"its @class is {class_name or 'absent'}"
+                )
+            if plan.default_cluster is None:
+                raise InvalidRequest(detail=f"class `{plan.name}` is abstract and holds no records")
+            return plan.default_cluster, plan
+        cluster = create.cluster
+        location = f"a new record in cluster {cluster}"
+        class_name = validate_strictly_and_read_class(create.body, location)
+        plan = self.draft.get_cluster_plan(cluster)
+        if not _is_same_class(class_name, plan):
+            raise self._build_class_mismatch_error(class_name, plan, cluster, location)
+        return cluster, plan
+
+    def _build_class_mismatch_error(
+        self, class_name: str | None, plan: ClassPlan | None, cluster: int, location: str
+    ) -> InvalidDocument | UnknownClass:
+        if class_name is not None and to_lower_case(class_name) not in self.schema.classes:
+            return UnknownClass(class_name=class_name, database=self.schema.name)
+        owner = "no class" if plan is None else f"class `{plan.name}`"
+        class_text = "it has no @class" if class_name is None else f"its @class is {class_name}"
+        detail = f"{class_text}, but record cluster {cluster} belongs to {owner}"
+        if class_name is None and plan is not None:
+            detail += f'. Add `"@class": "{plan.name}"`, and include all fields: the document is the whole record'
+        return InvalidDocument(where=location, detail=detail)
+
+
+def _is_same_class(class_name: str | None, plan: ClassPlan | None) -> bool:
+    """Return whether a record with this @class fits a record cluster with this plan. Both may be None."""
+    if class_name is None or plan is None:
+        return class_name is None and plan is None
+    return class_name == plan.name or to_lower_case(class_name) == to_lower_case(plan.name)
+
+
+def parse_bulk_load(database_id: int, bulk_load: Fill) -> tuple[list[int], list[bytes], dict[bytes, bytes]]:
+    """Return positions, bodies, and the keys and values for the store, all in the order of the fill.
+
+    Raises:
+        InvalidRequest: the fill is inconsistent, or a position or version is too large.
+        InvalidDocument: a body is not a document.
+    """
+    positions, versions, bodies = list(bulk_load.positions), list(bulk_load.versions), list(bulk_load.bodies)
+    if bulk_load.kind not in (_DOCUMENT, _BLOB):
+        raise InvalidRequest(detail="a record is either a document or a blob")
+    if not positions or not len(positions) == len(versions) == len(bodies):
+        raise InvalidRequest(detail="a fill needs one position, one version and one body for each record")
+    if any(map(operator.ge, positions, positions[1:])):
+        raise InvalidRequest(detail="the positions of a fill must be in ascending order")
+    if positions[-1] > MAX_CHOSEN_POSITION:
+        rid = keys.format_rid(bulk_load.cluster, positions[-1])
+        raise InvalidRequest(detail=f"record {rid}: the greatest position of an import is {MAX_CHOSEN_POSITION}")
+    if (version := max(versions)) > keys.MAX_IMPORTED_VERSION:
+        rid = keys.format_rid(bulk_load.cluster, positions[versions.index(version)])
+        raise InvalidRequest(
+            detail=f"record {rid} has version {version}; the greatest of an import is {keys.MAX_IMPORTED_VERSION}"
+        )
+    if bulk_load.kind == _DOCUMENT:
+        for body_index in doubtful_bodies(bodies):
+            validate_strictly_and_read_class(
+                bodies[body_index], keys.format_rid(bulk_load.cluster, positions[body_index])
+            )
+    cluster = keys.CLUSTER.pack(database_id, bulk_load.cluster)
+    return positions, bodies, stored_records(cluster, bulk_load.kind, positions, versions, bodies)

@@ -1,0 +1,149 @@
+"""The bookkeeping that every change of a record needs: budget, constraints, indexes, versions and page stamps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from quiesce import reasons
+from quiesce.errors import InvalidRequest, StaleVersion, UnknownRecord
+from quiesce.indexing import build_index_entries
+from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema
+from quiesce_core.schema.constraints import Constraint, check_constraints, check_read_only_unchanged
+from quiesce_core.schema.write_budget import WriteBudget
+from quiesce_node.state.index_changes import IndexChanges
+from quiesce_node.state.working import WriteSet
+from quiesce_node.store import keys
+from quiesce_node.store.keys import ENTRY_RID, PAGE_SHIFT, RECORD, format_rid, split_record
+
+
+class WriteDraft:
+    """One write request in progress. Its effects are collected in `write_set`."""
+
+    def __init__(self, write_set: WriteSet, schema: CompiledSchema, log_index: int, budget: WriteBudget) -> None:
+        self.write_set = write_set
+        self.schema = schema
+        self.budget = budget
+        self.indexes = IndexChanges()
+        self.stamp = keys.STAMP.pack(log_index)
+        self.version_floors = schema.definition.version_floors
+        # The highest version that this request has written or deleted, by record cluster.
+        self.highest_versions: dict[int, int] = {}
+
+    def get_class_plan(self, class_name: str) -> ClassPlan:
+        """Return the plan of a class, and pay for it."""
+        plan = self.schema.get_class_plan(class_name)
+        self.budget.pay_for_class(plan.prices)
+        return plan
+
+    def get_cluster_plan(self, cluster: int) -> ClassPlan | None:
+        """Return the plan of the class that owns a record cluster, and pay for it."""
+        plan = self.schema.get_cluster_plan(cluster)
+        if plan is not None:
+            self.budget.pay_for_class(plan.prices)
+        return plan
+
+    def read_existing_record(
+        self,
+        cluster: int,
+        position: int,
+        expected_version: int | None,
+        read: Callable[[bytes], bytes | None] | None = None,
+    ) -> tuple[bytes, int, int, bytes]:
+        """Return key, version, kind and body of a record. By default, earlier operations of the batch are included."""
+        if self.schema.importing:
+            raise reasons.database_importing(database=self.schema.name)
+        if self.schema.get_cluster(cluster).importing:
+            raise reasons.unknown_record_cluster(cluster=cluster, database=self.schema.name)
+        key = RECORD.pack(self.schema.id, cluster, position)
+        value = (read or self.write_set.get_record)(key)
+        if value is None:
+            raise UnknownRecord(rid=format_rid(cluster, position), database=self.schema.name)
+        version, kind, body = split_record(value)
+        self.budget.pay_for_stored_record(len(value))
+        if expected_version is not None and expected_version != version:
+            raise StaleVersion(rid=format_rid(cluster, position), actual=version, expected=expected_version)
+        return key, version, kind, body
+
+    def check_constraints(
+        self,
+        plan: ClassPlan,
+        constraints: Sequence[Constraint],
+        values: tuple[Any, ...],
+        old_values: tuple[Any, ...] | None = None,
+    ) -> None:
+        """Check some constraints of a class. `old_values` is None for a new record."""
+        if not constraints:
+            return
+        self.budget.pay_for_constraints(plan.prices, values)
+        check_constraints(constraints, values, plan.field_positions)
+        if old_values is not None:
+            check_read_only_unchanged(
+                constraints, old_values, values, plan.field_positions, self.budget.pay_for_respelling
+            )
+
+    def update_index_entries(
+        self,
+        plan: ClassPlan,
+        cluster: int,
+        position: int,
+        old_values: tuple[Any, ...] | None,
+        new_values: tuple[Any, ...] | None,
+        location: str,
+        *,
+        stored_before: bool = False,
+    ) -> None:
+        """Compute the index entries of a record from its values before and after. None: the record does not exist.
+
+        `stored_before`: the record had the new values before. So it may have as many keys as a stored record.
+        """
+        rid = ENTRY_RID.pack(cluster, position)
+        field_positions = plan.field_positions
+        if old_values is not None:
+            self.budget.pay_for_keys(plan.prices, old_values, location, stored_before=True)
+        if new_values is not None:
+            self.budget.pay_for_keys(plan.prices, new_values, location, stored_before=stored_before)
+        for index in plan.indexes:
+            old_keys = (
+                [] if old_values is None else build_index_entries(index, old_values, field_positions, rid, location)
+            )
+            new_keys = (
+                [] if new_values is None else build_index_entries(index, new_values, field_positions, rid, location)
+            )
+            self.indexes.replace_entries(index, rid, old_keys, new_keys)
+
+    def _get_version_floor(self, cluster: int, position: int) -> int:
+        """Return the lowest version that a write may give a record: see `used_ids.skip_lost_versions`."""
+        floor = self.version_floors.get(cluster)
+        return floor.min_version if floor is not None and position < floor.end_position else 0
+
+    def choose_next_version(self, cluster: int, position: int, version: int, min_version: int = 0) -> int:
+        """Return the version that a change gives to a record that has `version`."""
+        next_version = version + 1 if version >= min_version else min_version
+        if self.version_floors:
+            next_version = max(next_version, self._get_version_floor(cluster, position))
+        if next_version > keys.MAX_VERSION:
+            raise InvalidRequest(
+                detail=f"record {format_rid(cluster, position)} has reached the highest version number"
+            )
+        return next_version
+
+    def note_version(self, cluster: int, version: int) -> None:
+        """Raise the highest version of a record cluster, which a record that is put back must exceed.
+
+        Updates count, too, because the drop of a record cluster deletes records without reading them.
+        """
+        if version > self.highest_versions.get(cluster, 1):
+            self.highest_versions[cluster] = version
+
+    def mark_page_changed(self, cluster: int, position: int) -> None:
+        """Stamp the page of a record with this log index, so that the next snapshot reads the page."""
+        self.write_set.pages[RECORD.pack(self.schema.id, cluster, position >> PAGE_SHIFT)] = self.stamp
+
+    def finish(self) -> None:
+        """Complete the write set, after the last change of a record. Raises DuplicateKey."""
+        for cluster, version in self.highest_versions.items():
+            self.write_set.raise_highest_version(self.schema.id, cluster, version)
+        if self.schema.definition.indexes:
+            self.indexes.apply_to(self.write_set)
+        self.write_set.finish()

@@ -1,0 +1,439 @@
+"""Keeps graphs whole: an edge is listed by both of its vertices, and a vertex loses no link while the edge exists.
+
+The operations of a write only note which links they add and remove. `GraphWriter.finish` then edits each vertex once.
+So the order of the operations does not matter, and their expected versions never see these edits.
+
+Record ids are packed as `ENTRY_RID` here, because a bulk load handles three of them for each edge.
+See docs/decisions/0198-the-node-links-edges.md.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from itertools import chain, groupby
+from operator import itemgetter
+
+import msgspec
+
+from quiesce import reasons
+from quiesce.errors import InvalidRequest, QuiesceError, UnknownRecord
+from quiesce.indexing import IndexPlan, plan_index
+from quiesce.limits import RECORD_BYTES
+from quiesce.records.types import FORBIDDEN_NAME_CHARACTERS, MAX_CLUSTER_ID, MAX_POSITION
+from quiesce.v1.change_pb2 import LinkChange
+from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Create, Record, Unlink, VertexKey, VertexMerge
+from quiesce_core._native import (
+    EdgeFieldConflict,
+    change_links,
+    complete_edge,
+    find_used_edge_field,
+    keep_edge_fields,
+    read_edge_ends,
+)
+from quiesce_core.schema.compiled_schema import ClassPlan
+from quiesce_core.schema.constraints import Constraint
+from quiesce_node.state.writes.draft import WriteDraft
+from quiesce_node.store import keys
+from quiesce_node.store.index_entries import parse_lookup_key
+from quiesce_node.store.keys import ENTRY_RID, PAGE_SHIFT, RECORD_HEADER
+
+# The vertices `out` and `in` of an edge. None: the end is missing, or is not a record id.
+_Ends = tuple[bytes | None, bytes | None]
+_NO_ENDS: _Ends = (None, None)
+# The name of a unique index, and a key as a JSON array.
+_UniqueKey = tuple[str, bytes]
+_EndKeys = tuple[_UniqueKey | None, _UniqueKey | None]
+_DIRECTIONS = ("out", "in")
+_get_packed_cluster = itemgetter(slice(2))
+_HEADER_BYTES = RECORD_HEADER.size
+_DATABASE_BYTES = keys.DATABASE.size
+# Errors shorten longer field names, because sessions store the errors.
+_NAME_CHARACTERS = 200
+_EDGE_PREFIXES = ("out_", "in_")
+_QUOTED_LINK = re.compile(rb'"#([0-9]{1,5}):([0-9]{1,19})"')
+_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+class GraphWriter:
+    """The graph rules for one write. Call a `prepare_` method before a record changes, and `finish` at the end."""
+
+    def __init__(self, draft: WriteDraft) -> None:
+        self._draft = draft
+        self._key_prefix = keys.DATABASE.pack(draft.schema.id)
+        # By vertex: its new links as (field name, edge), each with the class of the edge.
+        self._added: defaultdict[bytes, dict[tuple[str, bytes], str]] = defaultdict(dict)
+        # By vertex: the links that it loses, as (direction, link). They are removed before the new links are added.
+        self._removed: defaultdict[bytes, list[tuple[str, bytes]]] = defaultdict(list)
+        self._deleted_vertex_bodies: dict[bytes, bytes] = {}
+        self._unchecked_vertices: list[bytes] = []
+        self._unlinks: list[Unlink] = []
+        # The records in the response whose versions are known only after `finish`.
+        self._written_vertices: list[Record] = []
+        self._cluster_plans: dict[int, ClassPlan | None] = {}
+        self._index_plans: dict[str, IndexPlan] = {}
+        # By index name and JSON key: the key of the index entry, and the record that had it before this write.
+        self._looked_up_keys: dict[_UniqueKey, tuple[bytes, bytes | None]] = {}
+
+    # --- operations
+
+    def prepare_create(self, plan: ClassPlan, rid: bytes, create: Create, body: bytes) -> bytes:
+        """Return the body to store for a new vertex or edge."""
+        keyed_ends = (
+            self._find_vertex(create.out_key) if create.HasField("out_key") else None,
+            self._find_vertex(create.in_key) if create.HasField("in_key") else None,
+        )
+        if keyed_ends != _NO_ENDS and create.unsafe:
+            raise InvalidRequest(detail="`out_key` and `in_key` cannot be used with `unsafe`")
+        if create.unsafe:
+            return body
+        return self._prepare_new_body(plan, rid, body, keyed_ends)
+
+    def prepare_plain_creates(
+        self, plan: ClassPlan, records: dict[bytes, bytes], end_keys: dict[bytes, _EndKeys], encoded_request: bytes
+    ) -> None:
+        """Do the work of `prepare_create` for the keys and values from `created_records`, in place."""
+        # The field names of such records have no escapes, so this search finds every edge field.
+        if not plan.vertex_fields and b'"out_' not in encoded_request and b'"in_' not in encoded_request:
+            return
+        keyed_ends = self._find_all_ends(end_keys)
+        for key, value in records.items():
+            body = value[_HEADER_BYTES:]
+            prepared_body = self._prepare_new_body(plan, key[_DATABASE_BYTES:], body, keyed_ends.get(key, _NO_ENDS))
+            if prepared_body is not body:
+                records[key] = value[:_HEADER_BYTES] + prepared_body
+
+    def defer_link_constraints(self, plan: ClassPlan, vertex: bytes) -> tuple[Constraint, ...]:
+        """Return the constraints to check now for a new vertex. A mandatory edge field exists only after `finish`."""
+        self._unchecked_vertices.append(vertex)
+        return tuple(constraint for constraint in plan.constraints if constraint.name not in plan.link_types)
+
+    def prepare_update(self, plan: ClassPlan, rid: bytes, body: bytes, old_body: bytes) -> bytes:
+        """Return the body to store for an update: a vertex keeps its edges, and an edge keeps or changes its ends."""
+        self._draft.budget.pay_for_graph_record(len(old_body))
+        if plan.is_vertex:
+            try:
+                body = keep_edge_fields(body, old_body, self._names_edge_class)
+            except EdgeFieldConflict as conflict:
+                raise reasons.edge_field_changed(
+                    field=_get_field_name(conflict), where=f"vertex {_format_id(rid)}"
+                ) from None
+            _check_vertex_size(rid, len(body))
+        if plan.vertex_fields:
+            old_ends = read_edge_ends(old_body)
+            body, ends = _complete_edge(body, old_ends)
+            for side, (old_end, end) in enumerate(zip(old_ends, ends, strict=True)):
+                if end != old_end:
+                    self._detach_edge(plan, rid, side, old_end)
+                    # In a broken graph, the new vertex may list the edge already.
+                    self._detach_edge(plan, rid, side, end)
+                    self._attach_edge(plan, rid, side, end)
+        return body
+
+    def prepare_delete(self, plan: ClassPlan, rid: bytes, old_body: bytes) -> None:
+        """Remove an edge from its vertices, or note that a vertex must have no edges at the end of the write."""
+        self._draft.budget.pay_for_graph_record(len(old_body))
+        if plan.is_vertex:
+            self._deleted_vertex_bodies[rid] = old_body
+        if plan.vertex_fields:
+            for side, end in enumerate(read_edge_ends(old_body)):
+                self._detach_edge(plan, rid, side, end)
+
+    def unlink(self, unlink: Unlink, written: Record) -> None:
+        """Note an Unlink, and describe its vertex in `written`."""
+        self._draft.budget.pay_for_unlink(len(unlink.links))
+        _, version, kind, _ = self._draft.read_existing_record(unlink.cluster, unlink.position, None)
+        plan = self._draft.get_cluster_plan(unlink.cluster)
+        if plan is None or not plan.is_vertex or kind != RECORD_KIND_DOCUMENT:
+            raise InvalidRequest(detail=f"{keys.format_rid(unlink.cluster, unlink.position)} is not a vertex")
+        written.MergeFrom(
+            Record(cluster=unlink.cluster, position=unlink.position, version=version, kind=RECORD_KIND_DOCUMENT)
+        )
+        self._unlinks.append(unlink)
+        self._written_vertices.append(written)
+
+    def merge_links(self, merge: VertexMerge, written: Record) -> None:
+        """Note the links that a recovery removes from the vertex `written`, and the links that it adds."""
+        vertex = ENTRY_RID.pack(written.cluster, written.position)
+        self._draft.budget.pay_for_merged_links(len(merge.removed) + len(merge.added))
+        for link in (*merge.removed, *merge.added):
+            if not link.field.startswith(_EDGE_PREFIXES) or not FORBIDDEN_NAME_CHARACTERS.isdisjoint(link.field):
+                raise InvalidRequest(detail=f"`{link.field[:_NAME_CHARACTERS]}` is not the name of an edge field")
+            if link.target.cluster > MAX_CLUSTER_ID or link.target.position > MAX_POSITION:
+                raise InvalidRequest(detail=f"#{link.target.cluster}:{link.target.position} is not a valid record id")
+        for link in merge.removed:
+            direction = link.field.partition("_")[0]
+            self._removed[vertex].append((direction, ENTRY_RID.pack(link.target.cluster, link.target.position)))
+        for link in merge.added:
+            edge_class = link.field.partition("_")[2]
+            self._added[vertex][link.field, ENTRY_RID.pack(link.target.cluster, link.target.position)] = edge_class
+        self._written_vertices.append(written)
+
+    def has_same_fields(self, expected_body: bytes, stored_body: bytes) -> bool:
+        """Return whether a stored vertex equals a document, apart from the edge fields that the document omits."""
+        self._draft.budget.pay_for_graph_record(len(stored_body))
+        self._draft.budget.pay_for_field_comparison(expected_body + stored_body)
+        try:
+            completed_body = keep_edge_fields(expected_body, stored_body, self._names_edge_class)
+            return _split_fields(completed_body) == _split_fields(stored_body)
+        except (EdgeFieldConflict, msgspec.MsgspecError):
+            return False
+
+    def find_edges(self, vertex: bytes, body: bytes) -> Iterator[tuple[int, int]]:
+        """Yield the ids of the existing edges that a vertex links to, and that start or end at it."""
+        self._draft.budget.pay_for_unlink(body.count(b'"#'))
+        for match in _QUOTED_LINK.finditer(body):
+            cluster = int(match[1])
+            position = int(match[2])
+            plan = self._find_plan(cluster)
+            if plan is not None and plan.vertex_fields:
+                value = self._read_document(self._key_prefix + ENTRY_RID.pack(cluster, position))
+                if value is not None and vertex in read_edge_ends(value[_HEADER_BYTES:]):
+                    yield cluster, position
+
+    def _prepare_new_body(self, plan: ClassPlan, rid: bytes, body: bytes, keyed_ends: _Ends) -> bytes:
+        if plan.is_vertex and (name := find_used_edge_field(body, self._names_edge_class)) is not None:
+            raise reasons.edge_field_changed(
+                field=name[:_NAME_CHARACTERS], where=f"a new vertex of class `{plan.name}`"
+            )
+        if plan.vertex_fields:
+            body, ends = _complete_edge(body, keyed_ends)
+            for side, end in enumerate(ends):
+                if keyed_ends[side] not in (None, end):
+                    raise _build_end_error(plan, side, "it is given both by a key and in the document")
+                self._attach_edge(plan, rid, side, end)
+        return body
+
+    def _attach_edge(self, plan: ClassPlan, edge: bytes, side: int, vertex: bytes | None) -> None:
+        """Note a new link. `side` is an index into `_DIRECTIONS`."""
+        if vertex is None:
+            raise _build_end_error(plan, side, "it is missing, or is not the id of a record")
+        if not FORBIDDEN_NAME_CHARACTERS.isdisjoint(plan.name):
+            raise _build_end_error(
+                plan, side, "no vertex can list it, because the class name is not a valid field name"
+            )
+        self._added[vertex][plan.vertex_fields[side], edge] = plan.name
+
+    def _detach_edge(self, plan: ClassPlan, edge: bytes, side: int, vertex: bytes | None) -> None:
+        if vertex is not None:
+            self._added[vertex].pop((plan.vertex_fields[side], edge), None)
+            self._removed[vertex].append((_DIRECTIONS[side], edge))
+
+    def _names_edge_class(self, field_name: str) -> bool:
+        self._draft.budget.pay_for_edge_label(field_name)
+        return self._draft.schema.names_edge_class(field_name)
+
+    # --- vertices by key
+
+    def _find_vertex(self, vertex_key: VertexKey) -> bytes:
+        """Return the record that has a key after the earlier operations of the write."""
+        unique_key = (vertex_key.index_name, vertex_key.key)
+        if unique_key not in self._looked_up_keys:
+            entry_key = self._build_entry_key(*unique_key)
+            self._looked_up_keys[unique_key] = (entry_key, self._draft.write_set.get_index_entry(entry_key))
+        entry_key, stored_holder = self._looked_up_keys[unique_key]
+        holder = self._draft.indexes.find_holder(entry_key, stored_holder)
+        if holder is None:
+            raise self._build_unknown_key_error(vertex_key.index_name, entry_key)
+        return holder
+
+    def _find_all_ends(self, end_keys: dict[bytes, _EndKeys]) -> dict[bytes, _Ends]:
+        """Look up the ends of many edges with one read of the store. The write must not change any index entry."""
+        unique_keys = dict.fromkeys(chain.from_iterable(end_keys.values()))
+        entry_keys = {unique_key: self._build_entry_key(*unique_key) for unique_key in unique_keys if unique_key}
+        holders = self._draft.write_set.get_index_entries(entry_keys.values())
+        vertices: dict[_UniqueKey | None, bytes] = {}
+        for unique_key, entry_key in entry_keys.items():
+            if (holder := holders[entry_key]) is None:
+                raise self._build_unknown_key_error(unique_key[0], entry_key)
+            vertices[unique_key] = holder
+        return {edge: (vertices.get(out_key), vertices.get(in_key)) for edge, (out_key, in_key) in end_keys.items()}
+
+    def _build_unknown_key_error(self, index_name: str, entry_key: bytes) -> QuiesceError:
+        key_text = self._index_plans[index_name].format_entry_key(entry_key)
+        return reasons.unknown_vertex_key(key=key_text, index=index_name)
+
+    def _build_entry_key(self, index_name: str, key_json: bytes) -> bytes:
+        draft = self._draft
+        index = self._index_plans.get(index_name)
+        if index is None:
+            definition = draft.schema.get_queryable_index(index_name)
+            # The price of a class covers the plans of its indexes.
+            draft.get_class_plan(definition.class_name)
+            index = self._index_plans[index_name] = plan_index(draft.schema.id, definition)
+            if not index.unique or index.replaces_duplicates:
+                raise InvalidRequest(detail=f"index `{index_name}` is not unique, so its keys cannot identify a vertex")
+        draft.budget.pay_for_vertex_key(index, key_json)
+        return parse_lookup_key(index, key_json)
+
+    # --- the end of the write
+
+    def finish(self) -> None:
+        """Edit the vertices whose links have changed, and check the new and the deleted vertices."""
+        for unlink in self._unlinks:
+            self._resolve_unlink(unlink)
+        for vertex, body in self._deleted_vertex_bodies.items():
+            self._check_deleted_vertex(vertex, body)
+        # The store reads and writes faster in the order of its keys.
+        for packed_cluster, vertices in groupby(sorted({*self._added, *self._removed}), _get_packed_cluster):
+            self._edit_vertices(int.from_bytes(packed_cluster), vertices)
+        for vertex in self._unchecked_vertices:
+            self._check_link_constraints(vertex)
+        for written in self._written_vertices:
+            key = self._key_prefix + ENTRY_RID.pack(written.cluster, written.position)
+            if (value := self._draft.write_set.records.get(key)) is not None:
+                written.version = RECORD_HEADER.unpack_from(value)[0]
+
+    def _resolve_unlink(self, unlink: Unlink) -> None:
+        vertex = ENTRY_RID.pack(unlink.cluster, unlink.position)
+        for record_id in unlink.links:
+            link = ENTRY_RID.pack(record_id.cluster, record_id.position)
+            self._removed[vertex] += [(direction, link) for direction in _DIRECTIONS]
+            plan = self._find_plan(record_id.cluster)
+            if plan is not None and plan.is_vertex:
+                self._removed[link] += [(direction, vertex) for direction in _DIRECTIONS]
+            if plan is not None and plan.vertex_fields:
+                value = self._read_document(self._key_prefix + link)
+                if value is not None and vertex in read_edge_ends(value[_HEADER_BYTES:]):
+                    raise InvalidRequest(
+                        detail=f"{_format_id(link)} is an edge of vertex {_format_id(vertex)}; delete the edge instead"
+                    )
+
+    def _check_deleted_vertex(self, vertex: bytes, body: bytes) -> None:
+        if vertex in self._removed and (edited := change_links(body, b"", (), self._removed[vertex], {})):
+            body, change = edited
+            self._draft.budget.pay_for_link_change(len(change))
+        new_field_name = next((name for name, _ in self._added.get(vertex, ())), None)
+        if name := new_field_name or find_used_edge_field(body, self._names_edge_class):
+            raise reasons.vertex_has_edges(rid=_format_id(vertex), field=name[:_NAME_CHARACTERS])
+
+    def _edit_vertices(self, cluster: int, vertices: Iterable[bytes]) -> None:
+        """Edit vertices of one record cluster. This loop determines the speed of a bulk load."""
+        draft = self._draft
+        records = draft.write_set.records
+        plan = self._find_plan(cluster)
+        changed_pages: dict[int, int] = {}
+        new_versions = []
+        for vertex in vertices:
+            key = self._key_prefix + vertex
+            if plan is None or not plan.is_vertex or (value := self._read_document(key)) is None:
+                if self._added.get(vertex):
+                    raise self._build_no_vertex_error(vertex, plan)
+                # The edge was broken before, which must not prevent its deletion.
+                continue
+            if key in records:
+                # An operation has written the vertex, and the response contains its version already.
+                if edited := self._edit_links(plan, vertex, value, value[:_HEADER_BYTES]):
+                    records[key] = edited[0]
+                continue
+            position = ENTRY_RID.unpack(vertex)[1]
+            version = draft.choose_next_version(cluster, position, RECORD_HEADER.unpack_from(value)[0])
+            if edited := self._edit_links(plan, vertex, value, RECORD_HEADER.pack(version, RECORD_KIND_DOCUMENT)):
+                records[key], draft.write_set.link_changes[key] = edited
+                changed_pages[position >> PAGE_SHIFT] = position
+                new_versions.append(version)
+        for position in changed_pages.values():
+            draft.mark_page_changed(cluster, position)
+        draft.note_version(cluster, max(new_versions, default=0))
+
+    def _edit_links(self, plan: ClassPlan, vertex: bytes, value: bytes, header: bytes) -> tuple[bytes, bytes] | None:
+        """Return the new value of a vertex and the encoded `LinkChange`, or None if its links stay the same."""
+        added = self._added.get(vertex, ())
+        try:
+            edited = change_links(value, header, added, self._removed.get(vertex, ()), plan.link_types)
+        except EdgeFieldConflict as conflict:
+            raise reasons.edge_field_occupied(field=_get_field_name(conflict), rid=_format_id(vertex)) from None
+        if edited is not None:
+            new_value, change = edited
+            self._draft.budget.pay_for_link_change(len(change))
+            if added:
+                _check_vertex_size(vertex, len(new_value) - _HEADER_BYTES)
+            if plan.checks_edge_fields:
+                self._check_and_index_links(plan, vertex, value, new_value, LinkChange.FromString(change))
+        return edited
+
+    def _check_and_index_links(
+        self, plan: ClassPlan, vertex: bytes, old_value: bytes, new_value: bytes, change: LinkChange
+    ) -> None:
+        """Apply the constraints and indexes of the changed fields. An invalid value elsewhere blocks no edge."""
+        draft = self._draft
+        names = {field.name for field in change.fields}
+        if plan.read_fields is None or plan.field_positions.keys().isdisjoint(names):
+            return
+        draft.budget.pay_for_edge_field_check()
+        old_values = draft.budget.read_values(plan.read_fields, old_value[_HEADER_BYTES:])
+        values = draft.budget.read_values(plan.read_fields, new_value[_HEADER_BYTES:])
+        constraints = [constraint for constraint in plan.constraints if constraint.name in names]
+        is_new = draft.write_set.previous.get(self._key_prefix + vertex) is None
+        draft.check_constraints(plan, constraints, values, None if is_new else old_values)
+        if plan.indexes:
+            cluster, position = ENTRY_RID.unpack(vertex)
+            only_removes = not self._added.get(vertex)
+            draft.update_index_entries(
+                plan, cluster, position, old_values, values, _format_id(vertex), stored_before=only_removes
+            )
+
+    def _check_link_constraints(self, vertex: bytes) -> None:
+        plan = self._find_plan(ENTRY_RID.unpack(vertex)[0])
+        value = self._read_document(self._key_prefix + vertex)
+        if plan is not None and plan.read_fields is not None and value is not None:
+            values = self._draft.budget.read_values(plan.read_fields, value[_HEADER_BYTES:])
+            constraints = [constraint for constraint in plan.constraints if constraint.name in plan.link_types]
+            self._draft.check_constraints(plan, constraints, values)
+
+    def _find_plan(self, cluster: int) -> ClassPlan | None:
+        """Return the plan for the target of a link. Its record cluster may have no class, or may not exist."""
+        if cluster not in self._cluster_plans:
+            has_class = cluster in self._draft.schema.owners
+            self._cluster_plans[cluster] = self._draft.get_cluster_plan(cluster) if has_class else None
+        return self._cluster_plans[cluster]
+
+    def _read_document(self, key: bytes) -> bytes | None:
+        """Return the stored value of a document, with its header. None: there is no record, or it is a blob."""
+        value = self._draft.write_set.get_record(key)
+        self._draft.budget.pay_for_graph_record(len(value or b""))
+        return value if value is not None and keys.get_record_kind(value) == RECORD_KIND_DOCUMENT else None
+
+    def _build_no_vertex_error(self, rid: bytes, plan: ClassPlan | None) -> QuiesceError:
+        if self._draft.write_set.get_record(self._key_prefix + rid) is None:
+            return UnknownRecord(rid=_format_id(rid), database=self._draft.schema.name)
+        (field_name, _), edge_class = next(iter(self._added[rid].items()))
+        return reasons.invalid_edge(
+            direction=field_name.partition("_")[0],
+            class_name=edge_class,
+            detail=f"{_format_id(rid)} is of class `{plan.name if plan else 'none'}`, which is not a vertex class",
+        )
+
+
+def _split_fields(body: bytes) -> tuple[dict[str, msgspec.Raw], set[str]]:
+    """Return the values of a vertex as JSON, and the entries of `@fieldTypes` that adding an edge cannot change."""
+    fields = _decode_fields(body)
+    entries = (msgspec.json.decode(fields.get("@fieldTypes", b"null"), type=str | None) or "").split(",")
+    values = {name: value for name, value in fields.items() if not name.startswith("@")}
+    types = {entry for entry in entries if entry.partition("=")[0] in values and not entry.startswith(_EDGE_PREFIXES)}
+    return values, types
+
+
+def _complete_edge(body: bytes, default_ends: _Ends) -> tuple[bytes, _Ends]:
+    body, ends = complete_edge(body, default_ends)
+    if len(body) > RECORD_BYTES:
+        raise reasons.record_too_large(size=len(body), limit=RECORD_BYTES)
+    return body, ends
+
+
+def _check_vertex_size(vertex: bytes, body_bytes: int) -> None:
+    if body_bytes > RECORD_BYTES:
+        raise reasons.vertex_full(rid=_format_id(vertex), size=body_bytes, limit=RECORD_BYTES)
+
+
+def _build_end_error(plan: ClassPlan, side: int, detail: str) -> QuiesceError:
+    return reasons.invalid_edge(direction=_DIRECTIONS[side], class_name=plan.name, detail=detail)
+
+
+def _get_field_name(conflict: EdgeFieldConflict) -> str:
+    return str(conflict.args[0])[:_NAME_CHARACTERS]
+
+
+def _format_id(rid: bytes) -> str:
+    return keys.format_rid(*ENTRY_RID.unpack(rid))

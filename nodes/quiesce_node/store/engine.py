@@ -1,0 +1,707 @@
+"""RocksDB with the options, column families and errors that Quiesce uses."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import resource
+import shutil
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from rocksdict import (
+    AccessType,
+    BlockBasedIndexType,
+    BlockBasedOptions,
+    BottommostLevelCompaction,
+    Cache,
+    Checkpoint,
+    CompactOptions,
+    DBCompressionType,
+    DBRecoveryMode,
+    IngestExternalFileOptions,
+    Options,
+    Rdict,
+    RdictIter,
+    ReadOptions,
+    Snapshot,
+    SstFileWriter,
+    WriteBatch,
+    WriteOptions,
+)
+
+from quiesce import reasons
+from quiesce.errors import DamagedStore, DiskFailed
+from quiesce.limits import CONNECTIONS, MEBIBYTE, RESERVED_FILES
+from quiesce_core.base.durable_files import remove_tree, sync_directory
+from quiesce_node.store.keys import APPLIED
+from quiesce_node.store.rocksdb_files import check_manifest, check_wal_order, find_manifest
+from quiesce_node.store.write_stamps import ANCHOR_KEY, STAMPS_END, encode_stamp_key, find_last_write_number
+
+RECORDS = "records"
+INDEXES = "indexes"
+SCHEMA = "schema"
+META = "meta"
+PAGES = "pages"
+# It is created when the change log is turned on. Until then it reads as empty.
+CHANGES = "changes"
+FAMILIES = (RECORDS, INDEXES, SCHEMA, META, PAGES, CHANGES)
+
+CACHE_BYTES = 64 * MEBIBYTE
+# Total size of the memtables of all column families.
+MEMTABLE_BYTES = 32 * MEBIBYTE
+# The sizes of memtables, tables and compactions follow the space that the node keeps free for them, up to this amount.
+FULL_WORKSPACE_BYTES = 1 << 30
+# RocksDB's defaults: at these numbers of tables in level 0, it slows down writes and stops them.
+_LEVEL_0_SLOWDOWN_TABLES, _LEVEL_0_STOP_TABLES = 20, 36
+# The minimum is a part of RESERVED_FILES.
+_MIN_OPEN_FILES, _MAX_OPEN_FILES = 512, 16_384
+_INFO_LOG_BYTES = 4 * MEBIBYTE
+_LINK_ATTEMPTS = 5
+# A table is compacted if so many of so many neighbouring entries are tombstones. A seek steps over them in about 20 ms.
+_DENSE_TOMBSTONES, _TOMBSTONE_WINDOW = 36_000, 40_000
+_READ_AHEAD_BYTES = 128 << 10
+# Between the number of a linked WAL and the length that belongs to the checkpoint, as in `000008.first-512.log`.
+_WAL_LENGTH_INFIX = ".first-"
+
+Batch = WriteBatch
+# A bad sector, or a flipped bit on a file system with checksums, makes the read of a table fail with EIO.
+_LOST_DATA = re.compile(r"No such file|While pread.*Input/output error")
+_NO_SPACE = re.compile(r"No space left on device|Disk quota exceeded|NoSpace")
+# The lines of the property `rocksdb.sstables`. `live_files` does not tell the column family of a table.
+_TABLE_LISTING = re.compile(r"^--- level (\d+) |^ \d+:(\d+)\[[^]]*\]\['([0-9A-F]*)'[^']*'([0-9A-F]*)'", re.MULTILINE)
+
+
+class KeyRange(NamedTuple):
+    """The keys of a column family from `begin` up to, but not including, `end`."""
+
+    family: str
+    begin: bytes
+    end: bytes
+
+    def contains(self, key: bytes) -> bool:
+        """Return whether a key of the same column family is in the range."""
+        return self.begin <= key < self.end
+
+    def overlaps(self, table: Table) -> bool:
+        """Return whether a table of the same column family may have keys in the range."""
+        return table.first_key < self.end and self.begin <= table.last_key
+
+
+class Table(NamedTuple):
+    """A table file of RocksDB."""
+
+    level: int
+    size_bytes: int
+    first_key: bytes
+    last_key: bytes
+
+
+class Cursor:
+    """Holds an iterator until its engine is closed.
+
+    RocksDB stays open as long as one of its iterators exists, and a traceback keeps the local variables of its frames.
+    So use `cursor.rows` each time, and never keep it in a variable.
+    """
+
+    def __init__(self, rows: RdictIter) -> None:
+        self.rows = rows
+
+    def close(self) -> None:
+        """Release the iterator."""
+        del self.rows
+
+
+class Engine:
+    """An open RocksDB directory.
+
+    Args:
+        directory: the path. The directory is created if it does not exist.
+        read_only: change nothing in the store. Its directory may get RocksDB's configuration, and the end of
+            `create_unsynced_checkpoint`.
+        strict_wal: the directory is a complete checkpoint, so every record in its WAL must be valid. Otherwise the WAL
+            is read up to the first invalid record, and the Raft log has the rest.
+        workspace_bytes: the free space for flushes and compactions. With less of it, they are smaller.
+        compactions_paused: begin without automatic compactions.
+        cache_bytes: the memory for blocks of tables, with their indexes and filters.
+
+    Raises:
+        DirectoryInUse: the directory is open in another process or in another object.
+        DamagedStore: it is not a store, a checksum does not match, or its column families do not form one state.
+        DiskFailed: a disk operation failed, or the disk is full.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        read_only: bool = False,
+        strict_wal: bool = False,
+        workspace_bytes: int = FULL_WORKSPACE_BYTES,
+        compactions_paused: bool = False,
+        cache_bytes: int = CACHE_BYTES,
+    ) -> None:
+        self.directory = directory
+        self.closed = False
+        # The most that the memtables hold together.
+        self.memtable_bytes = _compute_memtable_bytes(workspace_bytes)
+        self.compactions_paused = compactions_paused
+        # The ranges that were deleted, each with the sequence number after its write. The compactor takes them out.
+        self.deleted_ranges: deque[tuple[KeyRange, int]] = deque()
+        self._unwritten_ranges: list[KeyRange] = []
+        # The tables of each column family, and the number of RocksDB's version that they belong to.
+        self._tables: dict[str, tuple[int, Sequence[Table]]] = {}
+        self._cursors: weakref.WeakSet[Cursor] = weakref.WeakSet()
+        self._cache, self._workspace_bytes = Cache(cache_bytes), workspace_bytes
+        access = AccessType.read_only(False) if read_only else AccessType.read_write()
+        if read_only and not (directory / "CURRENT").exists():
+            raise DamagedStore(path=directory, detail="it does not contain a store")
+        if read_only:
+            _replace_wal_link_with_copy(directory)
+        is_new = check_manifest(directory) is None
+        check_wal_order(directory)
+        options = _build_options(self._cache, workspace_bytes, large_memtable=False)
+        if read_only:
+            # By default, RocksDB starts 16 threads for each column family. This takes longer than opening the tables.
+            options.set_max_file_opening_threads(1)
+        mode = DBRecoveryMode.absolute_consistency() if strict_wal else DBRecoveryMode.point_in_time()
+        options.set_wal_recovery_mode(mode)
+        with self.translate_errors("opening"):
+            has_changes = not is_new and CHANGES in Rdict.list_cf(str(directory))
+            families = {name: self._build_family_options(name) for name in FAMILIES if name != CHANGES or has_changes}
+            self._db = Rdict(str(directory), options, families, access)
+            self._families = {name: self._db.get_column_family(name) for name in families}
+            self._handles = {name: self._db.get_column_family_handle(name) for name in families}
+        with close_on_error(self.close):
+            self._check_wal_is_newer_than_tables()
+            stamps = {name: list(self._scan_stamps(name)) for name in families}
+            try:
+                self._write_number = find_last_write_number(stamps)
+            except ValueError as error:
+                raise DamagedStore(path=directory, detail=str(error)) from error
+        self._unstamped_families = {name for name in families if not stamps[name]}
+
+    def _check_wal_is_newer_than_tables(self) -> None:
+        # A lookup stops at the newest file that has its key, whereas a scan compares the sequence numbers in all files.
+        if self.get(META, APPLIED) != dict(self.scan(META, APPLIED, APPLIED + b"\x00")).get(APPLIED):
+            raise DamagedStore(path=self.directory, detail="its write-ahead log is older than its tables")
+
+    def _scan_stamps(self, family: str) -> Iterator[tuple[bytes, bytes]]:
+        return scan_range(self.open_cursor(family, STAMPS_END), ANCHOR_KEY, STAMPS_END, self.directory)
+
+    def _add_stamps(self, batch: Batch) -> None:
+        previous_key = encode_stamp_key(self._write_number)
+        next_key = encode_stamp_key(self._write_number + 1)
+        family_count = bytes([len(self._handles)])
+        for family in self._unstamped_families:
+            batch.put(ANCHOR_KEY, b"", self._handles[family])
+        for handle in self._handles.values():
+            batch.delete(previous_key, handle)
+            batch.put(next_key, family_count, handle)
+
+    def _build_family_options(self, family: str) -> Options:
+        large_memtable = family in (RECORDS, INDEXES, CHANGES)
+        options = _build_options(self._cache, self._workspace_bytes, large_memtable=large_memtable)
+        # A seek holds the interpreter lock, and nothing can interrupt it.
+        options.add_compact_on_deletion_collector_factory(_TOMBSTONE_WINDOW, _DENSE_TOMBSTONES, 0)
+        options.set_disable_auto_compactions(self.compactions_paused)
+        return options
+
+    def create_change_family(self) -> None:
+        """Create the column family of the change log durably, unless it exists."""
+        if CHANGES not in self._families:
+            with self.translate_errors("creating a column family"):
+                self._families[CHANGES] = self._db.create_column_family(CHANGES, self._build_family_options(CHANGES))
+                self._handles[CHANGES] = self._db.get_column_family_handle(CHANGES)
+            self._unstamped_families.add(CHANGES)
+
+    @contextlib.contextmanager
+    def translate_errors(self, operation: str) -> Iterator[None]:
+        """Translate exceptions of RocksDB, which are plain Exceptions with a status text."""
+        try:
+            yield
+        except Exception as error:
+            if type(error) is not Exception:
+                raise
+            raise translate_rocksdb_error(error, operation, self.directory) from error
+
+    def get(self, family: str, key: bytes) -> bytes | None:
+        """Return the current value of a key, or None."""
+        try:
+            value: bytes | None = self._families[family].get(key)
+        except Exception as error:
+            raise translate_rocksdb_error(error, "reading", self.directory) from error
+        return value
+
+    def get_many(self, family: str, keys: list[bytes]) -> list[bytes | None]:
+        """Return the current values of keys, with None for missing keys."""
+        if not keys:
+            return []
+        try:
+            # A list of keys returns a list, although the stub says otherwise.
+            values: list[bytes | None] = self._families[family].get(keys)  # type: ignore[arg-type, assignment]
+        except Exception as error:
+            raise translate_rocksdb_error(error, "reading", self.directory) from error
+        return values
+
+    def scan(self, family: str, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the entries of a range as they were at the start of the scan."""
+        if family == CHANGES and family not in self._families and not self.closed:
+            return iter(())
+        return scan_range(self.open_cursor(family, end), begin, end, self.directory)
+
+    def open_iterator(self, family: str, end: bytes) -> RdictIter:
+        """Return an iterator over the current entries before the key `end`.
+
+        It keeps RocksDB open even after `close`. For an engine that writes, use `open_cursor`.
+        """
+        read_options = ReadOptions()
+        read_options.set_iterate_upper_bound(end)
+        return self._families[family].iter(read_options)
+
+    def open_bulk_iterator(self, family: str, end: bytes) -> RdictIter:
+        """Return the same as `open_iterator`, for entries that are read once. Their blocks stay out of the cache."""
+        read_options = ReadOptions()
+        read_options.set_iterate_upper_bound(end)
+        # The stub lacks the argument.
+        read_options.fill_cache(False)  # type: ignore[call-arg]
+        read_options.set_readahead_size(_READ_AHEAD_BYTES)
+        return self._families[family].iter(read_options)
+
+    def open_cursor(self, family: str, end: bytes) -> Cursor:
+        """Return a cursor over the current entries before the key `end`. It is closed with the engine."""
+        cursor = Cursor(self.open_iterator(family, end))
+        self._cursors.add(cursor)
+        return cursor
+
+    def create_snapshots(self) -> Mapping[str, Snapshot]:
+        """Return snapshots of the column families in which readers look up single keys, for `get_from_snapshot`.
+
+        They show the same state only if no write runs meanwhile.
+        """
+        return {RECORDS: self._families[RECORDS].snapshot(), INDEXES: self._families[INDEXES].snapshot()}
+
+    def open_scan_iterators(self) -> dict[str, RdictIter]:
+        """Return one iterator over the current state of each column family that readers scan.
+
+        As with `create_snapshots`, no write may run meanwhile. Snapshot.iter cannot be used: in rocksdict 0.3.29 it
+        shows the newest state instead of the snapshot.
+        """
+        return {name: self._families[name].iter() for name in (RECORDS, INDEXES, META)}
+
+    def list_table_key_ranges(self, family: str) -> list[tuple[bytes, bytes]]:
+        """Return the first and the last key of each table. Tables of other column families may be included."""
+        return [(table["start_key"], table["end_key"]) for table in self._families[family].live_files()]
+
+    def estimate_key_count(self, family: str) -> int:
+        """Return the approximate number of entries in a column family."""
+        return self._families[family].property_int_value("rocksdb.estimate-num-keys") or 0
+
+    def get_sequence_number(self) -> int:
+        """Return RocksDB's sequence number of the last change. If it is unchanged, nothing was written."""
+        return self._db.latest_sequence_number()
+
+    def create_batch(self) -> Batch:
+        """Return an empty batch."""
+        return WriteBatch(raw_mode=True)
+
+    def select_column_family(self, batch: Batch, family: str) -> None:
+        """Select the column family for the next puts and deletes."""
+        batch.set_default_column_family(self._handles[family])
+
+    def add_changes(self, batch: Batch, families: Mapping[str, Mapping[bytes, bytes | None]]) -> None:
+        """Add new values to a batch, by column family and key. None deletes a key."""
+        for family, changes in families.items():
+            if changes:
+                batch.set_default_column_family(self._handles[family])
+                for key, value in changes.items():
+                    if value is None:
+                        del batch[key]
+                    else:
+                        batch[key] = value
+
+    def delete_range(self, batch: Batch, family: str, begin: bytes, end: bytes) -> None:
+        """Add the deletion of a range to a batch. Keys that the batch puts later are kept."""
+        batch.delete_range(begin, end, self._handles[family])
+        self._unwritten_ranges.append(KeyRange(family, begin, end))
+
+    def write(self, batch: Batch, *, wal: bool = True) -> None:
+        """Write a batch atomically. It survives a crash of the process, but a power failure only after `sync`."""
+        options = WriteOptions()
+        if not wal:
+            # A property, although the stub declares a method.
+            options.disable_wal = True  # type: ignore[assignment, method-assign]
+        self._add_stamps(batch)
+        try:
+            self._db.write(batch, options)
+        except Exception as error:
+            raise translate_rocksdb_error(error, "writing", self.directory) from error
+        self._write_number += 1
+        self._unstamped_families.clear()
+        while self._unwritten_ranges:
+            self.deleted_ranges.append((self._unwritten_ranges.pop(), self.get_sequence_number()))
+
+    def sync(self) -> None:
+        """Make everything written durable."""
+        with self.translate_errors("fsync"):
+            self._db.flush_wal(True)
+
+    def flush(self) -> None:
+        """Write the memtables of all column families to files, durably."""
+        with self.translate_errors("flushing"):
+            for family in list(self._families.values()):
+                family.flush(True)
+
+    # --- space. Any thread may call these methods, also while the engine is closed: it then has no tables.
+
+    def list_tables(self, family: str) -> Sequence[Table]:
+        """Return the tables of a column family."""
+        version = self._read_number(family, "current-super-version-number")
+        cached_version, tables = self._tables.get(family, (None, ()))
+        if version != cached_version and (column_family := self._families.get(family)) is not None:
+            tables = list(_parse_tables(column_family.property_value("rocksdb.sstables") or ""))
+            self._tables[family] = version, tables
+        return tables
+
+    def list_table_names(self) -> set[str]:
+        """Return the file names of the tables of all column families. The engine must be open."""
+        with self.translate_errors("reading"):
+            return {Path(table["name"]).name for table in self._db.live_files()}
+
+    def get_base_level(self, family: str) -> int:
+        """Return the level into which level 0 is compacted."""
+        return self._read_number(family, "base-level")
+
+    def get_oldest_view_sequence(self) -> int:
+        """Return the sequence number of the oldest state that has snapshots."""
+        return self._read_number(RECORDS, "oldest-snapshot-sequence")
+
+    def is_compacting(self) -> bool:
+        """Return whether a compaction is running."""
+        return self._read_number(RECORDS, "num-running-compactions") > 0
+
+    def measure_memtable_bytes(self) -> int:
+        """Return the size of the data that a flush would write."""
+        return sum(self._read_number(family, "cur-size-all-mem-tables") for family in FAMILIES)
+
+    def measure_pinned_bytes(self) -> int:
+        """Return the size of the tables that only open iterators still need."""
+        return sum(
+            max(0, self._read_number(name, "total-sst-files-size") - self._read_number(name, "live-sst-files-size"))
+            for name in FAMILIES
+        )
+
+    def set_compactions_paused(self, paused: bool) -> None:
+        """Stop or continue automatic compactions. A running one finishes. Holds the interpreter lock briefly."""
+        for name, family in list(self._families.items()):
+            # Tables gather in level 0 during a pause. They must not stall a write, which holds the interpreter lock.
+            backlog = sum(table.level == 0 for table in self.list_tables(name))
+            options = {
+                "disable_auto_compactions": str(paused).lower(),
+                "level0_slowdown_writes_trigger": str(_LEVEL_0_SLOWDOWN_TABLES + backlog),
+                "level0_stop_writes_trigger": str(_LEVEL_0_STOP_TABLES + backlog),
+            }
+            # On a full disk RocksDB cannot write its file of options. They take effect anyway.
+            with contextlib.suppress(DiskFailed, DamagedStore), self.translate_errors("setting options"):
+                family.set_options(options)
+        self.compactions_paused = paused
+
+    def compact_range(self, key_range: KeyRange) -> None:
+        """Compact a range, also during a pause, without the interpreter lock. rocksdict reports no failure of it."""
+        options = CompactOptions()
+        # An automatic compaction may have moved a deletion to the last level while a view still needed the data.
+        options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+        if (family := self._families.get(key_range.family)) is not None:
+            family.compact_range(key_range.begin, key_range.end, options)
+
+    def _read_number(self, family: str, name: str) -> int:
+        column_family = self._families.get(family)
+        return 0 if column_family is None else column_family.property_int_value(f"rocksdb.{name}") or 0
+
+    # --- copies
+
+    def create_checkpoint(self, directory: Path) -> None:
+        """Copy the store to `directory` with hard links. `directory` must not exist. The copy is durable on return."""
+        with self.translate_errors("checkpoint"):
+            Checkpoint(self._db).create_checkpoint(str(directory))
+            sync_directory(directory)
+            sync_directory(directory.parent)
+
+    def create_unsynced_checkpoint(self, directory: Path) -> None:
+        """Copy the store to `directory` within a few milliseconds. No write may run meanwhile.
+
+        `directory` must not exist. The copy survives the end of this process, but a power failure may destroy it.
+
+        RocksDB's own checkpoint flushes the memtables and syncs, and rocksdict holds the interpreter lock meanwhile.
+        This copy has the WAL instead, which RocksDB reads when it opens the copy.
+        """
+        for _ in range(_LINK_ATTEMPTS):
+            with contextlib.suppress(OSError):
+                if self._link_files(directory):
+                    return
+            remove_tree(directory)
+        # For example, the file system may have no hard links.
+        self.create_checkpoint(directory)
+
+    def _link_files(self, directory: Path) -> bool:
+        """Copy the files. Return False if RocksDB may have deleted one of them before it was copied.
+
+        RocksDB records in the MANIFEST that it no longer needs a file before it deletes it. So nothing is missing if
+        the MANIFEST has not changed.
+        """
+        manifest = find_manifest(self.directory)
+        if manifest is None:
+            return False
+        manifest_bytes = manifest.stat().st_size
+        directory.mkdir()
+        names = [path.name for path in self.directory.iterdir()]
+        # RocksDB still appends to the newest WAL. All other files are final.
+        newest_wal = max(
+            (name for name in names if name.endswith(".log")), key=lambda name: (len(name), name), default=""
+        )
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                if name == newest_wal:
+                    # A copy can take 30 ms. The reader makes it: see `_replace_wal_link_with_copy`.
+                    length = (self.directory / name).stat().st_size
+                    os.link(
+                        self.directory / name, directory / f"{name.removesuffix('.log')}{_WAL_LENGTH_INFIX}{length}.log"
+                    )
+                elif name in (manifest.name, "CURRENT", "rocksdict-config.json"):
+                    shutil.copyfile(self.directory / name, directory / name)
+                elif name.endswith((".sst", ".log")):
+                    os.link(self.directory / name, directory / name)
+        return find_manifest(self.directory) == manifest and manifest.stat().st_size == manifest_bytes
+
+    def ingest_tables(self, family: str, paths: list[Path]) -> None:
+        """Move table files into a column family. Open views may see their entries, so the store must have none."""
+        options = IngestExternalFileOptions()
+        options.set_move_files(True)
+        # Otherwise the tables get sequence numbers, and RocksDB rewrites all of them later, only to remove the numbers.
+        options.set_snapshot_consistency(False)
+        with self.translate_errors("ingesting"):
+            self._families[family].ingest_external_file([str(path) for path in paths], options)
+
+    def close(self) -> None:
+        """Stop RocksDB's background work, wait for it, and close the files and all cursors.
+
+        Snapshots and iterators that are still in use stay readable. They keep the files open until they are released.
+        """
+        self.closed = True
+        for cursor in list(self._cursors):
+            cursor.close()
+        self._handles.clear()
+        # A released column family flushes its memtable, so the next start has no WAL to replay. RocksDB refuses that
+        # flush after its background work has stopped.
+        self._families.clear()
+        self._db.cancel_all_background(True)
+        # Rdict.close() would flush first, which is not necessary: no data is lost without it.
+        del self._db
+
+
+@contextlib.contextmanager
+def close_on_error(close: Callable[[], None]) -> Iterator[None]:
+    """Call `close` if the block raises an exception. The caller may then remove the directory, or open it again."""
+    try:
+        yield
+    except BaseException:
+        close()
+        raise
+
+
+def write_table(path: Path, parts: Iterable[Iterable[tuple[bytes, bytes]]]) -> None:
+    """Write a table file for `Engine.ingest_tables`. The parts have keys and values: at least one, in ascending order.
+
+    Raises:
+        DamagedStore: the keys are not in order.
+        DiskFailed: a disk operation failed, or the disk is full.
+    """
+    writer = SstFileWriter(_build_options(None, FULL_WORKSPACE_BYTES, large_memtable=False))
+    try:
+        writer.open(str(path))
+        for part in parts:
+            for key, value in part:
+                writer[key] = value
+        writer.finish()
+    except Exception as error:
+        if type(error) is not Exception:
+            raise
+        raise translate_rocksdb_error(error, "writing", path) from error
+    finally:
+        # Otherwise the traceback of an error would keep the file open.
+        del writer
+
+
+def _replace_wal_link_with_copy(directory: Path) -> None:
+    """Replace the link to a WAL by a copy of the part that belongs to the checkpoint. The store may have appended."""
+    for link in directory.glob(f"*{_WAL_LENGTH_INFIX}*.log"):
+        number, _, length = link.stem.partition(_WAL_LENGTH_INFIX)
+        temporary_path = directory / f"{number}.{os.getpid()}.part"
+        try:
+            with link.open("rb") as source, temporary_path.open("wb") as copy:
+                remaining_bytes = int(length)
+                while remaining_bytes and (chunk := source.read(min(remaining_bytes, MEBIBYTE))):
+                    remaining_bytes -= copy.write(chunk)
+            temporary_path.replace(directory / f"{number}.log")
+            link.unlink()
+        except OSError as error:
+            raise reasons.build_disk_error("copy", link, error) from error
+
+
+def scan_range(cursor: Cursor, begin: bytes, end: bytes, directory: Path) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the entries of a cursor from `begin` up to, but not including, `end`.
+
+    Raises:
+        DamagedStore: a block does not match its checksum.
+    """
+    # Rdict.items() ends silently at a damaged block. Only RdictIter reports a status.
+    try:
+        cursor.rows.seek(begin)
+        while cursor.rows.valid():
+            current_key = cursor.rows.key()
+            if current_key >= end:
+                return
+            entry = current_key, cursor.rows.value()
+            cursor.rows.next()
+            yield entry
+        cursor.rows.status()
+    except Exception as error:
+        raise translate_rocksdb_error(error, "reading", directory) from error
+
+
+def scan_ranges(
+    cursor: Cursor,
+    ranges: Iterable[tuple[bytes, bytes]],
+    directory: Path,
+    *,
+    descending: bool = False,
+    first_only: bool = False,
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the entries of several ranges, as `scan_range` does. The ranges must be in the order of the scan.
+
+    Each seek steps over all deleted entries up to the next entry, also beyond its range. So a range that the cursor has
+    already reached gets no seek: otherwise each range could step over the same entries again.
+    With `first_only`, each range gives one entry at most.
+    """
+    try:
+        # Where the cursor is. It is empty before the first seek.
+        key = b""
+        for begin, end in ranges:
+            if descending and (not key or key >= end):
+                cursor.rows.seek_for_prev(end)
+                if cursor.rows.valid() and cursor.rows.key() == end:
+                    cursor.rows.prev()
+            elif not descending and (not key or key < begin):
+                cursor.rows.seek(begin)
+            while cursor.rows.valid() and begin <= (key := cursor.rows.key()) < end:
+                yield key, cursor.rows.value()
+                if first_only:
+                    break
+                if descending:
+                    cursor.rows.prev()
+                else:
+                    cursor.rows.next()
+            if not cursor.rows.valid():
+                cursor.rows.status()
+                return
+    except Exception as error:
+        raise translate_rocksdb_error(error, "reading", directory) from error
+
+
+def get_from_snapshot(snapshot: Snapshot, key: bytes, directory: Path) -> bytes | None:
+    """Return the value of a key in a snapshot, or None."""
+    try:
+        value: bytes = snapshot[key]
+    except Exception as error:
+        if str(error) == "key not found":
+            return None
+        raise translate_rocksdb_error(error, "reading", directory) from error
+    return value
+
+
+def translate_rocksdb_error(error: Exception, operation: str, path: Path) -> Exception:
+    """Translate an exception of RocksDB, whose text starts with the kind of error.
+
+    Return other exceptions unchanged.
+    """
+    if type(error) is not Exception:
+        return error
+    text = " ".join(str(error).split())
+    if "lock hold by current process" in text or "While lock file" in text:
+        return reasons.directory_in_use(path=path, lock=path / "LOCK")
+    # RocksDB reports some failures of the system as "Corruption: … IO error: …".
+    if "IO error" in text and not _LOST_DATA.search(text):
+        kind = reasons.no_space_on_device if _NO_SPACE.search(text) else DiskFailed
+        return kind(operation=operation, path=path, detail=text)
+    return DamagedStore(path=path, detail=text or type(error).__name__)
+
+
+def _parse_tables(listing: str) -> Iterator[Table]:
+    level = 0
+    for level_number, size, first_key, last_key in _TABLE_LISTING.findall(listing):
+        if level_number:
+            level = int(level_number)
+        else:
+            yield Table(level, int(size), bytes.fromhex(first_key), bytes.fromhex(last_key))
+
+
+def _compute_memtable_bytes(workspace_bytes: int) -> int:
+    return min(MEMTABLE_BYTES, workspace_bytes // 4)
+
+
+def _compute_max_open_files() -> int:
+    """Return how many tables stay open. A large store can have thousands."""
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    if limit == resource.RLIM_INFINITY:
+        return _MAX_OPEN_FILES
+    # A state transfer opens a second store.
+    spare_files = max(0, limit - CONNECTIONS - RESERVED_FILES) // 2
+    return min(_MIN_OPEN_FILES + spare_files, _MAX_OPEN_FILES)
+
+
+def _build_options(cache: Cache | None, workspace_bytes: int, *, large_memtable: bool) -> Options:
+    memtable_bytes = _compute_memtable_bytes(workspace_bytes)
+    options = Options(raw_mode=True)
+    options.create_if_missing(True)
+    options.create_missing_column_families(True)
+    options.set_paranoid_checks(True)
+    options.set_compression_type(DBCompressionType.lz4())
+    options.set_write_buffer_size(memtable_bytes // (4 if large_memtable else 16))
+    options.set_max_write_buffer_number(3)
+    options.set_db_write_buffer_size(memtable_bytes)
+    options.set_max_total_wal_size(2 * memtable_bytes)
+    # With these sizes, a compaction takes about half of the workspace at most.
+    options.set_target_file_size_base(workspace_bytes // 16)
+    options.set_max_compaction_bytes(workspace_bytes // 2)
+    # Each compaction of level 0 rewrites the whole next level, unless all new keys are neighbours. So that level is as
+    # small as level 0, as RocksDB's tuning guide advises. That halved the write amplification of large loads.
+    options.set_max_bytes_for_level_base(memtable_bytes)
+    # RocksDB reads the whole manifest at every start.
+    options.set_max_manifest_file_size(MEBIBYTE)
+    options.set_max_background_jobs(2)
+    options.set_level_compaction_dynamic_level_bytes(True)
+    options.set_max_open_files(_compute_max_open_files())
+    options.set_bytes_per_sync(MEBIBYTE)
+    options.set_keep_log_file_num(2)
+    # RocksDB crashes if it begins a new LOG file just after its directory was deleted. The next start repairs the
+    # store, whereas a LOG without a limit would fill the disk.
+    options.set_max_log_file_size(min(_INFO_LOG_BYTES, workspace_bytes // 32))
+    table = BlockBasedOptions()
+    table.set_block_size(16 << 10)
+    table.set_bloom_filter(10, False)
+    table.set_format_version(5)
+    # Otherwise each table has one block for its index, and one for its filter. With a million records in a table, they
+    # are too large for the cache, and every read of a record would read them from the disk: 0.4 ms instead of 0.02 ms.
+    table.set_index_type(BlockBasedIndexType.two_level_index_search())
+    table.set_partition_filters(True)
+    table.set_pin_top_level_index_and_filter(True)
+    if cache is not None:
+        table.set_block_cache(cache)
+        table.set_cache_index_and_filter_blocks(True)
+        table.set_pin_l0_filter_and_index_blocks_in_cache(True)
+    options.set_block_based_table_factory(table)
+    return options

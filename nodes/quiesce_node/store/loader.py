@@ -1,0 +1,310 @@
+"""Builds a store from the records of a snapshot.
+
+The records arrive in key order, and the entries of indexes are sorted. So both are written to table files that RocksDB
+imports directly, without its WAL and its memtables. Until `finish`, the store has no format mark, so an unfinished
+store cannot be mistaken for a complete one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import chain, islice
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from quiesce import reasons
+from quiesce.errors import DuplicateKey, InvalidDocument, InvalidRequest
+from quiesce.indexing import IndexPlan, plan_index
+from quiesce.v1.change_pb2 import Replication
+from quiesce.v1.database_pb2 import Database, IndexDefinition
+from quiesce.v1.peer_pb2 import Account
+from quiesce_core._native import segment_checksum
+from quiesce_core.base import durable_files
+from quiesce_core.schema.compiled_schema import CompiledSchema
+from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, add_to_checksum
+from quiesce_core.snapshot.pages import (
+    KeyOwner,
+    find_highest_version,
+    get_id_allocation,
+    get_position_range,
+    parse_record_count,
+)
+from quiesce_node.store import keys
+from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA, Batch, close_on_error, write_table
+from quiesce_node.store.index_sort import BATCH_BYTES, IndexSorter
+from quiesce_node.store.metadata import STORE_FORMAT, encode_database
+from quiesce_node.store.restore_workers import (
+    PageSegment,
+    RestoreWorkers,
+    spool_segments,
+    write_record_table,
+    write_spooled_table,
+)
+from quiesce_node.store.store import Store
+
+# The data for one table file, before compression.
+MIN_TABLE_BYTES, MAX_TABLE_BYTES = 8 << 20, 128 << 20
+
+
+class UnfitIndex(Exception):
+    """The records of a database do not fit one of its indexes. `detail` says why."""
+
+    def __init__(self, database: str, index: str, detail: str) -> None:
+        super().__init__(database, index, detail)
+        self.database, self.index, self.detail = database, index, detail
+
+
+class StoreLoader:
+    """Loads records into a new store directory (the node's `store`).
+
+    Databases that are created later get ids from `next_database` on, and above those of the loaded ones.
+
+    Raises:
+        DirectoryNotEmpty: the directory is not empty.
+        DiskFailed, OSError: a disk operation failed, or the disk is full.
+    """
+
+    def __init__(self, directory: Path, next_database: int = 1, workers: RestoreWorkers | None = None) -> None:
+        if directory.exists() and any(directory.iterdir()):
+            raise reasons.directory_not_empty(path=directory)
+        self._store = Store(directory)
+        self._engine = self._store.engine
+        # What a `CheckpointReader` can open after `finish`.
+        self.directory = self._engine.directory
+        self._table_directory = directory / "store-loading"
+        with close_on_error(partial(self._store.close, sync=False)):
+            self._table_directory.mkdir()
+            # The tables are imported at the end. Until then, the store must not look like a new one.
+            batch = self._engine.create_batch()
+            self._engine.add_changes(batch, {META: {keys.CLOCK: bytes(8)}})
+            self._engine.write(batch)
+            self._sorter = IndexSorter(self._table_directory)
+        self._databases: dict[int, CompiledSchema] = {}
+        # (next position, number of records) by (database, record cluster).
+        self._counters: dict[tuple[int, int], tuple[int, int]] = {}
+        self._indexes_by_cluster: defaultdict[tuple[int, int], list[IndexPlan]] = defaultdict(list)
+        self._hash_sums: Counter[tuple[int, int]] = Counter()
+        # Only for a standby, whose promotion needs them for the version floors and must not read the records.
+        self._highest_versions: Counter[tuple[int, int]] = Counter()
+        # The values of the allocation keys, by database.
+        self._allocations: dict[int, bytes] = {}
+        self._next_database = next_database
+        # Further state, by its meta key.
+        self._messages: dict[bytes, Account | Replication] = {}
+        self._pages: set[bytes] = set()
+        self._workers = workers or RestoreWorkers()
+        self._record_tables: list[Path] = []
+        self._table_number = self._loaded_bytes = 0
+
+    def add_database(self, database: Database) -> int:
+        """Add a database with its schema. Return its id, which does not change.
+
+        Raises:
+            InvalidRequest: it has no id, or the id of another database.
+        """
+        if not database.id or database.id in self._databases:
+            raise InvalidRequest(detail=f"database `{database.name}` has the invalid id {database.id}")
+        message = Database()
+        message.CopyFrom(database)
+        allocation = get_id_allocation(database)
+        message.ClearField("allocation")
+        self._allocations[message.id] = keys.ALLOCATION_VALUE.pack(allocation.next_cluster, allocation.next_index)
+        for cluster_id, next_position in allocation.dropped_clusters.items():
+            self._counters[message.id, cluster_id] = (next_position, 0)
+        for cluster in message.clusters:
+            self._counters[message.id, cluster.id] = (cluster.next_position, 0)
+            cluster.ClearField("next_position")
+            cluster.ClearField("records")
+        schema = self._databases[message.id] = CompiledSchema(message)
+        for definition in message.indexes:
+            if definition.maintained:
+                index = plan_index(message.id, definition)
+                for cluster_id in schema.list_cluster_ids(definition.class_name):
+                    self._indexes_by_cluster[message.id, cluster_id].append(index)
+        return message.id
+
+    def add_accounts(self, accounts: Iterable[Account]) -> None:
+        """Add users with their passwords and tokens."""
+        self._messages.update((keys.ACCOUNT_PREFIX + account.user.name.encode(), account) for account in accounts)
+
+    def set_replication(self, replication: Replication) -> None:
+        """Make the new cluster a standby. Call this before any records are loaded."""
+        self._messages[keys.REPLICATION] = replication
+
+    def load_records(
+        self, database_id: int, cluster: int, segments: Iterable[PageSegment], checksum: bytes = b""
+    ) -> None:
+        """Load well-formed segments, in the order of their records. Other workers may finish this later.
+
+        A record cluster may be loaded in several calls. Each call continues after the previous one. `checksum` is
+        that of the records in this call. Without it, the loader hashes them.
+
+        Raises:
+            UnknownRecordCluster: the database has no such record cluster.
+            DamagedStore: the records are not in order.
+            UnfitIndex: a record does not fit an index.
+        """
+        self._databases[database_id].get_cluster(cluster)
+        if checksum:
+            self._hash_sums[database_id, cluster] += int.from_bytes(checksum)
+        else:
+            segments = self._hash_segments(database_id, cluster, segments)
+        key_prefix, remaining = keys.CLUSTER.pack(database_id, cluster), iter(segments)
+        for first in remaining:
+            table_segments = self._take_table_segments(database_id, cluster, chain([first], remaining))
+            path = self._allocate_table_path()
+            self._record_tables.append(path)
+            if self._workers.has_capacity():
+                spool_segments(spool_path := path.with_suffix(".segments"), table_segments)
+                self._workers.submit(lambda _: None, write_spooled_table, path, key_prefix, spool_path)
+            else:
+                write_record_table(path, key_prefix, table_segments)
+
+    def _hash_segments(self, database_id: int, cluster: int, segments: Iterable[PageSegment]) -> Iterator[PageSegment]:
+        for page, raw in segments:
+            self._hash_sums[database_id, cluster] += int.from_bytes(segment_checksum(page, raw))
+            yield page, raw
+
+    def _take_table_segments(
+        self, database_id: int, cluster: int, segments: Iterable[PageSegment]
+    ) -> Iterator[PageSegment]:
+        """Yield the segments for one table, count their records, and pass them to the sort of the indexes."""
+        # At the end, all wait for the last table. So a table is a small part of all.
+        end_bytes = self._loaded_bytes + min(max(self._loaded_bytes // 16, MIN_TABLE_BYTES), MAX_TABLE_BYTES)
+        for page, raw in segments:
+            next_position, count = self._counters[database_id, cluster]
+            next_position = max(next_position, get_position_range(page, raw).stop)
+            self._counters[database_id, cluster] = (next_position, count + parse_record_count(raw))
+            self._pages.add(keys.RECORD.pack(database_id, cluster, page))
+            self._loaded_bytes += len(raw)
+            if keys.REPLICATION in self._messages:
+                highest_version = max(self._highest_versions[database_id, cluster], find_highest_version(raw))
+                self._highest_versions[database_id, cluster] = highest_version
+            self._index_segment(database_id, cluster, page, raw)
+            yield page, raw
+            if self._loaded_bytes >= end_bytes:
+                return
+
+    def _index_segment(self, database_id: int, cluster: int, page: int, raw: bytes) -> None:
+        for index in self._indexes_by_cluster[database_id, cluster]:
+            try:
+                self._sorter.add_segment(index, keys.CLUSTER.pack(database_id, cluster), page, raw)
+            except InvalidDocument as error:
+                detail = "record {where} does not fit: {detail}".format_map(error.fields)
+                raise UnfitIndex(self._databases[database_id].name, index.name, detail) from None
+
+    def finish(
+        self,
+        index: int,
+        term: int,
+        on_progress: Callable[[int], None] = lambda _: None,
+        get_owner_pages: Callable[[int, int], Iterable[list[KeyOwner]]] = lambda _database, _index: (),
+    ) -> int:
+        """Build the indexes, make everything durable at a log position, and close. Return the number of index entries.
+
+        `on_progress` gets the number of entries so far. `get_owner_pages` returns the owner pages of a database id and
+        an index id.
+
+        Raises:
+            UnfitIndex: the records do not fit an index.
+        """
+        entry_count = 0
+
+        def count_written_entries(count: int) -> None:
+            nonlocal entry_count
+            entry_count += count
+            on_progress(entry_count)
+
+        for database_id, schema in sorted(self._databases.items()):
+            for definition in sorted(schema.definition.indexes, key=lambda definition: definition.id):
+                if definition.maintained:
+                    self._build_index(
+                        schema, definition, get_owner_pages(database_id, definition.id), count_written_entries
+                    )
+        self._sorter.close()
+        self._workers.wait_for_results()
+        if self._record_tables:
+            self._engine.ingest_tables(RECORDS, self._record_tables)
+        self._write_page_stamps(index)
+        self._engine.flush()
+        batch = self._engine.create_batch()
+        self._engine.select_column_family(batch, SCHEMA)
+        for database_id, schema in sorted(self._databases.items()):
+            batch[keys.DATABASE.pack(database_id)] = encode_database(schema.definition)
+        self._engine.select_column_family(batch, META)
+        self._add_cluster_metadata(batch)
+        for database_id, allocation in self._allocations.items():
+            batch[keys.allocation_key(database_id)] = allocation
+        for key, message in self._messages.items():
+            batch[key] = message.SerializeToString(deterministic=True)
+        batch[keys.APPLIED] = keys.APPLIED_VALUE.pack(index, term, 0)
+        batch[keys.NEXT_DATABASE] = max(max(self._databases, default=0) + 1, self._next_database).to_bytes(4, "big")
+        batch[keys.FORMAT] = STORE_FORMAT
+        self._store.commit(batch, replace(self._store.state, applied=(index, term)))
+        self._engine.flush()
+        durable_files.remove_tree(self._table_directory)
+        self._store.close()
+        return entry_count
+
+    def _add_cluster_metadata(self, batch: Batch) -> None:
+        for (database_id, cluster), counter in sorted(self._counters.items()):
+            if any(counter):
+                batch[keys.counters_key(database_id, cluster)] = keys.COUNTERS_VALUE.pack(*counter)
+        for (database_id, cluster), hash_sum in sorted(self._hash_sums.items()):
+            batch[keys.checksum_key(database_id, cluster)] = add_to_checksum(EMPTY_CHECKSUM, hash_sum)
+        for (database_id, cluster), version in self._highest_versions.items():
+            if version > 1:
+                batch[keys.highest_version_key(database_id, cluster)] = keys.VERSION_VALUE.pack(version)
+
+    def close(self) -> None:
+        """Close the store, so that its directory can be removed. Does nothing after `finish`."""
+        self._sorter.close()
+        self._store.close(sync=False)
+
+    def _build_index(
+        self,
+        schema: CompiledSchema,
+        definition: IndexDefinition,
+        owner_pages: Iterable[list[KeyOwner]],
+        on_written: Callable[[int], None],
+    ) -> None:
+        plan = plan_index(schema.id, definition)
+        try:
+            self._write_index_tables(self._sorter.iter_batches(plan), on_written)
+        except DuplicateKey as error:
+            detail = "records {rid} and {other} have the same key {key}".format_map(error.fields)
+            raise UnfitIndex(schema.name, definition.name, detail) from None
+        for owners in owner_pages:
+            entries = {plan.prefix + key: None if rid is None else keys.ENTRY_RID.pack(*rid) for key, rid in owners}
+            batch = self._engine.create_batch()
+            self._engine.add_changes(batch, {INDEXES: entries})
+            self._engine.write(batch, wal=False)
+            on_written(0)
+
+    def _write_index_tables(self, parts: Iterator[dict[bytes, bytes]], on_written: Callable[[int], None]) -> None:
+        def take_table_parts(first: dict[bytes, bytes]) -> Iterator[Iterable[tuple[bytes, bytes]]]:
+            for part in islice(chain([first], parts), max(1, MAX_TABLE_BYTES // BATCH_BYTES)):
+                yield part.items()
+                on_written(len(part))
+
+        tables = []
+        for first in parts:
+            tables.append(self._allocate_table_path())
+            write_table(tables[-1], take_table_parts(first))
+        if tables:
+            self._engine.ingest_tables(INDEXES, tables)
+
+    def _write_page_stamps(self, log_index: int) -> None:
+        stamp = keys.STAMP.pack(log_index)
+        if not self._pages:
+            return
+        table = self._allocate_table_path()
+        write_table(table, [((key, stamp) for key in sorted(self._pages))])
+        self._engine.ingest_tables(PAGES, [table])
+
+    def _allocate_table_path(self) -> Path:
+        self._table_number += 1
+        return self._table_directory / f"{self._table_number}.sst"

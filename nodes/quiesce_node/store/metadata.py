@@ -1,0 +1,143 @@
+"""The state of a store without its records: log position, log time, lease, members, databases, users and audit log."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import TYPE_CHECKING
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from quiesce.errors import DamagedStore
+from quiesce.records.changes import ChangePosition
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_STANDBY, Replication
+from quiesce.v1.database_pb2 import Database, IndexDefinition
+from quiesce.v1.node_pb2 import ClusterLevel, ReplicaLease
+from quiesce.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
+from quiesce_node.levels import FIRST_LEVEL, check_level_supported
+from quiesce_node.store import keys
+from quiesce_node.store.change_log import ChangeLogState
+from quiesce_node.store.engine import META, RECORDS, SCHEMA, Engine
+from quiesce_node.store.keys import get_prefix_end
+
+if TYPE_CHECKING:
+    from quiesce_core.schema.compiled_schema import CompiledSchema
+
+STORE_FORMAT = b"\x00\x00\x00\x03"
+
+
+class StoreState(Struct, frozen=True):
+    """One state of the store. It is immutable: a change creates a new one.
+
+    Every log entry does that, so this is no dataclass: `replace` would take 10 µs instead of 0.3 µs.
+    """
+
+    # Index and term of the last log entry that is completely applied.
+    applied: tuple[int, int] = (0, 0)
+    # The number of commands of the next entry that are applied too.
+    commands_applied: int = 0
+    log_time_ms: int = 0
+    lease: ReplicaLease | None = None
+    # None until the cluster has replicated a membership. Until then, the members from the start of the node are used.
+    membership: Membership | None = None
+    level: ClusterLevel = field(default_factory=lambda: ClusterLevel(level=FIRST_LEVEL))
+    databases: Mapping[str, CompiledSchema] = field(default_factory=lambda: MappingProxyType({}))
+    # The users by name.
+    accounts: Mapping[str, Account] = field(default_factory=lambda: MappingProxyType({}))
+    # Where the audit log begins and ends. Must not be changed.
+    audit: AuditState = field(default_factory=AuditState)
+    next_database: int = 1
+    # The replicas that differ from the majority. Must not be changed.
+    diverged: DivergedNodes = field(default_factory=DivergedNodes)
+    # None: the change log is off.
+    change_log: ChangeLogState | None = None
+    # The role of the cluster. States share this message, so replace it instead of changing it.
+    replication: Replication = field(default_factory=lambda: Replication(role=CLUSTER_ROLE_PRIMARY))
+
+    @property
+    def position(self) -> ChangePosition:
+        """The last command that is applied. A large entry may be applied in part."""
+        if self.commands_applied:
+            return ChangePosition(self.applied[0] + 1, self.commands_applied - 1)
+        return ChangePosition(self.applied[0])
+
+    def list_index_builds(self) -> list[tuple[CompiledSchema, IndexDefinition]]:
+        """Return the indexes that the leader must build now, in the order in which they are built."""
+        builds = [(schema, index) for schema in self.databases.values() for index in schema.building_indexes]
+        if self.replication.role == CLUSTER_ROLE_STANDBY:
+            builds = [(schema, index) for schema, index in builds if not index.build.on_primary]
+        elif self.replication.role != CLUSTER_ROLE_PRIMARY:
+            return []
+        return sorted(builds, key=lambda build: (build[0].id, build[1].id))
+
+    @property
+    def dropped_databases(self) -> int:
+        """How many databases were ever dropped. Their ids are never used again."""
+        return self.next_database - 1 - len(self.databases)
+
+
+def load_state(engine: Engine) -> StoreState:
+    """Read the state of a store. An empty store has the initial state.
+
+    Raises:
+        NodeBelowLevel: a newer version wrote the store.
+        DamagedStore: the store has an unknown format, or a value is invalid.
+    """
+    # The workers of backups do without the schema, whose modules take as long to import as all that they need.
+    from quiesce_core.schema.compiled_schema import CompiledSchema
+
+    state, databases = read_state_and_definitions(engine)
+    return replace(
+        state, databases=MappingProxyType({database.name: CompiledSchema(database) for database in databases})
+    )
+
+
+def read_state_and_definitions(engine: Engine) -> tuple[StoreState, list[Database]]:
+    """Read the state of a store without its databases, and their definitions. Raises the errors of `load_state`."""
+    stored_format = engine.get(META, keys.FORMAT)
+    if stored_format is None:
+        if any(True for family in (RECORDS, META) for _ in engine.scan(family, b"", get_prefix_end(b""))):
+            raise DamagedStore(path=engine.directory, detail="a restore into it was not finished")
+        return StoreState(), []
+    encoded_level = engine.get(META, keys.LEVEL)
+    level = ClusterLevel.FromString(encoded_level) if encoded_level else StoreState().level
+    # This comes first: in a newer store, everything else may have another format.
+    check_level_supported(level)
+    if stored_format != STORE_FORMAT:
+        raise DamagedStore(
+            path=engine.directory, detail=f"its format {stored_format.hex()} is not known to this version"
+        )
+    try:
+        index, term, commands_applied = keys.APPLIED_VALUE.unpack(engine.get(META, keys.APPLIED) or bytes(20))
+        lease = engine.get(META, keys.LEASE)
+        membership = engine.get(META, keys.MEMBERSHIP)
+        change_log = engine.get(META, keys.CHANGE_LOG)
+        replication = engine.get(META, keys.REPLICATION)
+        databases = [Database.FromString(value) for _, value in engine.scan(SCHEMA, b"", get_prefix_end(b""))]
+        accounts = [
+            Account.FromString(value)
+            for _, value in engine.scan(META, keys.ACCOUNT_PREFIX, get_prefix_end(keys.ACCOUNT_PREFIX))
+        ]
+        state = StoreState(
+            applied=(index, term),
+            commands_applied=commands_applied,
+            log_time_ms=int.from_bytes(engine.get(META, keys.CLOCK) or b"", "big"),
+            lease=ReplicaLease.FromString(lease) if lease else None,
+            membership=Membership.FromString(membership) if membership else None,
+            level=level,
+            accounts=MappingProxyType({account.user.name: account for account in accounts}),
+            audit=AuditState.FromString(engine.get(META, keys.AUDIT) or b""),
+            next_database=int.from_bytes(engine.get(META, keys.NEXT_DATABASE) or b"\x01", "big"),
+            diverged=DivergedNodes.FromString(engine.get(META, keys.DIVERGED) or b""),
+            change_log=ChangeLogState.decode(change_log) if change_log else None,
+            replication=Replication.FromString(replication) if replication else StoreState().replication,
+        )
+    except ValueError as error:
+        raise DamagedStore(path=engine.directory, detail=str(error)) from error
+    return state, databases
+
+
+def encode_database(message: Database) -> bytes:
+    """Return the value of a database in the schema column family. It has the same bytes on every replica."""
+    return message.SerializeToString(deterministic=True)

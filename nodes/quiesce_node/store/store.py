@@ -1,0 +1,420 @@
+"""The store of a node: selects the RocksDB directory in use, and shares a pinned state among the readers.
+
+`<directory>/CURRENT` names the directory in use. A checkpoint from the leader is opened beside it and takes effect when
+CURRENT is replaced. So a crash leaves either the old or the new state. Open views continue to read the old state.
+
+All file system operations go through `StoreFileSystem`. The simulation replaces it with a file system that loses power.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import shutil
+import threading
+import zlib
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from rocksdict import RdictIter, Snapshot
+
+from quiesce import reasons
+from quiesce.errors import DamagedStore
+from quiesce_core.base import durable_files
+from quiesce_node.store.change_log import KEYS_END, ChangeLogView
+from quiesce_node.store.engine import CACHE_BYTES, CHANGES, FULL_WORKSPACE_BYTES, Batch, Cursor, Engine, close_on_error
+from quiesce_node.store.metadata import StoreState, load_state
+from quiesce_node.store.view import StoreView
+
+CURRENT_FILE = "CURRENT"
+FIRST_GENERATION = "store-1"
+_CURRENT_CONTENT = re.compile(r"(store-[1-9][0-9]*) ([0-9a-f]{8})\n")
+_MAX_SPARE_ITERATORS = 64
+
+
+class Store:
+    """The store of a node. It is created if the directory is empty.
+
+    Only the applier's thread writes. Any number of threads may read through views.
+
+    Raises:
+        DirectoryInUse: another process has it open.
+        DamagedStore: the directory has no valid store.
+        DiskFailed: a disk operation failed.
+    """
+
+    def __init__(self, directory: Path, files: StoreFileSystem | None = None) -> None:
+        self.directory = directory
+        self._files = files = files or StoreFileSystem()
+        self._lock = threading.Lock()
+        # Held while the state changes. A reader takes it only if a write came between the creation of its iterators.
+        self._write_lock = threading.Lock()
+        name = _read_or_create_current_file(directory, files)
+        # If the previous process was killed, CURRENT may be only in the page cache.
+        files.sync_directory(directory)
+        generation = _Generation(files.open_engine(directory / name))
+        with close_on_error(generation.engine.close):
+            # RocksDB syncs its files and their names, but not the name of their directory.
+            files.sync_directory(directory)
+            files.sync_directory(directory.parent)
+            self.state = load_state(generation.engine)
+            # Remove other directories only after this one was read successfully.
+            _remove_stale_directories(directory, name, files)
+        self._publish_state(generation, self.state)
+
+    @property
+    def engine(self) -> Engine:
+        """The RocksDB directory in use. Only the applier may write to it."""
+        return self._published.generation.engine
+
+    def open_view(self) -> StoreView:
+        """Pin the last published state for reading. The caller must close the view.
+
+        Raises:
+            StoreClosed: the store is closed.
+        """
+        published, iterators = self._pin_published_state()
+        if iterators is None:
+            iterators = self._open_iterators(published)
+        if iterators is None:
+            self._unpin_state(published)
+            with self._write_lock:
+                published, iterators = self._pin_published_state()
+                iterators = iterators or published.generation.engine.open_scan_iterators()
+        directory = published.generation.engine.directory
+        return StoreView(published.snapshots, iterators, published.state, directory, _UnpinCallback(self, published))
+
+    @contextmanager
+    def open_change_log(self) -> Iterator[ChangeLogView]:
+        """Pin the change log for reading. This waits for a running write.
+
+        Raises:
+            ChangeLogOff: the change log is off.
+            StoreClosed: the store is closed.
+        """
+        with ExitStack() as cleanup:
+            with self._write_lock:
+                published, spare_iterators = self._pin_published_state()
+                cleanup.callback(self._unpin_state, published, spare_iterators)
+                state, engine = published.state, published.generation.engine
+                if state.change_log is None:
+                    raise reasons.change_log_off()
+                cursor = Cursor(engine.open_iterator(CHANGES, KEYS_END))
+                cleanup.callback(cursor.close)
+            yield ChangeLogView(cursor, engine.directory, state.change_log, state.position, state.databases)
+
+    def close_spare_iterators(self) -> None:
+        """Close the iterators that no view uses. They keep the tables that existed when they were opened."""
+        spare_iterators = self._published.spare_iterators
+        with self._lock:
+            unused_iterators = spare_iterators.copy()
+            spare_iterators.clear()
+        # Outside the lock, because the last iterator deletes files.
+        unused_iterators.clear()
+
+    def commit(self, batch: Batch, state: StoreState) -> None:
+        """Write a batch that leads to `state`, and publish the state to readers."""
+        generation = self._published.generation
+        with self._write_lock:
+            generation.engine.write(batch)
+            self.state = state
+            self._publish_state(generation, state)
+
+    def create_checkpoint(self, directory: Path, *, durable: bool = True) -> None:
+        """Copy the store to `directory` with hard links. `directory` must not exist. No commit may run meanwhile.
+
+        Without `durable`, this takes only a few milliseconds, but a power failure may destroy the copy.
+
+        Raises:
+            DiskFailed: a disk operation failed, or the disk is full. `directory` does not exist then.
+        """
+        temporary_path = directory.with_name(f".{directory.name}.part")
+        self._files.remove_tree(temporary_path)
+        self._files.make_directory(directory.parent)
+        if durable:
+            self.engine.create_checkpoint(temporary_path)
+        else:
+            self.engine.create_unsynced_checkpoint(temporary_path)
+        self._files.move(temporary_path, directory)
+        if durable:
+            self._files.sync_directory(directory.parent)
+
+    def replace_with_checkpoint(self, directory: Path) -> None:
+        """Replace the state with a checkpoint. `directory` is moved into the store.
+
+        The old state is removed when its last view is closed.
+
+        Raises:
+            DamagedStore: it is not a valid checkpoint. The old state stays.
+        """
+        files = self._files
+        old_generation = self._published.generation
+        number = int(old_generation.engine.directory.name.removeprefix("store-")) + 1
+        new_directory = self.directory / f"store-{number}"
+        _move_checkpoint(directory, new_directory, files)
+        generation = _Generation(files.open_engine(new_directory, strict_wal=True))
+        with close_on_error(generation.engine.close):
+            state = load_state(generation.engine)
+            files.write_durably(self.directory / CURRENT_FILE, encode_current_file(new_directory.name))
+        with self._write_lock:
+            self.state = state
+            self._publish_state(generation, state)
+            self._retire_generation(old_generation, remove=True)
+
+    def close(self, *, sync: bool = True) -> None:
+        """Make everything durable, unless `sync` is False, and close the store, even if that fails.
+
+        Open views can still be read.
+        """
+        with self._lock:
+            generation = self._published.generation
+            if generation.retired:
+                return
+        try:
+            if sync:
+                generation.engine.sync()
+        finally:
+            with self._write_lock:
+                self._retire_generation(generation, remove=False)
+
+    def _publish_state(self, generation: _Generation, state: StoreState) -> None:
+        # The only writer calls this between two writes, so all column families show the same state.
+        engine = generation.engine
+        published = _PublishedState(generation, state, engine.create_snapshots(), engine.get_sequence_number())
+        with self._lock:
+            self._published = published
+
+    def _pin_published_state(self) -> tuple[_PublishedState, dict[str, RdictIter] | None]:
+        with self._lock:
+            published = self._published
+            if published.generation.retired:
+                raise reasons.store_closed()
+            published.generation.views += 1
+            return published, published.spare_iterators.pop() if published.spare_iterators else None
+
+    def _open_iterators(self, published: _PublishedState) -> dict[str, RdictIter] | None:
+        """Return iterators over a published state, or None if there was a write after it."""
+        engine = published.generation.engine
+        try:
+            iterators = engine.open_scan_iterators()
+            return iterators if engine.get_sequence_number() == published.sequence else None
+        except (KeyError, AttributeError):
+            # The engine was closed at the same moment.
+            return None
+
+    def _unpin_state(self, published: _PublishedState, iterators: dict[str, RdictIter] | None = None) -> None:
+        """Count a view as closed. If it was the last one of a replaced directory, remove the directory."""
+        generation = published.generation
+        with self._lock:
+            generation.views -= 1
+            current = self._published.generation
+            if (
+                iterators is not None
+                and self._published is published
+                and len(published.spare_iterators) < _MAX_SPARE_ITERATORS
+            ):
+                published.spare_iterators.append(iterators)
+            remove = generation.retired and generation.views == 0 and generation is not current
+        if remove:
+            self._files.remove_tree(generation.engine.directory)
+
+    def _retire_generation(self, generation: _Generation, *, remove: bool) -> None:
+        with self._lock:
+            generation.retired = True
+            if self._published.generation is generation:
+                self._published = _PublishedState(generation, self._published.state)
+            unused = generation.views == 0
+        generation.engine.close()
+        if remove and unused:
+            self._files.remove_tree(generation.engine.directory)
+
+
+class _Generation:
+    """A RocksDB directory, and the number of views that read it."""
+
+    def __init__(self, engine: Engine) -> None:
+        self.engine = engine
+        self.views = 0
+        self.retired = False
+
+
+@dataclass(frozen=True, slots=True)
+class _PublishedState:
+    generation: _Generation
+    state: StoreState
+    snapshots: Mapping[str, Snapshot] = field(default_factory=dict)
+    # RocksDB's sequence number of the last change in this state.
+    sequence: int = 0
+    # Iterators over exactly this state that no view uses at the moment.
+    spare_iterators: list[dict[str, RdictIter]] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class _UnpinCallback:
+    store: Store
+    published: _PublishedState
+
+    def __call__(self, iterators: dict[str, RdictIter] | None) -> None:
+        self.store._unpin_state(self.published, iterators)  # noqa: SLF001 one class in two parts
+
+
+class StoreFileSystem:
+    """The real file system, and RocksDB on it. Disk errors raise DiskFailed. For the arguments see `Engine`."""
+
+    def __init__(
+        self,
+        workspace_bytes: int = FULL_WORKSPACE_BYTES,
+        *,
+        compactions_paused: bool = False,
+        cache_bytes: int = CACHE_BYTES,
+    ) -> None:
+        self._cache_bytes = cache_bytes
+        self._workspace_bytes = workspace_bytes
+        self._compactions_paused = compactions_paused
+
+    def open_engine(self, directory: Path, *, strict_wal: bool = False) -> Engine:
+        """Open a RocksDB directory, and create it if it is missing. Raises the same errors as Engine."""
+        return Engine(
+            directory,
+            strict_wal=strict_wal,
+            workspace_bytes=self._workspace_bytes,
+            compactions_paused=self._compactions_paused,
+            cache_bytes=self._cache_bytes,
+        )
+
+    def make_directory(self, directory: Path) -> None:
+        """Create a directory and its missing parents."""
+        directory.mkdir(parents=True, exist_ok=True)
+
+    def exists(self, path: Path) -> bool:
+        """Return whether a path exists."""
+        return path.exists()
+
+    def list_directories(self, directory: Path) -> list[Path]:
+        """Return the subdirectories of a directory, sorted by name. Empty if the directory does not exist."""
+        return sorted(entry for entry in directory.iterdir() if entry.is_dir()) if directory.exists() else []
+
+    def read_text(self, path: Path) -> str:
+        """Return the content of a small file."""
+        return path.read_text()
+
+    def write_durably(self, path: Path, content: bytes) -> None:
+        """Replace a small file atomically. After a crash it has either the old or the new content."""
+        durable_files.write_durably(path, content)
+
+    def move(self, source: Path, target: Path) -> None:
+        """Move a directory to a path that does not exist, possibly in another file system.
+
+        The move is not durable yet.
+        """
+        try:
+            # If the target existed, shutil.move would move the directory into it.
+            if target.exists():
+                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
+            shutil.move(source, target)
+        except OSError as error:
+            raise reasons.build_disk_error("moving", source, error) from error
+
+    def sync_directory(self, directory: Path) -> None:
+        """Make the names in a directory durable."""
+        durable_files.sync_directory(directory)
+
+    def sync_tree(self, directory: Path) -> None:
+        """Make a directory without subdirectories durable, with all its files."""
+        durable_files.sync_tree(directory)
+
+    def remove_tree(self, directory: Path) -> None:
+        """Remove a directory tree, if it exists."""
+        durable_files.remove_tree(directory)
+
+
+def replace_damaged_store(directory: Path, checkpoint: Path, aside: Path, files: StoreFileSystem) -> int:
+    """Replace a store that must not be opened with a checkpoint, and move its files to `aside`.
+
+    Returns the log index of the new store. The replacement is not atomic, so the caller must repeat it after a crash.
+
+    Raises:
+        DamagedStore, NodeBelowLevel: the checkpoint cannot be used. Nothing has changed.
+        DiskFailed: a disk operation failed.
+    """
+    with closing(files.open_engine(checkpoint, strict_wal=True)) as engine:
+        index = load_state(engine).applied[0]
+    if not index:
+        raise DamagedStore(path=checkpoint, detail="it does not contain a store")
+    files.make_directory(directory)
+    files.make_directory(aside)
+    files.sync_directory(directory.parent)
+    for old_directory in files.list_directories(directory):
+        files.remove_tree(aside / old_directory.name)
+        files.move(old_directory, aside / old_directory.name)
+    files.sync_directory(aside)
+    # The name must be new, because this process may still have the old store open, even if its directory was deleted.
+    new_directory = directory / f"store-{index}"
+    _move_checkpoint(checkpoint, new_directory, files)
+    files.write_durably(directory / CURRENT_FILE, encode_current_file(new_directory.name))
+    return index
+
+
+def _move_checkpoint(checkpoint: Path, target: Path, files: StoreFileSystem) -> None:
+    """Move a checkpoint into the directory of the store, durably."""
+    files.remove_tree(target)
+    if not files.exists(checkpoint / "CURRENT"):
+        raise DamagedStore(path=checkpoint, detail="it does not contain a store")
+    files.sync_tree(checkpoint)
+    files.move(checkpoint, target)
+    files.sync_tree(target)
+    files.sync_directory(target.parent)
+
+
+def encode_current_file(name: str) -> bytes:
+    """Return the file content that names the directory `name`."""
+    return f"{name} {zlib.crc32(name.encode()):08x}\n".encode()
+
+
+def find_current_directory(directory: Path, files: StoreFileSystem | None = None) -> Path | None:
+    """Return the RocksDB directory that CURRENT names, or None if there is no store yet. Changes nothing.
+
+    Raises:
+        DamagedStore: CURRENT is missing or damaged, or names a directory that does not exist.
+    """
+    files, current = files or StoreFileSystem(), directory / CURRENT_FILE
+    existing_names = [entry.name for entry in files.list_directories(directory)]
+    if not files.exists(current):
+        if any(name != FIRST_GENERATION for name in existing_names):
+            raise DamagedStore(path=directory, detail=f"{CURRENT_FILE} is missing")
+        return None
+    try:
+        name = _parse_current_file(files.read_text(current))
+    except ValueError as error:
+        raise DamagedStore(path=current, detail=str(error)) from error
+    # CURRENT names the first directory before that is created.
+    if name not in existing_names and (existing_names or name != FIRST_GENERATION):
+        raise DamagedStore(path=directory, detail=f"{name} is missing")
+    return directory / name
+
+
+def _parse_current_file(text: str) -> str:
+    if not (match := _CURRENT_CONTENT.fullmatch(text)):
+        raise ValueError(f"it names `{text}`")
+    if zlib.crc32(match[1].encode()) != int(match[2], 16):
+        raise ValueError(f"its checksum does not fit `{match[1]}`")
+    return match[1]
+
+
+def _read_or_create_current_file(directory: Path, files: StoreFileSystem) -> str:
+    files.make_directory(directory)
+    current_directory = find_current_directory(directory, files)
+    if current_directory is None:
+        files.write_durably(directory / CURRENT_FILE, encode_current_file(FIRST_GENERATION))
+        return FIRST_GENERATION
+    return current_directory.name
+
+
+def _remove_stale_directories(directory: Path, current_name: str, files: StoreFileSystem) -> None:
+    """Remove the directories that an interrupted `replace_with_checkpoint` left."""
+    for entry in files.list_directories(directory):
+        if entry.name != current_name:
+            files.remove_tree(entry)

@@ -1,0 +1,515 @@
+"""Reads one pinned state of the store.
+
+Scans and reads by id pack records directly into the wire format, without a Python object for each.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+from rocksdict import RdictIter, Snapshot
+
+from quiesce import reasons
+from quiesce.errors import DamagedStore, QuiesceError, ReadTooLarge, UnknownDatabase
+from quiesce.indexing import IndexPlan, plan_index
+from quiesce.limits import INDEX_PAGE_ENTRIES, READ_PROCESSOR_S, READ_RESPONSE_BYTES
+from quiesce.records.changes import ChangePosition
+from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
+from quiesce.v1.audit_pb2 import AuditChainState, AuditEntry
+from quiesce.v1.database_pb2 import Database
+from quiesce.v1.node_pb2 import ReplicaLease
+from quiesce.v1.record_pb2 import (
+    GetResponse,
+    IndexEntry,
+    LookupMatch,
+    ReadRangesRequest,
+    ReadRangesResponse,
+    Record,
+    RecordId,
+)
+from quiesce_core._native import pack_records, pack_records_by_id
+from quiesce_core.schema.compiled_schema import CompiledSchema
+from quiesce_node.store import index_entries, keys
+from quiesce_node.store.engine import (
+    INDEXES,
+    META,
+    RECORDS,
+    Cursor,
+    get_from_snapshot,
+    scan_range,
+    scan_ranges,
+    translate_rocksdb_error,
+)
+from quiesce_node.store.metadata import StoreState
+
+# The limits of one step. Other threads must wait during a step, so it covers only a few blocks of a table.
+STEP_RECORDS = 250
+STEP_BYTES = 64 << 10
+# In a message, a record takes at most this much more than its value, and a match this much without its records.
+_RECORD_BYTES = 32
+_MATCH_BYTES = 24
+LOOKUP_LIMIT = 1000
+_RANGE_PAGE_BYTES = 1 << 20
+Step = TypeVar("Step")
+Item = TypeVar("Item")
+
+
+class StoreView:
+    """A consistent view of the store: records, indexes, schema and lease at the same log position.
+
+    Every method may raise UnknownDatabase, DatabaseImporting if the records of the database are still being imported,
+    and DamagedStore if a checksum does not match. A view can run one scan of records and one scan of an index at the
+    same time, in any thread.
+    """
+
+    def __init__(
+        self,
+        snapshots: Mapping[str, Snapshot],
+        iterators: dict[str, RdictIter],
+        state: StoreState,
+        directory: Path,
+        release: Callable[[dict[str, RdictIter] | None], None],
+    ) -> None:
+        self._snapshots: Mapping[str, Snapshot] | None = snapshots
+        self._iterators = iterators
+        self._iterator_count = len(iterators)
+        self._state = state
+        self._directory = directory
+        self._release: Callable[[dict[str, RdictIter] | None], None] | None = release
+        self._thread_deadline_s = math.inf
+        # The thread cannot reach its deadline before this time of the monotonic clock.
+        self._earliest_deadline_s = math.inf
+        self._is_cancelled = False
+
+    def __enter__(self) -> StoreView:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Release the state. A running scan ends with an error."""
+        # Drop all references to the store, because the view object itself may live longer.
+        release, self._release, self._snapshots = self._release, None, None
+        iterators, self._iterators = self._iterators, {}
+        if release is not None:
+            # Iterators that a running scan uses cannot be used by another view.
+            release(iterators if len(iterators) == self._iterator_count else None)
+
+    def share(self, on_closed: Callable[[], None]) -> StoreView:
+        """Return a view of the same state for another reader. Close it before this view: that only calls `on_closed`.
+
+        The limit of one scan applies to both views together.
+        """
+        if self._snapshots is None:
+            raise reasons.store_closed()
+        return StoreView(self._snapshots, self._iterators, self._state, self._directory, lambda _: on_closed())
+
+    def limit_time(self, seconds: float) -> None:
+        """Let `get`, `lookup` and `read_ranges` end after the current thread has used this much more processor time.
+
+        No count could replace the clock: RocksDB does not tell how many tombstones or large neighbours it has read.
+        """
+        self._earliest_deadline_s = time.monotonic() + seconds
+        self._thread_deadline_s = time.thread_time() + seconds
+
+    def cancel(self) -> None:
+        """End the time of a read now, from any thread."""
+        self._is_cancelled = True
+
+    def is_out_of_time(self) -> bool:
+        """Return whether the read of the current thread must end."""
+        # The processor time needs a system call, which costs as much as the read of a record.
+        return self._is_cancelled or (
+            time.monotonic() >= self._earliest_deadline_s and time.thread_time() >= self._thread_deadline_s
+        )
+
+    def _iterate_in_time(self, items: Sequence[Item]) -> Iterator[Item]:
+        for item in items:
+            if self.is_out_of_time():
+                raise reasons.read_too_costly(count=len(items), seconds=READ_PROCESSOR_S)
+            yield item
+
+    @property
+    def applied(self) -> tuple[int, int]:
+        """Index and term of the last log entry that is completely visible."""
+        return self._state.applied
+
+    @property
+    def index(self) -> int:
+        """The log index to report to readers. No later entry is visible, not even in part.
+
+        A large entry is written to the store in several parts, and a crash may leave only some of them. A partly
+        visible entry counts here: a client that has seen a part must not get an older state from another node.
+        """
+        return self._state.applied[0] + bool(self._state.commands_applied)
+
+    @property
+    def watch_position(self) -> ChangePosition | None:
+        """The last command that is visible, after which a watch continues. None: the change log is off."""
+        return None if self._state.change_log is None else self._state.position
+
+    def get_log_time_ms(self) -> int:
+        """Return the log time."""
+        return self._state.log_time_ms
+
+    def get_lease(self) -> ReplicaLease | None:
+        """Return the current lease, or None."""
+        return self._state.lease
+
+    def scan_meta(self, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the keys and values of a range of the column family META."""
+        return self._scan_range(META, begin, end)
+
+    def read_audit_entries(self, chain: int, before: int, limit: int) -> tuple[list[AuditEntry], AuditChainState]:
+        """Return the newest entries of a chain of the audit log, and where the chain begins and ends.
+
+        Unless `before` is 0, only entries with lower numbers are returned.
+        """
+        state = AuditChainState()
+        if chain in self._state.audit.chains:
+            state.CopyFrom(self._state.audit.chains[chain])
+        end = min(before or state.last_number + 1, state.last_number + 1)
+        begin = max(end - limit, state.deleted_through + 1)
+        if begin >= end:
+            return [], state
+        rows = self._scan_range(META, keys.audit_key(chain, begin), keys.audit_key(chain, end))
+        return [AuditEntry.FromString(value) for _, value in rows], state
+
+    # --- databases
+
+    def list_databases(self) -> list[Database]:
+        """Return all databases in the order of their names, with their counters.
+
+        Includes `system` and unfinished imports.
+        """
+        return [self._build_database_with_counters(schema) for _, schema in sorted(self._state.databases.items())]
+
+    def get_database(self, name: str) -> Database:
+        """Return a database with the counters of its record clusters."""
+        return self._build_database_with_counters(self.get_schema(name))
+
+    def get_schema(self, name: str) -> CompiledSchema:
+        """Return the decoded schema of a database. It must not be changed."""
+        schema = self._state.databases.get(name)
+        if schema is None:
+            raise UnknownDatabase(database=name)
+        return schema
+
+    def list_class_clusters(self, database: str, class_name: str) -> list[int]:
+        """Return the record clusters of a class and its sub-classes, in ascending order.
+
+        Raises:
+            UnknownClass: there is no class with that name.
+        """
+        schema = self._get_readable_schema(database)
+        return schema.list_cluster_ids(schema.get_class(class_name).name)
+
+    # --- records
+
+    def get(self, database: str, ids: Sequence[RecordId], max_bytes: int | None = None) -> GetResponse:
+        """Return the records that exist, in the order of `ids`, and the ids without a record.
+
+        Raises:
+            ReadTooLarge: the records exceed `max_bytes`. The default is the limit of one message.
+            ReadTooCostly: the time has ended.
+        """
+        schema = self._get_readable_schema(database)
+        snapshot = self._get_family_snapshot(RECORDS)
+        limit_bytes = READ_RESPONSE_BYTES if max_bytes is None else max_bytes
+
+        def find_key_prefix(cluster: int) -> bytes | None:
+            is_readable = cluster <= MAX_CLUSTER_ID and not schema.is_cluster_importing(cluster)
+            return keys.CLUSTER.pack(schema.id, cluster) if is_readable else None
+
+        try:
+            packed = pack_records_by_id(snapshot, self._iterate_in_time(ids), find_key_prefix, limit_bytes)
+        except QuiesceError:
+            raise
+        except ValueError as error:
+            raise DamagedStore(path="records", detail=error) from error
+        except Exception as error:
+            raise translate_rocksdb_error(error, "reading", self._directory) from error
+        if packed is None:
+            raise ReadTooLarge(records=len(ids), limit=limit_bytes)
+        wire, missing = packed
+        response = GetResponse(index=self.index, missing=missing)
+        response.MergeFromString(wire)
+        return response
+
+    def scan_packed(
+        self, database: str, cluster: int, after: int | None = None, limit: int | None = None
+    ) -> Iterator[PackedRecords]:
+        """Yield the records of a record cluster in the order of their positions, packed in steps of bounded size.
+
+        The scan starts after the position `after`, and yields at most `limit` records.
+
+        Raises:
+            UnknownRecordCluster: there is no record cluster with that id.
+        """
+        schema = self._get_readable_schema(database)
+        if schema.get_cluster(cluster).importing:
+            raise reasons.unknown_record_cluster(cluster=cluster, database=database)
+        begin, end = keys.get_cluster_range(schema.id, cluster)
+        if after is not None:
+            begin = keys.RECORD.pack(schema.id, cluster, min(after, MAX_POSITION) + 1)
+        return self._scan_with_iterator(
+            RECORDS, lambda rows: pack_record_range(rows, begin, end, self._directory, limit)
+        )
+
+    # --- indexes
+
+    def lookup(
+        self,
+        database: str,
+        index_name: str,
+        keys_json: Sequence[bytes],
+        limit: int,
+        max_bytes: int | None = None,
+    ) -> list[LookupMatch]:
+        """Return the records for each key. A key is a JSON array with one value per field.
+
+        A key gets at most `limit` records (0: 1,000), and all keys together get `max_bytes`, or one larger record. A
+        shortened match is marked as truncated. The end of the time has the same effect as `max_bytes`.
+
+        Raises:
+            UnknownIndex, IndexNotBuilt, IndexNotMaintained: the index cannot be queried.
+            InvalidRequest: a key is not such an array, or its values do not fit the index.
+            ReadTooCostly: the time has ended before the first record.
+        """
+        schema = self._get_readable_schema(database)
+        plan = plan_index(schema.id, schema.get_queryable_index(index_name))
+        limit = limit or LOOKUP_LIMIT
+        remaining_bytes = READ_RESPONSE_BYTES if max_bytes is None else max_bytes
+        matches: list[LookupMatch] = []
+        empty = True
+        index_keys = [index_entries.parse_lookup_key(plan, key_json) for key_json in self._iterate_in_time(keys_json)]
+        # A repeated key needs no more record ids than at its first place, and must not step over tombstones again.
+        known_rids: dict[bytes, list[tuple[int, int]]] = {key: [] for key in self._find_absent_keys(plan, index_keys)}
+        for key in index_keys:
+            match = LookupMatch()
+            remaining_bytes -= _MATCH_BYTES
+            earlier_rids, known_rids[key] = known_rids.get(key), []
+            for count, rid in enumerate(
+                self._read_stored_rids(plan.unique, key) if earlier_rids is None else earlier_rids
+            ):
+                known_rids[key].append(rid)
+                if count == limit or (not empty and (remaining_bytes <= 0 or self.is_out_of_time())):
+                    match.truncated = True
+                    break
+                value = self._read_indexed_record(schema, plan, rid)
+                remaining_bytes -= len(value) + _RECORD_BYTES
+                if remaining_bytes < 0 and not empty:
+                    match.truncated = True
+                    break
+                match.records.append(_decode_record(*rid, value))
+                empty = False
+            matches.append(match)
+        return matches
+
+    def _find_absent_keys(self, index: IndexPlan, index_keys: list[bytes]) -> set[bytes]:
+        """Return keys without entries, in one pass. A seek for each of them could step over the same tombstones."""
+        if index.unique or len(index_keys) == 1:
+            return set()
+        sought_keys = set(index_keys)
+        ranges = ((key, keys.get_prefix_end(key)) for key in self._iterate_in_time(sorted(sought_keys)))
+        first_entries = self._scan_with_iterator(
+            INDEXES, lambda rows: scan_ranges(Cursor(rows), ranges, self._directory, first_only=True)
+        )
+        return sought_keys - {entry[: -keys.ENTRY_RID.size] for entry, _ in first_entries}
+
+    def read_ranges(self, request: ReadRangesRequest, max_bytes: int) -> ReadRangesResponse:
+        """Return one page of the entries in some ranges of an index.
+
+        Raises:
+            UnknownIndex, IndexNotBuilt, IndexNotMaintained: the index cannot be queried.
+            ReadTooLarge: the first entry and its record exceed `max_bytes`.
+        """
+        schema = self._get_readable_schema(request.database)
+        plan = plan_index(schema.id, schema.get_queryable_index(request.index_name))
+        response = ReadRangesResponse(index=self.index)
+        limit = min(request.limit or INDEX_PAGE_ENTRIES, INDEX_PAGE_ENTRIES)
+        has_records, rid_bytes = not request.entries_only, keys.ENTRY_RID.size
+        size, last_key = _MATCH_BYTES, b""
+        with closing(self._scan_index_ranges(plan, request)) as rows:
+            for count, (key, entry_value) in enumerate(rows):
+                cluster, position = rid = keys.ENTRY_RID.unpack(entry_value if plan.unique else key[-rid_bytes:])
+                is_visible = count < limit and not schema.is_cluster_importing(cluster)
+                value = self._read_indexed_record(schema, plan, rid) if has_records and is_visible else b""
+                # The key may be in `continue_after` too.
+                size += 2 * len(key) + len(value) + 2 * _RECORD_BYTES
+                if count == limit or (count and (size > min(max_bytes, _RANGE_PAGE_BYTES) or self.is_out_of_time())):
+                    response.continue_after = last_key
+                    break
+                if size > max_bytes:
+                    raise ReadTooLarge(records=1, limit=max_bytes)
+                last_key = key
+                if is_visible:
+                    entry = response.entries.add(key=key if plan.unique else key[:-rid_bytes])
+                    entry.id.cluster, entry.id.position = rid
+                    if has_records:
+                        version, kind, body = keys.split_record(value)
+                        response.records.add(cluster=cluster, position=position, version=version, kind=kind, body=body)
+        return response
+
+    def _scan_index_ranges(self, index: IndexPlan, request: ReadRangesRequest) -> Generator[tuple[bytes, bytes]]:
+        """Yield the entries that a request has not seen yet. Their keys lack the prefix of the index."""
+        ranges = []
+        for key_range in reversed(request.ranges) if request.descending else request.ranges:
+            begin, end = index.prefix + key_range.begin, index.prefix + key_range.end
+            if request.after and request.descending:
+                end = min(end, index.prefix + request.after)
+            elif request.after:
+                begin = max(begin, index.prefix + request.after + b"\x00")
+            if begin < end:
+                ranges.append((begin, end))
+
+        def scan_rows(rows: RdictIter) -> Iterator[tuple[bytes, bytes]]:
+            for key, value in scan_ranges(Cursor(rows), ranges, self._directory, descending=request.descending):
+                yield key[len(index.prefix) :], value
+
+        return self._scan_with_iterator(INDEXES, scan_rows)
+
+    def _read_indexed_record(self, schema: CompiledSchema, index: IndexPlan, rid: tuple[int, int]) -> bytes:
+        key = keys.RECORD.pack(schema.id, *rid)
+        value = get_from_snapshot(self._get_family_snapshot(RECORDS), key, self._directory)
+        if value is None:
+            raise DamagedStore(path=self._directory, detail=f"index `{index.name}` names {keys.format_rid(*rid)}")
+        return value
+
+    def _read_stored_rids(self, unique: bool, key: bytes) -> Iterator[tuple[int, int]]:
+        if unique:
+            value = get_from_snapshot(self._get_family_snapshot(INDEXES), key, self._directory)
+            if value is not None:
+                yield keys.ENTRY_RID.unpack(value)
+            return
+        for entry, _ in self._scan_range(INDEXES, key, keys.get_prefix_end(key)):
+            yield keys.ENTRY_RID.unpack(entry[-keys.ENTRY_RID.size :])
+
+    def scan_index(self, database: str, index_name: str, batch_size: int = 1000) -> Iterator[list[IndexEntry]]:
+        """Yield the entries of an index in key order, in lists of at most `batch_size`.
+
+        Raises:
+            UnknownIndex, IndexNotBuilt, IndexNotMaintained: the index cannot be queried.
+        """
+        schema = self._get_readable_schema(database)
+        plan = plan_index(schema.id, schema.get_queryable_index(index_name))
+        rows = self._scan_range(INDEXES, plan.prefix, keys.get_prefix_end(plan.prefix))
+        return self._batch_index_entries(rows, plan.unique, len(plan.prefix), batch_size)
+
+    def _batch_index_entries(
+        self, rows: Iterator[tuple[bytes, bytes]], unique: bool, prefix_bytes: int, batch_size: int
+    ) -> Iterator[list[IndexEntry]]:
+        entries: list[IndexEntry] = []
+        rid_bytes = keys.ENTRY_RID.size
+        for key, value in rows:
+            if unique:
+                entries.append(IndexEntry(key=key[prefix_bytes:], id=_decode_rid(value)))
+            else:
+                entries.append(IndexEntry(key=key[prefix_bytes:-rid_bytes], id=_decode_rid(key[-rid_bytes:])))
+            if len(entries) >= batch_size:
+                yield entries
+                entries = []
+        if entries:
+            yield entries
+
+    # --- internal
+
+    def _get_readable_schema(self, name: str) -> CompiledSchema:
+        schema = self.get_schema(name)
+        if schema.importing:
+            raise reasons.database_importing(database=name)
+        return schema
+
+    def _build_database_with_counters(self, schema: CompiledSchema) -> Database:
+        message = Database()
+        message.CopyFrom(schema.definition)
+        begin, end = keys.get_counters_range(schema.id)
+        by_id = {cluster.id: cluster for cluster in message.clusters}
+        for index in schema.building_indexes:
+            progress = get_from_snapshot(
+                self._get_family_snapshot(INDEXES), keys.progress_key(schema.id, index.id), self._directory
+            )
+            if progress is not None:
+                build = next(definition for definition in message.indexes if definition.id == index.id).build
+                build.records, build.entries = keys.unpack_value(keys.BUILD_VALUE, progress)
+        for key, value in self._scan_range(META, begin, end):
+            # The counters of a dropped record cluster stay, so that its positions are never used again.
+            cluster = by_id.get(keys.parse_counters_key(key)[1])
+            if cluster is not None:
+                cluster.next_position, cluster.records = keys.COUNTERS_VALUE.unpack(value)
+        return message
+
+    def _get_family_snapshot(self, name: str) -> Snapshot:
+        if self._snapshots is None:
+            raise reasons.store_closed()
+        return self._snapshots[name]
+
+    def _scan_range(self, family: str, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return self._scan_with_iterator(family, lambda rows: scan_range(Cursor(rows), begin, end, self._directory))
+
+    def _scan_with_iterator(self, family: str, scan_rows: Callable[[RdictIter], Iterator[Step]]) -> Generator[Step]:
+        """Call `scan_rows` with the iterator of a column family, and yield its results.
+
+        Only one scan at a time may use it.
+        """
+        if self._snapshots is None:
+            raise reasons.store_closed()
+        rows = self._iterators.pop(family, None)
+        if rows is None:
+            raise RuntimeError(f"a view scans its {family} one at a time")
+        try:
+            for step in scan_rows(rows):
+                yield step
+                if self._snapshots is None:
+                    raise reasons.store_closed()
+        finally:
+            if self._snapshots is not None:
+                self._iterators[family] = rows
+
+
+def _decode_record(cluster: int, position: int, value: bytes) -> Record:
+    version, kind, body = keys.split_record(value)
+    return Record(cluster=cluster, position=position, version=version, kind=kind, body=body)  # type: ignore[arg-type]
+
+
+def _decode_rid(raw: bytes) -> RecordId:
+    cluster, position = keys.ENTRY_RID.unpack(raw)
+    return RecordId(cluster=cluster, position=position)
+
+
+class PackedRecords(NamedTuple):
+    """Encoded records of a ScanResponse. Several of them can be concatenated to one message."""
+
+    records: int
+    wire: bytes
+
+
+def pack_record_range(
+    rows: RdictIter, begin: bytes, end: bytes, directory: Path, limit: int | None
+) -> Iterator[PackedRecords]:
+    """Yield the records of an iterator from `begin` to before `end`, at most `limit`, packed in steps.
+
+    Raises:
+        DamagedStore: a block does not match its checksum, or a row is not a record.
+    """
+    remaining = limit
+    try:
+        rows.seek(begin)
+        has_more = True
+        while has_more and remaining != 0:
+            maximum = STEP_RECORDS if remaining is None else min(STEP_RECORDS, remaining)
+            wire, count, has_more = pack_records(rows, end, maximum, STEP_BYTES)
+            if remaining is not None:
+                remaining -= count
+            if count:
+                yield PackedRecords(count, wire)
+    except ValueError as error:
+        raise DamagedStore(path="records", detail=error) from error
+    except Exception as error:
+        raise translate_rocksdb_error(error, "reading", directory) from error

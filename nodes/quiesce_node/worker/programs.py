@@ -1,0 +1,135 @@
+"""The two workers of a backup: one makes a snapshot, and one computes the content id of a checkpoint."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Generic, TypeVar
+
+import msgspec
+
+from quiesce import reasons
+from quiesce.text import clock_ms
+from quiesce.v1.node_pb2 import SnapshotProgress, TakeSnapshotRequest
+from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
+from quiesce_core.base.paths import resolve_shared_repository, strip_profile
+from quiesce_core.base.store_timeouts import RetryLimit
+from quiesce_core.daemon.child_protocol import Parent
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.storage.link import get_link
+from quiesce_core.repository.storage.protection import Protection
+from quiesce_core.repository.upkeep.garbage import find_unreusable_objects, find_writer_start_ms
+from quiesce_core.snapshot.manifest import ManifestPosition, encode_manifest
+from quiesce_node.store import CheckpointReader
+from quiesce_node.worker.heartbeat import SnapshotReporter
+from quiesce_node.worker.orders import enter_worker
+from quiesce_node.worker.reuse import find_reusable_content
+from quiesce_node.worker.snapshot import SnapshotBuilder, SnapshotRequest
+from quiesce_node.worker.walk import CheckpointWalk, SnapshotCounts, TallyMismatch, compute_content_id, select_databases
+
+Request = TypeVar("Request")
+
+
+class CheckpointTask(msgspec.Struct, Generic[Request], frozen=True):
+    """The input of a worker: the request of the coordinator, and the checkpoint that it means."""
+
+    request: Request
+    checkpoint: Path
+    log_position: ManifestPosition
+    node_id: int
+    cluster_id: str
+    # The version of the daemon, for the manifest.
+    software: str
+
+    @contextlib.contextmanager
+    def name_node_in_mismatch(self) -> Iterator[None]:
+        """Raise ChecksumMismatch for a TallyMismatch in the block."""
+        try:
+            yield
+        except TallyMismatch as mismatch:
+            data_directory = self.checkpoint.absolute().parent.parent
+            raise reasons.checksum_mismatch(node_id=self.node_id, detail=mismatch, path=data_directory) from mismatch
+
+
+def create_snapshot(task: CheckpointTask[TakeSnapshotRequest], parent: Parent[SnapshotProgress]) -> None:
+    """Upload a checkpoint. The last report has the draft of the manifest.
+
+    The coordinator has announced the job in the repository, so collectors spare the objects that the worker finds.
+    """
+    request, database_names, started_ms = task.request, tuple(task.request.databases), clock_ms()
+    address = resolve_shared_repository(request.repository)
+    reporter = SnapshotReporter(parent, get_link(strip_profile(address)), request.stall_ms / 1000 or None)
+
+    def report_progress(counts: SnapshotCounts) -> None:
+        cache.drop_pages_if_due(counts.bytes_read)
+        reporter.report_pages(counts)
+
+    with enter_worker(task.checkpoint, parent) as (throttle, cache), reporter.send_heartbeats():
+        repository = open_repository(
+            address,
+            expected=Protection.from_message(request.protection),
+            has_waiting_clients=lambda: throttle.has_clients,
+            retry_limit=RetryLimit.JOB,
+        )
+        with _abort_writes_on_failure(repository), task.name_node_in_mismatch():
+            repository.objects.remove_stale_temp_files(time.time())
+            source = CheckpointReader(task.checkpoint)
+            reusable = find_reusable_content(
+                repository,
+                task.cluster_id,
+                task.log_position,
+                [database.name for database in select_databases(source.list_databases(), database_names)],
+                parent.warn,
+                find_unreusable_objects(repository),
+                full=request.full,
+                job_started_ms=find_writer_start_ms(repository.objects, [request.writer_id]),
+                on_index_read=reporter.report_packs,
+            )
+            builder = SnapshotBuilder(source, repository, reusable, throttle, report_progress, throttle.choose_cores())
+            parameters = SnapshotRequest(
+                request.snapshot_id, task.cluster_id, task.node_id, task.log_position, database_names, task.software
+            )
+            manifest = builder.run(parameters, started_ms=started_ms)
+    # Outside of the blocks: the daemon stops a worker that has sent its result, and that must not cut its cleanup.
+    reporter.report_result(encode_manifest(msgspec.structs.replace(manifest, ended_ms=clock_ms())))
+
+
+@contextlib.contextmanager
+def _abort_writes_on_failure(repository: Repository) -> Iterator[None]:
+    """Remove the temporary files of the uploads that are still running if the block fails, or the worker is stopped."""
+    try:
+        yield
+    except BaseException:
+        repository.objects.abort_writes()
+        raise
+
+
+def verify_checkpoint(task: CheckpointTask[ComputeContentIdRequest], parent: Parent[ContentIdProgress]) -> None:
+    """Read all records of a checkpoint, and upload nothing. The last report has the content id."""
+
+    def report_progress(counts: SnapshotCounts) -> None:
+        cache.drop_pages_if_due(counts.bytes_read)
+        if parent.is_progress_due():
+            parent.report(_build_content_id_progress(counts))
+
+    with enter_worker(task.checkpoint, parent) as (throttle, cache), task.name_node_in_mismatch():
+        source = CheckpointReader(task.checkpoint)
+        walk = CheckpointWalk(source, None, throttle, report_progress)
+        walk.counts.diverged = source.has_diverged(task.node_id)
+        content_id = compute_content_id(walk, task.log_position, tuple(task.request.databases))
+    parent.report(_build_content_id_progress(walk.counts, content_id))
+
+
+def _build_content_id_progress(counts: SnapshotCounts, content_id: str = "") -> ContentIdProgress:
+    return ContentIdProgress(
+        pages_total=counts.pages_total,
+        pages_done=counts.pages_done,
+        bytes_read=counts.bytes_read,
+        records=counts.records,
+        content_id=content_id,
+        checksum=counts.checksum,
+        definitions_digest=counts.definitions_digest,
+        diverged=counts.diverged,
+    )

@@ -1,0 +1,278 @@
+"""Runs workers on checkpoints: to make a snapshot, or to verify the snapshot of another replica.
+
+A snapshot needs a lease on this node, and the checkpoint of that lease. A verification concerns the same log position,
+and the lease may be on any node. It usually needs only `CheckpointDigests`, and no worker. Of each kind, one worker
+runs at a time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Sequence
+from concurrent.futures import Executor, Future
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+import structlog
+
+from quiesce import __version__, reasons
+from quiesce.errors import DamagedStore, InvalidRequest, LeaseLost, QuiesceError, Unavailable
+from quiesce.v1.database_pb2 import Database
+from quiesce.v1.node_pb2 import ReplicaLease, SnapshotProgress, TakeSnapshotRequest
+from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
+from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.base.paths import resolve_shared_repository
+from quiesce_core.daemon.child_protocol import Report
+from quiesce_core.daemon.children import Child, ChildFailed
+from quiesce_core.snapshot.checksums import digest_definitions, digest_tallies
+from quiesce_core.snapshot.manifest import ManifestPosition
+from quiesce_node.data_directory import DataDirectory
+from quiesce_node.state.leases import get_drained_node_id
+from quiesce_node.store import Store, StoreState, StoreView
+from quiesce_node.store.checkpoint_reader import read_cluster_tallies, read_snapshot_databases
+from quiesce_node.worker.orders import WorkerOrder
+from quiesce_node.worker.process import WorkerProgram, run_worker, start_worker
+from quiesce_node.worker.programs import CheckpointTask
+from quiesce_node.worker.walk import select_databases
+
+SNAPSHOT = WorkerProgram(
+    "snapshot worker",
+    "quiesce_node.worker.programs:create_snapshot",
+    SnapshotProgress,
+    is_result=lambda report: bool(report.manifest_draft),
+)
+VERIFICATION = WorkerProgram(
+    "verification worker",
+    "quiesce_node.worker.programs:verify_checkpoint",
+    ContentIdProgress,
+    is_result=lambda report: bool(report.content_id),
+)
+_Request = TakeSnapshotRequest | ComputeContentIdRequest
+_POLL_INTERVAL_S = 1.0
+# A caller that does not read loses the oldest reports. Each report has the totals.
+_MAX_UNREAD_REPORTS = 16
+_log = structlog.get_logger("worker")
+
+
+class CheckpointDigests:
+    """The definitions and rolling checksums of one state of a store. No record is read."""
+
+    def __init__(self, state: StoreState, view: StoreView) -> None:
+        with view:
+            definitions = (schema.definition for schema in state.databases.values())
+            self._databases: list[Database] = read_snapshot_databases(definitions, view.scan_meta)
+            self._tallies = {
+                database.name: read_cluster_tallies(database, view.scan_meta) for database in self._databases
+            }
+
+    def build_report(self, database_names: Sequence[str]) -> ContentIdProgress:
+        """Return the digests of the named databases, or of all. Raises UnknownDatabase."""
+        databases = select_databases(self._databases, tuple(database_names))
+        tallies = {
+            (database.name, cluster): tally
+            for database in databases
+            for cluster, tally in self._tallies[database.name].items()
+        }
+        return ContentIdProgress(checksum=digest_tallies(tallies), definitions_digest=digest_definitions(databases))
+
+
+@dataclass(slots=True)
+class _RunningWorker:
+    epoch: int
+    task: asyncio.Task[Any]
+    stop_reason: QuiesceError | None = None
+
+    async def stop(self, reason: QuiesceError) -> None:
+        """Wait until the worker is dead. The task is not cancelled, because that could cut its time to clean up."""
+        self.stop_reason = self.stop_reason or reason
+        await asyncio.wait([self.task])
+
+
+@dataclass(kw_only=True, eq=False)
+class CheckpointWorkers:
+    """The workers of a node. Each stops if its caller leaves, its lease ends, its checkpoint goes or the node stops.
+
+    Args:
+        get_lease: returns the lease in the applied state, on whichever node it is.
+        has_clients: returns whether workers must pause for clients.
+        on_damage: called if a checkpoint is damaged. The store uses the same table files.
+    """
+
+    node_id: int
+    cluster_id: str
+    data: DataDirectory
+    get_lease: Callable[[], ReplicaLease | None]
+    is_disk_full: Callable[[], bool]
+    has_clients: Callable[[], bool]
+    on_damage: Callable[[QuiesceError], None]
+    _running: dict[WorkerProgram[Any], _RunningWorker] = field(default_factory=dict, init=False)
+    _shutdown_error: Unavailable | None = field(default=None, init=False)
+    # The epoch of the latest checkpoint, and its digests. After a restart, a worker reads them from the checkpoint.
+    _digests: tuple[int, Future[CheckpointDigests]] | None = field(default=None, init=False)
+    _early_start: asyncio.Task[tuple[Child[Any], bool]] | None = field(default=None, init=False)
+
+    def start_snapshot_worker_early(self) -> None:
+        """Let a worker import its modules during the drain and the checkpoint. If unused, it ends after the drain."""
+        if self._early_start is None and self._shutdown_error is None:
+            self._early_start = asyncio.create_task(start_worker(SNAPSHOT))
+
+    async def create_snapshot(self, request: TakeSnapshotRequest) -> AsyncGenerator[SnapshotProgress]:
+        """Yield the progress of a snapshot. A later request replaces this one, and can reuse what was uploaded.
+
+        Raises:
+            InvalidRequest: the request names no snapshot or no repository.
+            LeaseLost: the lease is not on this node, or has ended.
+            NoCheckpoint: this node has no checkpoint of that epoch.
+            QuiesceError: the worker ended with this error.
+        """
+        if not request.snapshot_id or not request.repository:
+            raise InvalidRequest(detail="the snapshot id or the repository is missing")
+        # An invalid address must not replace a running worker.
+        resolve_shared_repository(request.repository)
+        async with aclosing(self._stream_reports(SNAPSHOT, request)) as reports:
+            async for progress in reports:
+                hit_failpoint(f"node.snapshot.{SnapshotProgress.Phase.Name(progress.phase).lower()}")
+                yield progress
+
+    async def compute_content_id(self, request: ComputeContentIdRequest) -> AsyncGenerator[ContentIdProgress]:
+        """Yield the digests, if they suffice. Otherwise yield the progress of a worker, and at last the content id.
+
+        A later request replaces this one.
+
+        Raises:
+            LeaseLost: the lease of that epoch has ended.
+            NoCheckpoint: this node has no checkpoint of that epoch.
+            QuiesceError: the worker ended with this error.
+        """
+        self._check_lease(request)
+        if request.digests_suffice and (captured := self._digests) is not None and captured[0] == request.epoch:
+            digests = await asyncio.shield(asyncio.wrap_future(captured[1]))
+            yield await asyncio.to_thread(digests.build_report, request.databases)
+            return
+        async with aclosing(self._stream_reports(VERIFICATION, request)) as reports:
+            async for progress in reports:
+                yield progress
+
+    def capture_digests(self, epoch: int, store: Store, executor: Executor) -> None:
+        """Keep the digests of the current state. The applier calls this at a checkpoint, so `executor` reads them."""
+        state, self._digests = store.state, None
+        if self.node_id not in state.diverged.named_at:
+            self._digests = epoch, executor.submit(CheckpointDigests, state, store.open_view())
+
+    async def run(self) -> None:
+        """Stop an unused worker, and remove the checkpoint for verification if the disk is full.
+
+        Runs until cancelled.
+        """
+        while True:
+            await asyncio.sleep(_POLL_INTERVAL_S)
+            if not self._is_drained():
+                await self._stop_unused_worker()
+            lease = self.get_lease()
+            if lease is None or lease.node_id == self.node_id:
+                continue
+            if self.is_disk_full() and (epoch := lease.epoch) in self.data.list_checkpoint_epochs():
+                _log.warning("disk full: the checkpoint for the verification of replicas is deleted", epoch=epoch)
+                await self.remove_checkpoint(epoch)
+
+    async def remove_checkpoint(self, epoch: int) -> None:
+        """Stop the workers that read a checkpoint, and remove it."""
+        reason = reasons.no_checkpoint(node_id=self.node_id, epoch=epoch)
+        await asyncio.gather(*(worker.stop(reason) for worker in self._running.values() if worker.epoch == epoch))
+        await asyncio.to_thread(self.data.remove_checkpoint, epoch)
+
+    async def stop(self) -> None:
+        """Stop the workers, and start no other ones, because the daemon is stopping."""
+        # The same error as for a node that was killed. The coordinator then waits for the restart of a named replica.
+        reason = Unavailable(addresses=f"node {self.node_id}", seconds=0, detail="the node is being stopped")
+        self._shutdown_error = reason
+        await asyncio.gather(*(worker.stop(reason) for worker in self._running.values()))
+        await self._stop_unused_worker()
+
+    def _is_drained(self) -> bool:
+        return get_drained_node_id(self.get_lease()) == self.node_id
+
+    def _take_early_start(self) -> asyncio.Task[tuple[Child[Any], bool]] | None:
+        start, self._early_start = self._early_start, None
+        return start
+
+    async def _stop_unused_worker(self) -> None:
+        if start := self._take_early_start():
+            with suppress(ChildFailed):
+                child, _ = await start
+                await child.aclose()
+
+    async def _stream_reports(self, program: WorkerProgram[Report], request: _Request) -> AsyncGenerator[Report]:
+        """Run a worker in a task of its own, so that it is supervised even while the caller does not read."""
+        task = self._build_task(request)
+        while program in self._running:
+            replaced = reasons.snapshot_worker_failed(node_id=self.node_id, detail="another request replaced this one")
+            await self._running[program].stop(replaced)
+            self._check_lease(request)
+        if self._shutdown_error is not None:
+            raise self._shutdown_error
+        reports: asyncio.Queue[Report | None] = asyncio.Queue(_MAX_UNREAD_REPORTS)
+
+        def add_report(report: Report | None) -> None:
+            if reports.full():
+                reports.get_nowait()
+            reports.put_nowait(report)
+
+        async def run_to_end() -> QuiesceError | None:
+            try:
+                await self._run_worker(program, task, add_report)
+            except QuiesceError as error:
+                # Not raised, because the caller may have left.
+                return error
+            finally:
+                del self._running[program]
+                add_report(None)
+            return None
+
+        worker = self._running[program] = _RunningWorker(request.epoch, asyncio.create_task(run_to_end()))
+        try:
+            while (report := await reports.get()) is not None:
+                yield report
+        finally:
+            worker.stop_reason = worker.stop_reason or LeaseLost(epoch=request.epoch)
+        if (error := worker.task.result()) is not None:
+            raise error
+
+    async def _run_worker(
+        self, program: WorkerProgram[Report], task: CheckpointTask[_Request], on_report: Callable[[Report], None]
+    ) -> None:
+        request, worker = task.request, self._running[program]
+
+        def choose_order() -> WorkerOrder:
+            self._check_lease(request)
+            if worker.stop_reason is not None:
+                raise worker.stop_reason
+            return WorkerOrder(request.rate_limit, self.has_clients(), self._is_drained())
+
+        start = self._take_early_start() if program is SNAPSHOT else None
+        try:
+            await run_worker(
+                program, task, node_id=self.node_id, choose_order=choose_order, on_report=on_report, early_start=start
+            )
+        except QuiesceError as error:
+            # The checkpoint is removed when the lease ends, and the worker may notice that first.
+            choose_order()
+            if isinstance(error, DamagedStore):
+                if self.data.find_checkpoint(request.epoch) is None:
+                    raise reasons.no_checkpoint(node_id=self.node_id, epoch=request.epoch) from error
+                self.on_damage(error)
+            raise
+
+    def _build_task(self, request: _Request) -> CheckpointTask[_Request]:
+        self._check_lease(request)
+        if (checkpoint := self.data.find_checkpoint(request.epoch)) is None:
+            raise reasons.no_checkpoint(node_id=self.node_id, epoch=request.epoch)
+        path, position = checkpoint
+        log_position = ManifestPosition(position.term, position.index, position.time_ms, position.epoch)
+        return CheckpointTask(request, path, log_position, self.node_id, self.cluster_id, f"quiesce {__version__}")
+
+    def _check_lease(self, request: _Request) -> None:
+        lease, needs_own_lease = self.get_lease(), isinstance(request, TakeSnapshotRequest)
+        if lease is None or lease.epoch != request.epoch or (needs_own_lease and lease.node_id != self.node_id):
+            raise LeaseLost(epoch=request.epoch)

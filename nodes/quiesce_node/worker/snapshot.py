@@ -1,0 +1,380 @@
+"""Makes a snapshot: reads changed pages, uploads new content, and drafts the manifest.
+
+The readers of the walk compress the segments. This process fills the packs in order, and threads upload them.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from msgspec.structs import replace
+
+from quiesce import reasons
+from quiesce.errors import DamagedObject
+from quiesce.limits import SNAPSHOT_PAGES
+from quiesce.v1.database_pb2 import Database
+from quiesce_core.base.throttle import Throttle
+from quiesce_core.repository import Repository, markers
+from quiesce_core.repository.snapshots.users import put_user_table
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.link import get_link
+from quiesce_core.repository.upkeep.garbage import put_pack
+from quiesce_core.snapshot.checksums import digest_tallies, tally_table
+from quiesce_core.snapshot.containers import Compression, PackBuilder, compute_delta_id
+from quiesce_core.snapshot.manifest import (
+    FORMAT_VERSION,
+    FORMAT_WITH_DELTAS,
+    MAX_NAMED_INDEXES,
+    Manifest,
+    ManifestPosition,
+    PackSummary,
+    SourceState,
+    TableSummary,
+    Totals,
+    UnbuiltIndex,
+    summarise_databases,
+)
+from quiesce_core.snapshot.pages import PageTable, SegmentRow, TableDatabase, compute_table_content_id
+from quiesce_node.worker.deltas import EncodedSegment, SignatureFetcher, SignedBase, encode_segment
+from quiesce_node.worker.reuse import ReusableContent, SegmentLocation
+from quiesce_node.worker.uploads import PackUploader
+from quiesce_node.worker.walk import CheckpointWalk, SnapshotCounts, SnapshotSource
+
+# Digest, number of records, raw length and checksum of a segment.
+_Content = tuple[bytes, int, int, bytes]
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotRequest:
+    """The parameters of a snapshot. `databases` is empty for all databases."""
+
+    snapshot_id: str
+    cluster_id: str
+    node_id: int
+    log_position: ManifestPosition
+    databases: tuple[str, ...] = ()
+    software: str = ""
+
+
+class SnapshotBuilder:
+    """Makes one snapshot. `progress` is called after every page, and may raise an error to stop."""
+
+    def __init__(
+        self,
+        source: SnapshotSource,
+        repository: Repository,
+        reusable: ReusableContent,
+        throttle: Throttle,
+        progress: Callable[[SnapshotCounts], None],
+        cores: int = 1,
+    ) -> None:
+        self._source = source
+        self._repository = repository
+        self._reusable = reusable
+        self._progress = progress
+        self._walk = CheckpointWalk(source, reusable.base, throttle, progress, cores)
+        self._last_table: PageTable | None = None
+        self._counts_lock = threading.Lock()
+        self._pages_done_at_last_pack = 0
+
+    @property
+    def counts(self) -> SnapshotCounts:
+        """The progress so far."""
+        return self._walk.counts
+
+    def run(self, request: SnapshotRequest, *, started_ms: int) -> Manifest:
+        """Upload everything except the manifest, and return its draft.
+
+        Raises:
+            UnknownDatabase: a requested database does not exist.
+            DamagedStore: the checkpoint has another log position.
+            TooManyPages: the page table could become too large. Nothing was uploaded.
+            RepositoryFull, RepositoryUnusable: the repository does not accept more data.
+            DamagedObject: a pack that the snapshot needs is incomplete or missing.
+            TallyMismatch: the records do not match their checksums or counts.
+        """
+        databases = self._walk.begin(request.log_position, request.databases)
+        self._check_page_count(databases)
+        table = self._walk.build_checked_table(databases, partial(self._upload_pages, databases))
+        table_digest, table_size = self._repository.put_table(table, self._reusable.excluded_names)
+        pack_sizes = self._repository.list_pack_sizes()
+        self._record_damage(table, pack_sizes, started_ms)
+        manifest = self._build_manifest(
+            request, databases, table, TableSummary(table_digest, table_size, len(table.rows)), pack_sizes, started_ms
+        )
+        user_table = None
+        if manifest.complete:
+            user_table = put_user_table(self._repository, self._source.list_accounts(), self._reusable.excluded_names)
+        return replace(manifest, user_table=user_table)
+
+    def _check_page_count(self, databases: Sequence[Database]) -> None:
+        """Raise TooManyPages now, because `encode_table` would refuse the page table only after hours of uploads."""
+        if self.counts.pages_total <= SNAPSHOT_PAGES:
+            return
+        # That total includes the pages whose records were all deleted. They get no row in the table.
+        pages = 0
+        for database in databases:
+            for _ in self._source.iter_occupied_pages(database.id):
+                pages += 1
+                self._progress(self.counts)
+        if pages > SNAPSHOT_PAGES:
+            raise reasons.too_many_pages(pages=f"{pages:,}", limit=f"{SNAPSHOT_PAGES:,}")
+
+    def _build_source_state(self, databases: Iterable[Database]) -> SourceState:
+        unbuilt = [
+            UnbuiltIndex(database.name, index.name, failed=bool(index.build.failure))
+            for database in databases
+            for index in database.indexes
+            if index.HasField("build")
+        ]
+        return SourceState(self._source.level, self._source.next_database, unbuilt[:MAX_NAMED_INDEXES], len(unbuilt))
+
+    def _upload_pages(self, databases: list[Database]) -> PageTable:
+        """Return the table of all pages. It names no pack in which this run has found damage."""
+        parallel_uploads = get_link(self._repository.location).max_parallel_uploads
+        while True:
+            if self._last_table is not None:
+                self._reusable.add_table(self._last_table)
+            pipeline = SegmentPipeline(
+                databases,
+                self._reusable,
+                self._plan_signatures(databases),
+                PackUploader(self._store_pack, parallel_uploads),
+                self._repository.compression,
+            )
+            try:
+                self._walk.visit_pages(databases, pipeline)
+                self._last_table = table = pipeline.finish()
+            finally:
+                pipeline.close()
+            self.counts.bytes_downloaded = pipeline.bytes_downloaded
+            self._reusable.exclude_packs(pipeline.damaged_packs)
+            if pipeline.damaged_packs.keys().isdisjoint(table.packs):
+                return table
+            # The unchanged pages in these packs may be damaged, too.
+            self._walk.restart(databases)
+
+    def _store_pack(self, builder: PackBuilder) -> bytes:
+        """Store a pack, and return its digest. Several threads call this."""
+        with self._counts_lock:
+            pages_done = self.counts.pages_done
+            # The count starts again if the pages are visited a second time.
+            page_count = max(pages_done - self._pages_done_at_last_pack, 0)
+            self._pages_done_at_last_pack = pages_done
+            self.counts.pages_in_flight += page_count
+        stored_pack = put_pack(self._repository, builder, self._reusable.excluded_names)
+        with self._counts_lock:
+            self.counts.pages_in_flight -= page_count
+            self.counts.bytes_uploaded += stored_pack.uploaded_bytes
+        return stored_pack.digest
+
+    def _plan_signatures(self, databases: Sequence[Database]) -> SignatureFetcher | None:
+        """Return the source of the bases for one pass, or None if the pass must make no deltas."""
+        if (base := self._reusable.base) is None or not self._walk.trusts_stamps:
+            return None
+        pages = {
+            (number, cluster, page): rows
+            for number, database in enumerate(databases)
+            for cluster, page, stamp in self._source.iter_page_stamps(database.id)
+            if (rows := base.find_outdated_rows(database.name, database.id, cluster, page, stamp))
+        }
+        return SignatureFetcher(base, pages)
+
+    def _record_damage(self, table: PageTable, pack_sizes: Mapping[str, int], now_ms: int) -> None:
+        """Write a note about the damaged packs of older snapshots, for the coordinator and for other writers."""
+        # If the table names such a pack, this run has stored the same bytes again.
+        packs = self._reusable.list_damaged_packs(pack_sizes) - {pack.hex() for pack in table.packs}
+        markers.add_damaged_objects(self._repository.objects, set(map(storage.format_pack_name, packs)), now_ms)
+
+    def _build_manifest(
+        self,
+        request: SnapshotRequest,
+        databases: Iterable[Database],
+        table: PageTable,
+        summary: TableSummary,
+        pack_sizes: Mapping[str, int],
+        started_ms: int,
+    ) -> Manifest:
+        base = self._reusable.base if self._walk.trusts_stamps else None
+        counts = self.counts
+        return Manifest(
+            snapshot_id=request.snapshot_id,
+            cluster_id=request.cluster_id,
+            # The coordinator sets the real name when it publishes the manifest.
+            cluster_name=request.cluster_id,
+            node_id=request.node_id,
+            log_position=request.log_position,
+            content_id=compute_table_content_id(table),
+            records_checksum=digest_tallies(tally_table(table)),
+            reread_reason=counts.reread_reason,
+            complete=not request.databases,
+            databases=summarise_databases(table),
+            table=summary,
+            packs=self._build_pack_summaries(table, pack_sizes),
+            totals=Totals(
+                records=counts.records,
+                pages=len({(row.database, row.cluster, row.page) for row in table.rows}),
+                pages_reused=counts.pages_reused,
+                pages_matched=counts.pages_matched,
+                pages_uploaded=counts.pages_uploaded,
+                bytes_raw=sum(row.raw_length for row in table.rows),
+                bytes_stored=sum(frame.stored_length for row in table.rows for frame in row.frames),
+                bytes_read=counts.bytes_read,
+                bytes_uploaded=counts.bytes_uploaded,
+                bytes_downloaded=counts.bytes_downloaded,
+                delta_pages=len({row.sort_key[:3] for row in table.rows if row.base}),
+            ),
+            base=base.manifest.snapshot_id if base else None,
+            started_ms=started_ms,
+            ended_ms=0,
+            software=request.software,
+            source=self._build_source_state(databases),
+            format=FORMAT_WITH_DELTAS if table.has_deltas else FORMAT_VERSION,
+        )
+
+    def _build_pack_summaries(self, table: PageTable, sizes: Mapping[str, int]) -> list[PackSummary]:
+        packs = [pack.hex() for pack in table.packs]
+        for pack in packs:
+            if pack not in sizes:
+                raise self._repository.build_damage_error(
+                    storage.format_pack_name(pack), "it vanished while the snapshot was made"
+                )
+        return [PackSummary(pack, sizes[pack]) for pack in packs]
+
+
+class SegmentPipeline:
+    """Takes segments in the order of the page table. Memory use is bounded.
+
+    All methods may raise the errors of `uploader`.
+    """
+
+    def __init__(
+        self,
+        databases: Sequence[Database],
+        reusable: ReusableContent,
+        signatures: SignatureFetcher | None,
+        uploader: PackUploader,
+        compression: Compression,
+    ) -> None:
+        self._databases = databases
+        self._reusable = reusable
+        self._compression = compression
+        self._uploader = uploader
+        self._signatures = signatures
+        self._table_builder = TableBuilder()
+        # New content of this run.
+        self._new_locations: dict[bytes, SegmentLocation] = {}
+
+    @property
+    def bytes_downloaded(self) -> int:
+        """Total bytes of packs that this run has fetched from the repository."""
+        return self._reusable.bytes_downloaded
+
+    @property
+    def damaged_packs(self) -> Mapping[bytes, DamagedObject]:
+        """After `finish`: the errors of the packs in which a signature was damaged, by their digests."""
+        return self._signatures.damaged_packs if self._signatures else {}
+
+    def reuse_segment(self, database: int, row: SegmentRow, location: SegmentLocation) -> None:
+        """Add a segment whose content has a place in a pack."""
+        content = (row.digest, row.records, row.raw_length, row.checksum)
+        self._table_builder.add_row((database, row.cluster, row.page), row.segment, content, row.stamp, location)
+
+    def fetch_bases(self, page: tuple[int, int, int]) -> dict[int, SignedBase]:
+        """Return the bases for the deltas of `page`, which is (database number, cluster, page)."""
+        return self._signatures.fetch_bases(page) if self._signatures else {}
+
+    def encode_segment(self, row: SegmentRow, raw: bytes, base: SignedBase | None) -> EncodedSegment | None:
+        """Compress a segment, unless the base snapshot has its content."""
+        if self._reusable.base and self._reusable.base.find_segment(row.digest):
+            return None
+        return encode_segment(raw, row.digest, row.records, self._compression, base)
+
+    def add_segment(self, row: SegmentRow, encoded: EncodedSegment | None) -> bool:
+        """Add a segment with the result of `encode_segment`. Return whether its content is new."""
+        location = self._new_locations.get(row.digest) or self._reusable.find_segment(row.digest)
+        is_new = location is None
+        if location is None:
+            if encoded is None:
+                raise AssertionError("the base has changed during a pass")
+            location = self._new_locations[row.digest] = self._store_frame(row.digest, row.raw_length, encoded)
+        self.reuse_segment(row.database, row, location)
+        return is_new
+
+    def finish(self) -> PageTable:
+        """Return the page table after every pack that it refers to is stored."""
+        return self._table_builder.build(self._databases, self._uploader.finish(), self._uploader.signatures)
+
+    def close(self) -> None:
+        """Stop. A pack that is being uploaded is either stored completely or not at all."""
+        if self._signatures:
+            self._signatures.close()
+        self._uploader.close()
+
+    def _store_frame(self, digest: bytes, raw_length: int, encoded: EncodedSegment) -> SegmentLocation:
+        frame, base, signature = encoded
+        if base is None:
+            pack, offset = self._uploader.add_frame(digest, frame, raw_length, signature, is_delta=False)
+            return SegmentLocation(pack, offset, len(frame))
+        full = base.row.full_frame
+        delta_id = compute_delta_id(full.digest, digest)
+        # A worker that died may have uploaded this delta.
+        if (location := self._reusable.find_segment(delta_id)) is None:
+            pack, offset = self._uploader.add_frame(delta_id, frame, raw_length, is_delta=True)
+            location = SegmentLocation(pack, offset, len(frame))
+        full = replace(full, delta_bytes=full.delta_bytes + len(frame))
+        return location._replace(base=full, base_pack=base.pack, signature=base.row.signature)
+
+
+class TableBuilder:
+    """Rows must be added in the order of the table. Packs are numbered in the order of their first row.
+
+    So equal content in equal packs results in identical tables.
+    """
+
+    def __init__(self) -> None:
+        self._packs: dict[bytes | int, int] = {}
+        self._rows: list[SegmentRow] = []
+
+    def add_row(
+        self,
+        page: tuple[int, int, int],
+        segment: int,
+        content: _Content,
+        stamp: int,
+        location: SegmentLocation,
+    ) -> None:
+        """Add a segment. `page` is (database number, cluster, page)."""
+        base = location.base and replace(location.base, pack=self._number_pack(location.base_pack))
+        location_fields = self._number_pack(location.pack), location.offset, location.stored_length
+        self._rows.append(
+            SegmentRow(*page, segment, *content[:3], *location_fields, stamp, content[3], base, location.signature)
+        )
+
+    def _number_pack(self, pack: bytes | int) -> int:
+        return self._packs.setdefault(pack, len(self._packs))
+
+    def build(
+        self,
+        databases: Iterable[Database],
+        uploaded_digests: Mapping[int, bytes],
+        signatures: Mapping[bytes | int, Mapping[int, tuple[int, int]]],
+    ) -> PageTable:
+        """Return the table. `uploaded_digests` and `signatures` are those of the packs of this run, by number."""
+        packs = [uploaded_digests[pack] if isinstance(pack, int) else pack for pack in self._packs]
+        numbers = {pack: number for number, pack in enumerate(dict.fromkeys(packs))}
+        extents = [signatures.get(pack, {}) for pack in self._packs]
+        rows = [replace(row, signature=extents[row.pack].get(row.offset, row.signature)) for row in self._rows]
+        if len(numbers) < len(packs):
+            # A new pack can equal one that has a base: another page may get the old content of a delta's page.
+            new_numbers = [numbers[pack] for pack in packs]
+            rows = [_renumber_packs(row, new_numbers) for row in rows]
+        return PageTable([TableDatabase(database.name, database.id) for database in databases], list(numbers), rows)
+
+
+def _renumber_packs(row: SegmentRow, new_numbers: Sequence[int]) -> SegmentRow:
+    base = row.base and replace(row.base, pack=new_numbers[row.base.pack])
+    return replace(row, pack=new_numbers[row.pack], base=base)
